@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.api.event_view import drill_notices, seconds
-from agent.api.picture import Bar, Row, draw
+from agent.api.picture import Bar, PictureRow, draw
 from agent.api.reports import DrilledHierarchy, DrillReport, DrillsReport
 from agent.runtime.agent import Agent
 from agent.runtime.clock import boottime_ms
@@ -69,7 +69,7 @@ def drill_picture(report: DrillReport) -> str:
     )
 
 
-def _rows(drilled: DrilledHierarchy) -> list[Row]:
+def _rows(drilled: DrilledHierarchy) -> list[PictureRow]:
     planned, timeline = drilled.planned, drilled.timeline
     bars = dict[str, list[Bar]]()
     for each in planned.steps:
@@ -78,4 +78,4 @@ def _rows(drilled: DrilledHierarchy) -> list[Row]:
         bars.setdefault(step.name, []).append(Bar(step.start_ms, step.length_ms))
     compared = f"out of service for {seconds(drilled.out_ms)}, planned {seconds(planned.out_ms)}"
     heading = f"{drilled.text}: {compared}"
-    return [Row(heading[:LONGEST]), *(Row(name, its) for name, its in bars.items())]
+    return [PictureRow(heading[:LONGEST]), *(PictureRow(name, its) for name, its in bars.items())]

@@ -34,14 +34,14 @@ class Bar:
 
 
 @dataclass(frozen=True)
-class Row:
+class PictureRow:
     """One step, as it was planned and as it went; without bars it is a heading."""
 
     name: str
     bars: Sequence[Bar] = ()
 
 
-def draw(title: str, story: Sequence[str], rows: Sequence[Row], under: str) -> str:
+def draw(title: str, story: Sequence[str], rows: Sequence[PictureRow], under: str) -> str:
     """The whole picture: two lines of `story` above the rows, one line under them."""
     total_ms = max([1, *(each.start_ms + each.length_ms for row in rows for each in row.bars)])
     scale = (WIDTH - LEFT - RIGHT) / total_ms
@@ -76,7 +76,7 @@ def _steps() -> Iterator[int]:
         step_ms *= 10
 
 
-def _row(row: Row, y: int, scale: float) -> Iterator[str]:
+def _row(row: PictureRow, y: int, scale: float) -> Iterator[str]:
     if not row.bars:
         yield written(24, y + 19, row.name)
         return

@@ -36,7 +36,7 @@ from agent.cli.plan import plan_page
 from agent.cli.screen import Cell, Grid, Page, Row, Screen
 from agent.cli.timeline import bars
 from agent.cli.typed import is_typed
-from agent.cli.waiting import POLL_S, Look, in_service_on, wait
+from agent.cli.waiting import POLL_S, Observation, in_service_on, wait
 
 BEFORE_S = 1.0  # of a drill, a silent node was heard last
 MEANS = {
@@ -198,8 +198,8 @@ def _go_back(client: AgentClient, options: Namespace, drilled: DrilledHierarchy)
     if node in {None, drilled.planned.after}:
         return ""
 
-    def can_take(hierarchy: HierarchyView) -> Look:
-        return Look(reached=hierarchy.owner == node or hierarchy.nodes[node or ""].eligible)
+    def can_take(hierarchy: HierarchyView) -> Observation:
+        return Observation(reached=hierarchy.owner == node or hierarchy.nodes[node or ""].eligible)
 
     limit_s = options.timeout / 1_000
     with ProgressLine(wanted=not options.json, without_us="`kage status --watch` follows it") as progress:

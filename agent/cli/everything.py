@@ -18,7 +18,7 @@ from agent.api.reports import AnswerReport, HierarchyView, MoveReport
 from agent.cli import exits
 from agent.cli.output import complain, print_json, say
 from agent.cli.status_view import goes_on
-from agent.cli.waiting import HOPELESS_AFTER_S, POLL_S, Look, in_service_on, is_over, out_of_service
+from agent.cli.waiting import HOPELESS_AFTER_S, POLL_S, Observation, in_service_on, is_over, out_of_service
 from agent.pools.shown import PoolShown
 from agent.pools.together import Together
 
@@ -43,7 +43,7 @@ class _Course:
         return not (self.is_done or self.why_not)
 
 
-class _Way:
+class _Sequence:
     """Through all of them, up or down."""
 
     def __init__(self, options: Namespace, *, up: bool) -> None:
@@ -139,7 +139,7 @@ class _Way:
             self._timed_out = True
             self._give_up(course, f"not reached in time{look.text and ': '}{look.text}")
 
-    def _judge(self, seen: Seen) -> Look:
+    def _judge(self, seen: Seen) -> Observation:
         if isinstance(seen, PoolShown):
             return _pool_up(seen) if self._up else _pool_down(seen)
         return in_service_on(None)(seen) if self._up else out_of_service(seen)
@@ -186,12 +186,12 @@ class _Way:
 
 def start(options: Namespace) -> int:
     """What `stop` stopped."""
-    return _Way(options, up=True).go()
+    return _Sequence(options, up=True).go()
 
 
 def stop(options: Namespace) -> int:
     """All that is in service."""
-    return _Way(options, up=False).go()
+    return _Sequence(options, up=False).go()
 
 
 def _is_stopped(seen: Seen) -> bool:
@@ -207,16 +207,18 @@ def _is_changing(pool: PoolShown) -> bool:
     )
 
 
-def _pool_up(pool: PoolShown) -> Look:
+def _pool_up(pool: PoolShown) -> Observation:
     belong = [each for each in pool.instances if each.belongs]
     enough = len(belong) >= pool.least or pool.mode != "automatic"
-    return Look(reached=enough and all(each.state == "up" for each in belong), text=_where(pool, ("up",)))
+    return Observation(
+        reached=enough and all(each.state == "up" for each in belong), text=_where(pool, ("up",))
+    )
 
 
-def _pool_down(pool: PoolShown) -> Look:
+def _pool_down(pool: PoolShown) -> Observation:
     """An instance whose node isn't heard stops once it is."""
     gone = ("down", "lost")
-    return Look(reached=all(each.state in gone for each in pool.instances), text=_where(pool, gone))
+    return Observation(reached=all(each.state in gone for each in pool.instances), text=_where(pool, gone))
 
 
 def _where(pool: PoolShown, wanted: Iterable[str]) -> str:

@@ -19,7 +19,7 @@ HOPELESS_AFTER_S = 2.0  # out of reach for so long is failed: reports of other n
 
 
 @dataclass(frozen=True)
-class Look:
+class Observation:
     """One look at a hierarchy: there, or out of reach for a reason, or on its way."""
 
     reached: bool = False
@@ -27,7 +27,7 @@ class Look:
     text: str = ""  # what was reached, where that isn't the hierarchy's state
 
 
-Goal = Callable[[HierarchyView], Look]
+Goal = Callable[[HierarchyView], Observation]
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class Waited:
 def in_service_on(node: str | None) -> Goal:
     """In service on that node (None: on any)."""
 
-    def look(hierarchy: HierarchyView) -> Look:
+    def look(hierarchy: HierarchyView) -> Observation:
         owner = hierarchy.owner
         broken = failure(hierarchy)
         if (
@@ -52,32 +52,32 @@ def in_service_on(node: str | None) -> Goal:
             and _phase(hierarchy, owner) == "running"
             and not broken
         ):
-            return Look(reached=True)
-        return Look(hopeless=_stuck(hierarchy) or broken or _unfit(hierarchy, node))
+            return Observation(reached=True)
+        return Observation(hopeless=_stuck(hierarchy) or broken or _unfit(hierarchy, node))
 
     return look
 
 
-def out_of_service(hierarchy: HierarchyView) -> Look:
+def out_of_service(hierarchy: HierarchyView) -> Observation:
     """Held, and stopped on every node that is heard."""
     phases = {on.phase for on in hierarchy.nodes.values()}
     if hierarchy.held and hierarchy.owner is None and phases <= {"stopped", "unknown"}:
-        return Look(reached=True)
-    return Look(hopeless=_stuck(hierarchy))
+        return Observation(reached=True)
+    return Observation(hopeless=_stuck(hierarchy))
 
 
 def recovered(tag: str) -> Goal:
     """The resource is in service with its hierarchy; one held out of service only has failures to forget."""
 
-    def look(hierarchy: HierarchyView) -> Look:
+    def look(hierarchy: HierarchyView) -> Observation:
         owner = hierarchy.owner
         if owner is None:
-            return Look(reached=hierarchy.held, hopeless=_unfit(hierarchy, None))
+            return Observation(reached=hierarchy.held, hopeless=_unfit(hierarchy, None))
         on = next((each.nodes.get(owner) for each in hierarchy.resources if each.tag == tag), None)
         calm = on is not None and on.state in {"ISP", "ISU"} and on.action not in DOING
         if calm and _phase(hierarchy, owner) == "running":
-            return Look(reached=True)
-        return Look(hopeless=_stuck(hierarchy) or failure(hierarchy))
+            return Observation(reached=True)
+        return Observation(hopeless=_stuck(hierarchy) or failure(hierarchy))
 
     return look
 
@@ -85,15 +85,15 @@ def recovered(tag: str) -> Goal:
 def stopped_alone(tag: str) -> Goal:
     """Out of service, while its hierarchy runs."""
 
-    def look(hierarchy: HierarchyView) -> Look:
+    def look(hierarchy: HierarchyView) -> Observation:
         resource = next(each for each in hierarchy.resources if each.tag == tag)
         on = resource.nodes.get(hierarchy.owner or "")
         if on is None or on.action in DOING:
-            return Look()
+            return Observation()
         return (
-            Look(reached=True, text=f"{tag} is out of service on {hierarchy.owner}")
+            Observation(reached=True, text=f"{tag} is out of service on {hierarchy.owner}")
             if on.state == "OSU"
-            else Look(hopeless=f"{tag} can't be stopped, and goes on")
+            else Observation(hopeless=f"{tag} can't be stopped, and goes on")
         )
 
     return look

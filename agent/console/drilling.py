@@ -18,7 +18,7 @@ from agent.api.reports import AnswerReport, DrillReport, PlanWanted
 KAGE = (sys.executable, *(["-I"] if sys.flags.isolated else []), "-m", "agent.cli.main")
 
 
-class Drilling:
+class DrillRunner:
     """Of one console."""
 
     def __init__(self, agent: Path) -> None:

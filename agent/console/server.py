@@ -41,7 +41,7 @@ from agent.api.answers import (
 from agent.api.listening import Certificate, run
 from agent.api.reports import ConsoleReport, ConsoleUser, PlanWanted
 from agent.console import tokens
-from agent.console.drilling import Drilling
+from agent.console.drilling import DrillRunner
 from agent.console.live import Live
 from agent.console.places import HOST, port_of
 from agent.console.signing_in import Credentials, Doorkeeper
@@ -92,7 +92,7 @@ class Console:
 
     def __init__(self, agent: Upstream, settings: ConsoleReport) -> None:
         self._agent, self._settings, self._live = agent, settings, Live(agent)
-        self._doorkeeper, self._drilling = Doorkeeper(), Drilling(agent.path)
+        self._doorkeeper, self._drilling = Doorkeeper(), DrillRunner(agent.path)
         self._began = process_began()
         self._used: dict[str, float] = {}  # one-time tokens, until they are over anyway
 

@@ -11,7 +11,7 @@ from agent.core.ids import FOREVER, HierarchyId, Instant
 from agent.core.parts import Parts
 
 
-class Why(NamedTuple):
+class NodeAnswer(NamedTuple):
     """One node's answer."""
 
     owns: bool
@@ -20,20 +20,20 @@ class Why(NamedTuple):
     until: Instant = FOREVER  # it is over then, if nothing else happens
 
 
-def explain(parts: Parts, name: HierarchyId, at: Instant) -> Why:
+def explain(parts: Parts, name: HierarchyId, at: Instant) -> NodeAnswer:
     """The hierarchy must be in its configuration; changes nothing."""
     if parts.authority.register(name).owner == parts.state.me:
         waits_for = parts.machines[name].life.candidacy.waits_for
         waits = f", and doesn't start it yet: {REASONS[waits_for]}" if waits_for is not None else ""
         text = "; ".join(filter(None, (f"this node owns it{waits}", reach.outlook(parts, name))))
-        return Why(owns=True, reason=waits_for or Reason.OWNER_RUNS_IT, text=text)
+        return NodeAnswer(owns=True, reason=waits_for or Reason.OWNER_RUNS_IT, text=text)
     reason, wait, _ = takeover.look(parts, name, at)
     if wait is None:
-        return Why(owns=False, reason=reason, text=f"it takes it now: {REASONS[reason]}")
+        return NodeAnswer(owns=False, reason=reason, text=f"it takes it now: {REASONS[reason]}")
     if wait.reason is Reason.NOT_FIRST and parts.machines[name].life.hands_off:  # nor does the first take it
-        return Why(owns=False, reason=Reason.MAINTENANCE, text=REASONS[Reason.MAINTENANCE])
+        return NodeAnswer(owns=False, reason=Reason.MAINTENANCE, text=REASONS[Reason.MAINTENANCE])
     unfit = why_not_fit(parts, name, at) if wait.reason is Reason.NOT_FIT else ""
     owner, runs = parts.authority.register(name).owner, wait.reason is Reason.OWNER_RUNS_IT
     less = reach.difference(parts, name, owner) if owner is not None and runs else ""
     text = "; ".join(filter(None, (unfit or REASONS[wait.reason], less)))
-    return Why(owns=False, reason=wait.reason, text=text, until=wait.until)
+    return NodeAnswer(owns=False, reason=wait.reason, text=text, until=wait.until)

@@ -30,7 +30,7 @@ PROBE_LIMIT_MS = 10_000  # an answer that hasn't come by then is asked for again
 FENCE_AGAIN_MS = 10_000
 
 
-class Question(NamedTuple):
+class OpenConfirmation(NamedTuple):
     """What an operator is asked about a lost owner (`confirm_failover`)."""
 
     asked: Confirming
@@ -145,12 +145,12 @@ def to_be_fenced(parts: Parts, name: HierarchyId) -> tuple[NodeId, ...]:
     return tuple(node for node in asked if not _is_harmless(parts, name, node))
 
 
-def question(parts: Parts, name: HierarchyId) -> Question | None:
+def question(parts: Parts, name: HierarchyId) -> OpenConfirmation | None:
     """What this node asked last, answered or not."""
     rule, asked = parts.machines[name].spec.confirm, parts.machines[name].life.candidacy.confirming
     if rule is None or asked is None:
         return None
-    return Question(asked, rule.default, until=later(asked.since, rule.within_ms))
+    return OpenConfirmation(asked, rule.default, until=later(asked.since, rule.within_ms))
 
 
 def answer_in_time(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]:

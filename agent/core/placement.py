@@ -46,7 +46,7 @@ class Candidate:
 
 
 @dataclass(frozen=True, kw_only=True)
-class View:
+class PlacementView:
     """What the decision rests on."""
 
     me: NodeId
@@ -60,7 +60,7 @@ class View:
     patience_ms: int
 
 
-def why_not_ours(view: View) -> Wait | None:
+def why_not_ours(view: PlacementView) -> Wait | None:
     """Why this node leaves it alone; None: it is this node's to take."""
     register = view.register
     if register.held:
@@ -80,7 +80,7 @@ def why_not_ours(view: View) -> Wait | None:
     return Wait(Reason.NOT_FIRST, until=turn_at) if view.at < turn_at else None
 
 
-def why(view: View) -> Reason:
+def why(view: PlacementView) -> Reason:
     """Why it is this node's."""
     if view.register.owner is not None:
         return Reason.OWNER_LOST
@@ -91,7 +91,7 @@ def why(view: View) -> Reason:
     return Reason.LAST_OWNER if view.register.previous == view.me else Reason.RELEASED
 
 
-def ranked(view: View) -> list[Candidate]:
+def ranked(view: PlacementView) -> list[Candidate]:
     """The fit and present candidates, the one who should run it first."""
     register, order = view.register, view.hierarchy.nodes
 

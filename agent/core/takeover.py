@@ -21,7 +21,7 @@ from agent.core.fitness import candidates, trust, why_not_fit
 from agent.core.hierarchy import HierarchyMachine
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.parts import Parts
-from agent.core.placement import View, why, why_not_ours
+from agent.core.placement import PlacementView, why, why_not_ours
 from agent.core.state import Candidacy
 from agent.core.wait import Wait
 
@@ -89,11 +89,11 @@ def _is_wanted(parts: Parts, name: HierarchyId, at: Instant) -> bool:
     return not why_not_fit(parts, name, at)
 
 
-def _view(parts: Parts, name: HierarchyId, at: Instant) -> View:
+def _view(parts: Parts, name: HierarchyId, at: Instant) -> PlacementView:
     """What `placement` judges by."""
     register, life = parts.authority.register(name), parts.machines[name].life
     owner, free_since = register.owner, life.candidacy.free_since if parts.authority.may_vote else None
-    return View(
+    return PlacementView(
         me=parts.state.me,
         at=at,
         hierarchy=parts.machines[name].spec,

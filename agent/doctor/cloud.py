@@ -42,7 +42,7 @@ class Instance:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rule:
+class SecurityGroupRule:
     """One rule of a security group. `first` and `last` are ports; None: all."""
 
     protocol: str  # "tcp", "udp", "-1": all
@@ -58,8 +58,8 @@ class SecurityGroup:
     """A security group."""
 
     id: str
-    incoming: tuple[Rule, ...]
-    outgoing: tuple[Rule, ...]
+    incoming: tuple[SecurityGroupRule, ...]
+    outgoing: tuple[SecurityGroupRule, ...]
 
 
 @dataclass(frozen=True, kw_only=True)

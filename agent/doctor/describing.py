@@ -10,7 +10,15 @@ from typing import Any, TypeVar
 
 from agent.aws import AwsError
 from agent.config.model import Address
-from agent.doctor.cloud import Cloud, Instance, Network, PathInterface, Rule, SecurityGroup, SubnetsTable
+from agent.doctor.cloud import (
+    Cloud,
+    Instance,
+    Network,
+    PathInterface,
+    SecurityGroup,
+    SecurityGroupRule,
+    SubnetsTable,
+)
 from agent.doctor.contract import Untold
 from recovery_kits.contract import Aws, Permission
 from recovery_kits.route.tables import PROPAGATED
@@ -191,10 +199,10 @@ def _groups(answer: Mapping[str, Any]) -> dict[str, SecurityGroup]:
     }
 
 
-def _rule(said: Mapping[str, Any]) -> Rule:
+def _rule(said: Mapping[str, Any]) -> SecurityGroupRule:
     ranges = [each["CidrIp"] for each in said.get("IpRanges", ())]
     ranges += [each["CidrIpv6"] for each in said.get("Ipv6Ranges", ())]
-    return Rule(
+    return SecurityGroupRule(
         protocol=said["IpProtocol"],
         first=said.get("FromPort"),
         last=said.get("ToPort"),

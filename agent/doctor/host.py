@@ -19,7 +19,7 @@ from agent.core.ids import NodeId
 from agent.doctor.contract import DoctorVerdict, Untold, ok, problem, told, unknown
 from agent.fencing import reach
 from agent.fencing.myself import SYSRQ
-from agent.fencing.reach import Reach
+from agent.fencing.reach import ResetScope
 
 _TIME_ERROR = 5  # adjtimex(2)'s answer for a clock that nothing keeps right
 _MODULES = ("/etc/modules", "/etc/modules-load.d", "/usr/lib/modules-load.d", "/run/modules-load.d")
@@ -57,7 +57,7 @@ class Host:
     synchronised: bool | Untold  # the clock
     configuration: Mapping[str, File] | Untold  # by path: see _files
     last_means: Mapping[str, bool]  # how it ends itself: path -> this process may use it
-    reach: Reach  # what else would go down with it
+    reach: ResetScope  # what else would go down with it
     watchdogs: Mapping[str, str]  # "watchdog0" -> what the driver calls itself
     boot_modules: frozenset[str]  # loaded at every boot by configuration
     systemd_watchdog: str  # RuntimeWatchdogSec; "": not set
@@ -130,7 +130,7 @@ def last_means(host: Host) -> Iterator[DoctorVerdict]:
             "reboot(2) does that",
         )
         return
-    if host.reach is Reach.UNKNOWN:
+    if host.reach is ResetScope.UNKNOWN:
         yield unknown(host.reach.value, "if it is one, set self_fence.command")
     for path, usable in host.last_means.items():
         if usable:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from agent.config.model import Address, Config
 from agent.core.ids import NodeId
-from agent.doctor.cloud import Cloud, PathInterface, Rule, SecurityGroup
+from agent.doctor.cloud import Cloud, PathInterface, SecurityGroup, SecurityGroupRule
 from agent.doctor.contract import DoctorVerdict, ok, problem, told, unknown
 from recovery_kits.mirror.parameters import MirrorParameters
 
@@ -99,7 +99,9 @@ def _closed(
             yield problem(text, _remedy(need, direction, own, address))
 
 
-def _allowed(need: Need, other: PathInterface, address: Address, rules: list[Rule]) -> bool | None:
+def _allowed(
+    need: Need, other: PathInterface, address: Address, rules: list[SecurityGroupRule]
+) -> bool | None:
     """Whether any rule allows it; None: it depends on a prefix list."""
     fitting = [rule for rule in rules if _fits(rule, need)]
     if any(set(rule.groups) & set(other.groups) for rule in fitting):
@@ -109,7 +111,7 @@ def _allowed(need: Need, other: PathInterface, address: Address, rules: list[Rul
     return None if any(rule.lists for rule in fitting) else False
 
 
-def _fits(rule: Rule, need: Need) -> bool:
+def _fits(rule: SecurityGroupRule, need: Need) -> bool:
     if rule.protocol == "-1":
         return True
     if rule.protocol not in (need.protocol, _NUMBERS[need.protocol]):

@@ -18,7 +18,7 @@ _NAMESPACE = Path("/proc/self/ns/pid")
 _BARE = "in a container without a [self_fence] command, a node that ends itself"
 
 
-class Reach(Enum):
+class ResetScope(Enum):
     """What goes down with the node; the text is for people."""
 
     ITSELF = "nothing else"
@@ -29,22 +29,22 @@ class Reach(Enum):
     @property
     def wrong(self) -> bool:
         """Whether it is certainly not what it should be."""
-        return self in {Reach.HOST, Reach.NOTHING}
+        return self in {ResetScope.HOST, ResetScope.NOTHING}
 
 
-def reach(namespace: int | None, *, has_command: bool, sysrq_usable: bool) -> Reach:
+def reach(namespace: int | None, *, has_command: bool, sysrq_usable: bool) -> ResetScope:
     """Decide by the number of this process's PID namespace; None: nobody could tell it.
 
     A container that shares its machine's process numbers (`--pid=host`) counts as the machine.
     """
     if has_command or namespace == FIRST:
-        return Reach.ITSELF
+        return ResetScope.ITSELF
     if namespace is None:
-        return Reach.UNKNOWN
-    return Reach.HOST if sysrq_usable else Reach.NOTHING
+        return ResetScope.UNKNOWN
+    return ResetScope.HOST if sysrq_usable else ResetScope.NOTHING
 
 
-def look(setup: SelfFence) -> Reach:
+def look(setup: SelfFence) -> ResetScope:
     """The same for this process; quick, for it asks no disk."""
     try:
         namespace = os.stat(_NAMESPACE).st_ino  # noqa: PTH116 (called on the event loop, and never waits)

@@ -22,7 +22,7 @@ DATA_PER_CALL = 1_000  # PutMetricData takes no more
 
 
 @dataclass(frozen=True)
-class Figures:
+class NodeFigures:
     """What a node sees at one moment."""
 
     nodes_alive: int  # this one among them
@@ -40,7 +40,7 @@ class CloudWatch:
         with suppress(AwsError):
             await self._aws.load("cloudwatch")
 
-    async def put(self, notices: int, figures: Figures | None = None) -> None:
+    async def put(self, notices: int, figures: NodeFigures | None = None) -> None:
         """Put what there is, and how many notices there were since the last put; raises NotSent."""
         data = list(self._data(notices, figures))
         for first in range(0, len(data), DATA_PER_CALL):
@@ -85,7 +85,7 @@ class CloudWatch:
             OKActions=topics,
         )
 
-    def _data(self, notices: int, figures: Figures | None) -> Iterator[dict[str, Any]]:
+    def _data(self, notices: int, figures: NodeFigures | None) -> Iterator[dict[str, Any]]:
         here = {"Cluster": self._cluster, "Node": self._node}
         yield _datum("Notices", notices, here)
         if figures is not None:

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Sequence
 
 from agent.core.effects import Notice
-from agent.notify.cloudwatch import CloudWatch, Figures
+from agent.notify.cloudwatch import CloudWatch, NodeFigures
 from agent.notify.contract import NotSent
 from agent.notify.outbox import NoticeSource
 
@@ -24,7 +24,7 @@ class Meter:
         wants: Callable[[Notice], bool],
         source: NoticeSource,
         *,
-        figures: Callable[[], Figures],
+        figures: Callable[[], NodeFigures],
         hierarchies: Sequence[str],
         interval_ms: int,
     ) -> None:

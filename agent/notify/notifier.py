@@ -12,7 +12,7 @@ from pathlib import Path
 from agent.config.model import Config
 from agent.config.notify import CloudWatchParameters, NotifySetup
 from agent.core.ids import NodeId
-from agent.notify.cloudwatch import CloudWatch, Figures
+from agent.notify.cloudwatch import CloudWatch, NodeFigures
 from agent.notify.meter import Meter
 from agent.notify.opening import Sessions, open_destination
 from agent.notify.outbox import NoticeSource, Outbox, Tell
@@ -41,7 +41,7 @@ class Notifier:
         source: NoticeSource,
         *,
         directory: Path,
-        figures: Callable[[], Figures],
+        figures: Callable[[], NodeFigures],
         tell: Tell,
     ) -> None:
         self._me, self._config, self._source, self._directory = me, config, source, directory

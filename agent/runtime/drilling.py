@@ -29,7 +29,7 @@ FOUND_WITHIN_MS = 60_000  # beside two intervals of its check, on a busy machine
 LEFT_WITHIN_S, LOOK_EVERY_S = 300.0, 0.25
 
 
-class _Asked(msgspec.Struct, frozen=True):
+class _DrillRequest(msgspec.Struct, frozen=True):
     """What shall happen, in the words of `kage plan`."""
 
     by: NodeId
@@ -52,7 +52,7 @@ class Drilling:
 
     async def begin(self, event: str, name: str, user: str) -> str:
         """Have it happen, as `user` wants; why it doesn't, or "" if it does."""
-        asked = msgspec.json.encode(_Asked(self._agent.me, event, name, user))
+        asked = msgspec.json.encode(_DrillRequest(self._agent.me, event, name, user))
         nodes = self._concerned(event, name)
         return "; ".join(filter(None, await asyncio.gather(*(self._ask(each, asked) for each in nodes))))
 
@@ -81,7 +81,7 @@ class Drilling:
 
     async def _begin(self, body: bytes) -> bytes:
         """Why this node doesn't do it, or nothing."""
-        asked, agent = msgspec.json.decode(body, type=_Asked), self._agent
+        asked, agent = msgspec.json.decode(body, type=_DrillRequest), self._agent
         why = f"a drill, {asked.whence}"
         loop = asyncio.get_running_loop()
         match asked.event:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from agent.core.enums import PeerStanding, Phase
 from agent.core.node import Node
-from agent.notify.cloudwatch import Figures
+from agent.notify.cloudwatch import NodeFigures
 
 
-def figures(node: Node | None) -> Figures:
+def figures(node: Node | None) -> NodeFigures:
     """As of now; None: a node that hasn't begun yet."""
     if node is None:
-        return Figures(nodes_alive=1, in_service={})
+        return NodeFigures(nodes_alive=1, in_service={})
     alive = sum(peer.standing is PeerStanding.ALIVE for peer in node.state.peers.values())
     running = {name: machine.phase is Phase.RUNNING for name, machine in node.parts.machines.items()}
-    return Figures(nodes_alive=1 + alive, in_service={str(name): yes for name, yes in running.items()})
+    return NodeFigures(nodes_alive=1 + alive, in_service={str(name): yes for name, yes in running.items()})

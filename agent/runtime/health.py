@@ -46,15 +46,15 @@ from agent.runtime.tasks import Open, Taken, Task, answers, number_of
 LOOK_S = 10.0
 
 
-class Thing(NamedTuple):
+class PolicySubject(NamedTuple):
     """What a policy is about: an instance, or a hierarchy where it is in service."""
 
     name: HierarchyId
     node: NodeId
 
 
-Restart = Callable[[Policy, Thing], Awaitable[str]]  # begin it anew; why it can't be, or ""
-Spares = Callable[[Policy, Thing], bool]  # is it left alone now, whatever is wrong with it?
+Restart = Callable[[Policy, PolicySubject], Awaitable[str]]  # begin it anew; why it can't be, or ""
+Spares = Callable[[Policy, PolicySubject], bool]  # is it left alone now, whatever is wrong with it?
 
 
 class HealthWatch:
@@ -62,15 +62,18 @@ class HealthWatch:
 
     def __init__(self, agent: Agent, restart: Restart, spares: Spares) -> None:
         self._agent, self._restart, self._spares = agent, restart, spares
-        self._records: dict[tuple[str, Thing], Record] = {}
-        self._told: dict[tuple[str, Thing], tuple[str, str]] = {}  # what is wrong, and what follows
-        self._asked: dict[int, tuple[HealthSetup, Thing, str]] = {}
-        self._breached: dict[tuple[str, Thing], bool] = {}  # of all at the last look
-        self._restarts = Counter[tuple[str, Thing]]()
+        self._records: dict[tuple[str, PolicySubject], Record] = {}
+        self._told: dict[tuple[str, PolicySubject], tuple[str, str]] = {}  # what is wrong, and what follows
+        self._asked: dict[int, tuple[HealthSetup, PolicySubject, str]] = {}
+        self._breached: dict[tuple[str, PolicySubject], bool] = {}  # of all at the last look
+        self._restarts = Counter[tuple[str, PolicySubject]]()
 
-    async def look(self, figures: Mapping[Thing, Figures]) -> None:
+    async def look(self, figures: Mapping[PolicySubject, Figures]) -> None:
         """At all of them, as they are now."""
-        asked, breached = dict[int, tuple[HealthSetup, Thing, str]](), dict[tuple[str, Thing], bool]()
+        asked, breached = (
+            dict[int, tuple[HealthSetup, PolicySubject, str]](),
+            dict[tuple[str, PolicySubject], bool](),
+        )
         for setup in self._agent.config.health:
             things = [each for each in figures if each.name in setup.policy.of]
             self._see(setup.policy, things, figures)
@@ -111,7 +114,9 @@ class HealthWatch:
             task = Task(number=number, node=self._agent.me, question=f"{what}. Shall it begin anew?")
             yield Open(task, partial(self._answer, number))
 
-    def _see(self, policy: Policy, things: Iterable[Thing], figures: Mapping[Thing, Figures]) -> None:
+    def _see(
+        self, policy: Policy, things: Iterable[PolicySubject], figures: Mapping[PolicySubject, Figures]
+    ) -> None:
         """These, and those that it knows and that aren't up: of them nothing is known now."""
         known = [thing for name, thing in self._records if name == policy.name]
         for thing in {*things, *known}:
@@ -119,7 +124,7 @@ class HealthWatch:
             now = seen(policy, record, figures.get(thing, Figures()), _now_ms())
             self._records[policy.name, thing] = now
 
-    def _tell(self, policy: Policy, thing: Thing, why: str, number: int | None) -> None:
+    def _tell(self, policy: Policy, thing: PolicySubject, why: str, number: int | None) -> None:
         """What is wrong, and what operators can do: each once. `number`: of the question to them."""
         key, then = (policy.name, thing), ""
         record = self._records[key]
@@ -134,13 +139,13 @@ class HealthWatch:
             text = f"{thing.name} on {thing.node}: {why} (health policy {policy.name}){then}"
             self._agent.tell(Kind.UNWELL, Severity.ALARM if gives_up else Severity.WARNING, text)
 
-    def _may_begin_anew(self, setup: HealthSetup, thing: Thing) -> bool:
+    def _may_begin_anew(self, setup: HealthSetup, thing: PolicySubject) -> bool:
         now, policy, record = datetime.now(UTC), setup.policy, self._records[setup.policy.name, thing]
         if any(each.include(now) for each in setup.spared) or self._spares(policy, thing):
             return False
         return is_due(policy, record, _now_ms()) and not is_hopeless(policy, record)
 
-    async def _begin_anew(self, setup: HealthSetup, thing: Thing, why: str) -> str:
+    async def _begin_anew(self, setup: HealthSetup, thing: PolicySubject, why: str) -> str:
         """Why it can't be; empty: it begins."""
         if trouble := await self._restart(setup.policy, thing):
             return trouble
@@ -184,7 +189,7 @@ class HierarchyHealth:
             found = {each: figures for each, figures in figures_here(self._agent) if each.name in hierarchies}
             await self._watch.look(found)
 
-    def _spares(self, policy: Policy, thing: Thing) -> bool:
+    def _spares(self, policy: Policy, thing: PolicySubject) -> bool:
         """Operators work on it, or it may just have come here for the same reason.
 
         Only the node that gave it away remembers that.
@@ -199,7 +204,7 @@ class HierarchyHealth:
         is_new = since_ms < policy.restart_every_ms
         return is_new or maintenance.of_hierarchy(node.state, thing.name) is not None
 
-    async def _begin_anew(self, policy: Policy, thing: Thing) -> str:
+    async def _begin_anew(self, policy: Policy, thing: PolicySubject) -> str:
         if policy.reaction is Reaction.SWITCH_OVER:
             return await self._switch_over(thing)
         node, at = self._agent.node, boottime_ms()
@@ -210,7 +215,7 @@ class HierarchyHealth:
         self._agent.feed(BeginningAnew(at, thing.name, f"by the health policy {policy.name}"))
         return ""
 
-    async def _switch_over(self, thing: Thing) -> str:
+    async def _switch_over(self, thing: PolicySubject) -> str:
         node = self._agent.node
         to = next_node(node.parts, thing.name, boottime_ms()) if node is not None else None
         if to is None:
@@ -219,7 +224,7 @@ class HierarchyHealth:
         return "" if answer.accepted else answer.text
 
 
-def figures_here(agent: Agent) -> Iterable[tuple[Thing, Figures]]:
+def figures_here(agent: Agent) -> Iterable[tuple[PolicySubject, Figures]]:
     """Of all that this node has in service."""
     for name, machine in agent.node.parts.machines.items() if agent.node is not None else ():
         if machine.life.arrived and machine.some_active:
@@ -229,7 +234,7 @@ def figures_here(agent: Agent) -> Iterable[tuple[Thing, Figures]]:
                 memory=agent.consumption.memory_percent(machine.spec),
                 answer_ms=agent.consumption.check_ms(machine.spec),
             )
-            yield Thing(name, agent.me), figures
+            yield PolicySubject(name, agent.me), figures
 
 
 def _now_ms() -> int:

@@ -20,7 +20,7 @@ from agent.core.enums import Quorum
 from agent.core.ids import FOREVER, Instant, later
 from agent.fencing import reach
 from agent.fencing.guard import Guard, GuardFailed
-from agent.fencing.reach import Reach
+from agent.fencing.reach import ResetScope
 from agent.fencing.watchdog import Watchdog, WatchdogFailed
 
 AGAIN_S = 5.0
@@ -105,7 +105,7 @@ class Lifeline:
         if found.wrong:
             self._troubles["reach"] = found.value
             self._tell(Kind.UNGUARDED, Severity.ALARM, found.value)
-        elif found is Reach.UNKNOWN:
+        elif found is ResetScope.UNKNOWN:
             _log.warning("%s", found.value)
 
     async def _start_guard(self) -> None:

@@ -52,7 +52,7 @@ class ResponderDuty:
             return None
 
 
-class Door:
+class ProbeServer:
     """Serves whoever connects."""
 
     def __init__(self, path: str | None) -> None:
@@ -116,7 +116,7 @@ def listen(duty: ResponderDuty) -> socket.socket:
 
 async def serve(duty: ResponderDuty, listener: socket.socket) -> None:
     """Serve until killed."""
-    door = Door(duty.path)
+    door = ProbeServer(duty.path)
     server = await asyncio.start_server(door.serve, sock=listener, limit=LONGEST_REQUEST, backlog=_WAITING)
     await server.serve_forever()
 

@@ -19,7 +19,7 @@ from agent.config.errors import BadParameter
 from agent.config.hostports import HostPort
 from agent.core.model import Thing
 from recovery_kits.contract import Check, Finding, Kit, Tools
-from recovery_kits.link.targets import Target
+from recovery_kits.link.targets import LinkTarget
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,7 +52,7 @@ class LinkKit(Kit[LinkParameters]):
     def __init__(self, parameters: LinkParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
         self._mark = tools.site.runtime_dir / self.kind / tools.tag
-        self._targets = [Target(each) for each in parameters.reach]
+        self._targets = [LinkTarget(each) for each in parameters.reach]
 
     @classmethod
     def can_recover(cls, parameters: LinkParameters) -> bool:  # noqa: ARG003

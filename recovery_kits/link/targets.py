@@ -18,7 +18,7 @@ CONNECT_S = 1.0
 LOOK_UP_S = 1.0
 
 
-class Target:
+class LinkTarget:
     """One port. It remembers a name's last address: the name service may be at the dead end, too."""
 
     def __init__(self, at: HostPort) -> None:

@@ -1,6 +1,6 @@
 """Which copies are whole, told to the voters from one place.
 
-Keeps: at most one set of nodes is being agreed on, the newest; a copy is `Counted.NO` only when a set
+Keeps: at most one set of nodes is being agreed on, the newest; a copy is `Usable.NO` only when a set
 without it was agreed on after the last set with it had been told.
 """
 
@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 
 from recovery_kits.contract import NotAgreed, Replicas
-from recovery_kits.mirror.legs import Counted
+from recovery_kits.mirror.legs import Usable
 
 _AGAIN_S = 0.5  # after a refusal
 
@@ -27,11 +27,11 @@ class AgreedCopies:
         self._changed = asyncio.Event()
         self.why = ""  # the voters can't be told
 
-    def counted(self, node: str) -> Counted:
+    def counted(self, node: str) -> Usable:
         """Whether this node's copy may be used later."""
         if self._agreed is None or self._wanted is None or (node in self._agreed) != (node in self._wanted):
-            return Counted.UNKNOWN
-        return Counted.YES if node in self._agreed else Counted.NO
+            return Usable.UNKNOWN
+        return Usable.YES if node in self._agreed else Usable.NO
 
     def listed(self, node: str) -> bool:
         """Whether the voters' last word, as it is known here, counts this node's copy."""

@@ -18,7 +18,7 @@ from recovery_kits.mirror.copies import AgreedCopies
 from recovery_kits.mirror.copy_queue import CopyQueue, Queued
 from recovery_kits.mirror.lag import Lag
 from recovery_kits.mirror.leg_health import POLL_S, LegHealth
-from recovery_kits.mirror.legs import Counted, Facts, Member, Retry, Step, decide, member_of, patience_ms
+from recovery_kits.mirror.legs import Facts, LegStep, Member, Retry, Usable, decide, member_of, patience_ms
 from recovery_kits.mirror.link import Link
 from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.md.chunks import Chunks
@@ -97,7 +97,7 @@ class Keeper:
         self.member = self._lag.look(said, now, counts=self.whole)
         if self.link.dead and self.member is not Member.ABSENT and self._lag.possible:
             self.afresh = True  # its relay has ended, and with it what was on its way
-        excluded = self._hands.copies.counted(self.node) is Counted.NO
+        excluded = self._hands.copies.counted(self.node) is Usable.NO
         self._health.look(now, self.link, whole=self.member is Member.IN_SYNC, excluded=excluded)
         self._follow_copy(now, state)
         self._follow_queue()
@@ -110,22 +110,22 @@ class Keeper:
     async def step(self) -> bool:
         """Do what comes next for it; whether that has changed anything."""
         match decide(self._facts(), self._health.dead_after_ms):
-            case Step.REST:
+            case LegStep.REST:
                 return False
-            case Step.EXCLUDE:
+            case LegStep.EXCLUDE:
                 return self._count(whole=False)
-            case Step.INCLUDE:
+            case LegStep.INCLUDE:
                 return False if self.whole else await self._try(self._include)
-            case Step.RECONNECT:
+            case LegStep.RECONNECT:
                 return await self._try(self._reconnect)
-            case Step.DETACH:
+            case LegStep.DETACH:
                 if self.member is Member.COPYING and self._health.ms:
                     self._copy_again.failed(self._hands.clock_ms())
                 detached = await self._try(self._detach)
                 if detached and self._health.too_slow_ms:
                     self._hold_off()
                 return detached
-            case Step.ATTACH:
+            case LegStep.ATTACH:
                 self._health.too_slow_ms = 0
                 return await self._try(self._attach)
 

@@ -35,7 +35,7 @@ def member_of(found: MemberState | None) -> Member:
     return Member.IN_SYNC if found.in_sync else Member.COPYING
 
 
-class Counted(Enum):
+class Usable(Enum):
     """Whether its copy may be used by whoever owns the hierarchy later."""
 
     NO = "no"  # agreed
@@ -43,7 +43,7 @@ class Counted(Enum):
     YES = "yes"  # agreed
 
 
-class Step(Enum):
+class LegStep(Enum):
     """What comes next for a leg."""
 
     REST = "rest"
@@ -59,7 +59,7 @@ class Facts:
     """What is seen of a leg."""
 
     member: Member
-    counted: Counted
+    counted: Usable
     connected: bool  # there is a network block device for it
     link_dead: bool  # the kernel has lost its connection
     troubled_ms: int  # for how long requests have waited or the link has been dead; 0: all is well
@@ -74,27 +74,27 @@ def patience_ms(member: Member, dead_after_ms: int) -> int:
     return dead_after_ms if member is Member.IN_SYNC else dead_after_ms // 2
 
 
-def decide(facts: Facts, dead_after_ms: int) -> Step:
+def decide(facts: Facts, dead_after_ms: int) -> LegStep:
     """The next step for a leg that shall not hold writes up for longer than `dead_after_ms`."""
     if facts.member is Member.ABSENT:
         return _absent(facts)
     unwanted = facts.paused or facts.afresh or facts.slow
     hangs = facts.troubled_ms >= patience_ms(facts.member, dead_after_ms)
     if unwanted or facts.member is Member.FAULTY or hangs:
-        return Step.DETACH if facts.counted is Counted.NO else Step.EXCLUDE
+        return LegStep.DETACH if facts.counted is Usable.NO else LegStep.EXCLUDE
     if facts.troubled_ms > 0:
-        return Step.RECONNECT if facts.link_dead and facts.may_try else Step.REST
+        return LegStep.RECONNECT if facts.link_dead and facts.may_try else LegStep.REST
     if facts.member is Member.COPYING:
-        return Step.REST if facts.counted is Counted.NO else Step.EXCLUDE
-    return Step.REST if facts.counted is Counted.YES else Step.INCLUDE
+        return LegStep.REST if facts.counted is Usable.NO else LegStep.EXCLUDE
+    return LegStep.REST if facts.counted is Usable.YES else LegStep.INCLUDE
 
 
-def _absent(facts: Facts) -> Step:
-    if facts.counted is not Counted.NO:
-        return Step.EXCLUDE
+def _absent(facts: Facts) -> LegStep:
+    if facts.counted is not Usable.NO:
+        return LegStep.EXCLUDE
     if facts.connected:
-        return Step.DETACH
-    return Step.ATTACH if facts.may_try and not facts.paused else Step.REST
+        return LegStep.DETACH
+    return LegStep.ATTACH if facts.may_try and not facts.paused else LegStep.REST
 
 
 class Retry:

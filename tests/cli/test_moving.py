@@ -10,7 +10,7 @@ from msgspec import structs
 
 from agent.api.reports import AnswerReport, HierarchyView, ResourceOnNode, WaitView
 from agent.cli import waiting
-from agent.cli.waiting import Goal, Look, in_service_on, out_of_service, recovered
+from agent.cli.waiting import Goal, Observation, in_service_on, out_of_service, recovered
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService, Confirm, Recover, TakeOutOfService
 from tests.api.example_reports import hierarchy, resources, status
@@ -49,51 +49,55 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("goal", "view", "look"),
     [
-        (in_service_on("db-02"), THERE, Look(reached=True)),
-        (in_service_on("db-02"), HERE, Look()),
-        (in_service_on("db-02"), MOVING, Look()),
+        (in_service_on("db-02"), THERE, Observation(reached=True)),
+        (in_service_on("db-02"), HERE, Observation()),
+        (in_service_on("db-02"), MOVING, Observation()),
         (
             in_service_on("db-02"),
             hierarchy(why_not=("", "cyde_5_0 failed")),
-            Look(hopeless="db-02 can't run it: cyde_5_0 failed"),
+            Observation(hopeless="db-02 can't run it: cyde_5_0 failed"),
         ),
-        (in_service_on(None), HERE, Look(reached=True)),
-        (in_service_on(None), THERE, Look(reached=True)),
-        (in_service_on(None), HELD, Look()),
-        (in_service_on(None), BROKEN, Look(hopeless="cyde_5_0 failed on db-01: exited with 1")),
-        (in_service_on(None), hierarchy(phases=("starting", "stopped"), tree=resources(MENDING)), Look()),
+        (in_service_on(None), HERE, Observation(reached=True)),
+        (in_service_on(None), THERE, Observation(reached=True)),
+        (in_service_on(None), HELD, Observation()),
+        (in_service_on(None), BROKEN, Observation(hopeless="cyde_5_0 failed on db-01: exited with 1")),
+        (
+            in_service_on(None),
+            hierarchy(phases=("starting", "stopped"), tree=resources(MENDING)),
+            Observation(),
+        ),
         (
             in_service_on(None),
             NOWHERE,
-            Look(hopeless="db-01 can't run it: cyde_5_0 failed; db-02 can't run it: in maintenance"),
+            Observation(hopeless="db-01 can't run it: cyde_5_0 failed; db-02 can't run it: in maintenance"),
         ),
         (
             in_service_on("db-02"),
             STUCK,
-            Look(hopeless="a resource can't be stopped on db-01"),
+            Observation(hopeless="a resource can't be stopped on db-01"),
         ),
-        (out_of_service, HELD, Look(reached=True)),
-        (out_of_service, hierarchy(None, ("stopped", "unknown"), held=True), Look(reached=True)),
-        (out_of_service, hierarchy(None, ("stopping", "stopped"), held=True), Look()),
-        (out_of_service, HERE, Look()),
-        (out_of_service, STUCK, Look(hopeless="a resource can't be stopped on db-01")),
-        (recovered("cyde_5_0"), HERE, Look(reached=True)),
-        (recovered("cyde_5_0"), THERE, Look(reached=True)),
-        (recovered("cyde_5_0"), HELD, Look(reached=True)),
-        (recovered("cyde_5_0"), hierarchy(tree=resources(MENDING)), Look()),
+        (out_of_service, HELD, Observation(reached=True)),
+        (out_of_service, hierarchy(None, ("stopped", "unknown"), held=True), Observation(reached=True)),
+        (out_of_service, hierarchy(None, ("stopping", "stopped"), held=True), Observation()),
+        (out_of_service, HERE, Observation()),
+        (out_of_service, STUCK, Observation(hopeless="a resource can't be stopped on db-01")),
+        (recovered("cyde_5_0"), HERE, Observation(reached=True)),
+        (recovered("cyde_5_0"), THERE, Observation(reached=True)),
+        (recovered("cyde_5_0"), HELD, Observation(reached=True)),
+        (recovered("cyde_5_0"), hierarchy(tree=resources(MENDING)), Observation()),
         (
             recovered("cyde_5_0"),
             hierarchy(tree=resources(OSF)),
-            Look(hopeless="cyde_5_0 failed on db-01: exited with 1"),
+            Observation(hopeless="cyde_5_0 failed on db-01: exited with 1"),
         ),
         (
             recovered("cyde_5_0"),
             NOWHERE,
-            Look(hopeless="db-01 can't run it: cyde_5_0 failed; db-02 can't run it: in maintenance"),
+            Observation(hopeless="db-01 can't run it: cyde_5_0 failed; db-02 can't run it: in maintenance"),
         ),
     ],
 )
-def test_a_look_tells_reached_from_hopeless(goal: Goal, view: HierarchyView, look: Look) -> None:
+def test_a_look_tells_reached_from_hopeless(goal: Goal, view: HierarchyView, look: Observation) -> None:
     assert goal(view) == look
 
 

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 from agent.api import picture
-from agent.api.picture import Bar, Row
+from agent.api.picture import Bar, PictureRow
 
 PICTURE = Path(__file__).parents[2] / "docs" / "failover.svg"
 
 
-def rows(timeline: dict[str, Any]) -> list[Row]:
+def rows(timeline: dict[str, Any]) -> list[PictureRow]:
     """Those of a timeline as `kage timeline --json` has them, and the wait between its first two steps.
 
     That wait is the rest of the new owner's promise to the old one, which has made itself harmless by then.
@@ -30,7 +30,7 @@ def rows(timeline: dict[str, Any]) -> list[Row]:
         "length_ms": others[0]["start_ms"] - silent_ms,
     }
     steps = (silence, promise, *others)
-    return [Row(each["name"], (Bar(each["start_ms"], each["length_ms"]),)) for each in steps]
+    return [PictureRow(each["name"], (Bar(each["start_ms"], each["length_ms"]),)) for each in steps]
 
 
 def draw(figures: dict[str, Any]) -> str:

@@ -10,7 +10,7 @@ from typing import Any
 
 from agent.config.load import parse
 from agent.config.model import Config
-from agent.doctor.cloud import Cloud, Instance, PathInterface, Rule, SecurityGroup, SubnetsTable
+from agent.doctor.cloud import Cloud, Instance, PathInterface, SecurityGroup, SecurityGroupRule, SubnetsTable
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict
 from recovery_kits.registry import kits
 
@@ -38,7 +38,9 @@ nodes = ["db-01", "db-02"]
 {resource}
 {tables}
 """
-ALL = Rule(protocol="-1", first=None, last=None, networks=(ip_network("0.0.0.0/0"),), groups=(), lists=())
+ALL = SecurityGroupRule(
+    protocol="-1", first=None, last=None, networks=(ip_network("0.0.0.0/0"),), groups=(), lists=()
+)
 
 
 def config(resource: str = ROUTE, settings: str = 'quorum = "none"', tables: str = "") -> Config:
@@ -47,16 +49,18 @@ def config(resource: str = ROUTE, settings: str = 'quorum = "none"', tables: str
     return parse(text, Path("cluster.toml"), kits())
 
 
-def rule(protocol: str, first: int | None, last: int | None, *networks: str, **more: Any) -> Rule:
+def rule(
+    protocol: str, first: int | None, last: int | None, *networks: str, **more: Any
+) -> SecurityGroupRule:
     """One rule of a security group."""
     ranges = tuple(map(ip_network, networks))
-    return Rule(
+    return SecurityGroupRule(
         protocol=protocol, first=first, last=last, networks=ranges, **{"groups": (), "lists": ()} | more
     )
 
 
 def group(
-    id_: str, incoming: Iterable[Rule] = (ALL,), outgoing: Iterable[Rule] = (ALL,)
+    id_: str, incoming: Iterable[SecurityGroupRule] = (ALL,), outgoing: Iterable[SecurityGroupRule] = (ALL,)
 ) -> dict[str, SecurityGroup]:
     """One security group."""
     return {id_: SecurityGroup(id=id_, incoming=tuple(incoming), outgoing=tuple(outgoing))}

@@ -13,7 +13,7 @@ from agent.console.passwords import written
 from agent.doctor import host, limits
 from agent.doctor.contract import DoctorOutcome, Untold
 from agent.doctor.host import File, Host, read_host
-from agent.fencing.reach import Reach
+from agent.fencing.reach import ResetScope
 from tests.doctor.clouds import ROUTE, config, problems
 
 WATCHDOG = "[watchdog]\n"
@@ -24,7 +24,7 @@ GOOD = Host(
         "/": File(owner=0, mode=0o40755),
     },
     last_means={"/proc/sysrq-trigger": True},
-    reach=Reach.ITSELF,
+    reach=ResetScope.ITSELF,
     watchdogs={"watchdog0": "Software Watchdog"},
     boot_modules=frozenset({"softdog"}),
     systemd_watchdog="",
@@ -65,8 +65,11 @@ def test_a_machine_where_all_is_well() -> None:
             replace(GOOD, last_means={"/proc/sysrq-trigger": False}),
             "/proc/sysrq-trigger can't be used: this node couldn't end itself",
         ),
-        (replace(GOOD, reach=Reach.HOST), Reach.HOST.value),
-        (replace(GOOD, reach=Reach.NOTHING, last_means={"/proc/sysrq-trigger": False}), Reach.NOTHING.value),
+        (replace(GOOD, reach=ResetScope.HOST), ResetScope.HOST.value),
+        (
+            replace(GOOD, reach=ResetScope.NOTHING, last_means={"/proc/sysrq-trigger": False}),
+            ResetScope.NOTHING.value,
+        ),
         (
             replace(GOOD, boot_modules=frozenset()),
             "watchdog0 is a softdog device, and softdog isn't loaded at the next boot",
@@ -81,7 +84,7 @@ def test_what_is_amiss_is_named(changed: Host, text: str) -> None:
 def test_what_cannot_be_told_is_unknown() -> None:
     ((outcome, text),) = found(replace(GOOD, watchdogs={}))
     assert (outcome, text) == (DoctorOutcome.UNKNOWN, "/sys/class/watchdog doesn't list watchdog0")
-    ((outcome, text),) = found(replace(GOOD, reach=Reach.UNKNOWN))
+    ((outcome, text),) = found(replace(GOOD, reach=ResetScope.UNKNOWN))
     assert outcome is DoctorOutcome.UNKNOWN
     assert text.startswith("it is unknown whether this is a container")
     with pytest.raises(Untold):

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.doctor.cloud import Rule
+from agent.doctor.cloud import SecurityGroupRule
 from agent.doctor.contract import DoctorOutcome
 from agent.doctor.networks import needs, security_groups
 from tests.doctor.clouds import ALL, GOOD, MIRROR, config, group, problems, rule
@@ -14,7 +14,9 @@ from tests.doctor.clouds import ALL, GOOD, MIRROR, config, group, problems, rule
 OWN = (rule("udp", 7400, 7400, "10.0.0.0/16"), rule("tcp", 7000, 8000, "10.0.3.4/32"))
 
 
-def found(incoming: tuple[Rule, ...], outgoing: tuple[Rule, ...] = (ALL,)) -> list[str]:
+def found(
+    incoming: tuple[SecurityGroupRule, ...], outgoing: tuple[SecurityGroupRule, ...] = (ALL,)
+) -> list[str]:
     """What db-02's group stops, its node's name left out."""
     cloud = replace(GOOD, groups=group("sg-1") | group("sg-2", incoming, outgoing))
     return [each.text for each in problems(security_groups(config(), cloud))]
@@ -45,7 +47,7 @@ def test_a_rule_may_name_the_group_of_the_other_node() -> None:
         (*OWN[1:], rule("udp", 7400, 7400, "10.0.6.0/24")),
     ],
 )
-def test_heartbeats_that_do_not_come_in_are_found(incoming: tuple[Rule, ...]) -> None:
+def test_heartbeats_that_do_not_come_in_are_found(incoming: tuple[SecurityGroupRule, ...]) -> None:
     (text,) = found(incoming)
     assert text == (
         "heartbeats (UDP 7400) from db-01 to db-02 on eni-0: no security group allows them into eni-2"

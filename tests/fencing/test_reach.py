@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from agent.fencing.reach import FIRST, Reach, reach
+from agent.fencing.reach import FIRST, ResetScope, reach
 from tests.machines.machine import PROJECT
 
 OTHER = 0xF0000123  # the kernel numbers later namespaces from 0xF0000000
@@ -17,20 +17,25 @@ OTHER = 0xF0000123  # the kernel numbers later namespaces from 0xF0000000
 @pytest.mark.parametrize(
     ("namespace", "has_command", "sysrq_usable", "found"),
     [
-        (FIRST, False, True, Reach.ITSELF),
-        (FIRST, False, False, Reach.ITSELF),  # no container's doing: `last-means` of kage doctor tells it
-        (FIRST, True, True, Reach.ITSELF),
-        (OTHER, True, True, Reach.ITSELF),
-        (OTHER, True, False, Reach.ITSELF),
-        (OTHER, False, True, Reach.HOST),
-        (OTHER, False, False, Reach.NOTHING),
-        (None, True, True, Reach.ITSELF),
-        (None, False, True, Reach.UNKNOWN),
-        (None, False, False, Reach.UNKNOWN),
+        (FIRST, False, True, ResetScope.ITSELF),
+        (
+            FIRST,
+            False,
+            False,
+            ResetScope.ITSELF,
+        ),  # no container's doing: `last-means` of kage doctor tells it
+        (FIRST, True, True, ResetScope.ITSELF),
+        (OTHER, True, True, ResetScope.ITSELF),
+        (OTHER, True, False, ResetScope.ITSELF),
+        (OTHER, False, True, ResetScope.HOST),
+        (OTHER, False, False, ResetScope.NOTHING),
+        (None, True, True, ResetScope.ITSELF),
+        (None, False, True, ResetScope.UNKNOWN),
+        (None, False, False, ResetScope.UNKNOWN),
     ],
 )
 def test_what_goes_down_with_a_node(
-    *, namespace: int | None, has_command: bool, sysrq_usable: bool, found: Reach
+    *, namespace: int | None, has_command: bool, sysrq_usable: bool, found: ResetScope
 ) -> None:
     assert reach(namespace, has_command=has_command, sysrq_usable=sysrq_usable) is found
 

@@ -24,7 +24,7 @@ from agent.config.notify import (
 )
 from agent.core.effects import Severity
 from agent.notify.aws import SesMail, Topic
-from agent.notify.cloudwatch import CloudWatch, Figures
+from agent.notify.cloudwatch import CloudWatch, NodeFigures
 from agent.notify.contract import NotSent
 from agent.notify.meter import Meter
 from agent.notify.opening import Sessions, open_destination
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from mypy_boto3_cloudwatch import CloudWatchClient
     from mypy_boto3_ses import SESClient
 
-FIGURES = Figures(nodes_alive=2, in_service={"garoon": True, "mail": False})
+FIGURES = NodeFigures(nodes_alive=2, in_service={"garoon": True, "mail": False})
 ABSENT = f"arn:aws:sns:{REGION}:123456789012:none"
 
 
@@ -200,7 +200,7 @@ async def test_notices_are_counted_until_a_put_has_worked(
         cloudwatch = CloudWatch(CloudWatchParameters(), "shop", "db-01", aws)
         put = cloudwatch.put
 
-        async def counted(notices: int, figures: Figures | None = None) -> None:
+        async def counted(notices: int, figures: NodeFigures | None = None) -> None:
             await put(notices, figures)
             puts.append(notices)
 

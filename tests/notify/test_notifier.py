@@ -11,7 +11,7 @@ from pathlib import Path
 
 from agent.config.model import Config
 from agent.core.effects import Kind, Severity
-from agent.notify.cloudwatch import Figures
+from agent.notify.cloudwatch import NodeFigures
 from agent.notify.notifier import Notifier
 from agent.runtime.agent import Agent
 from agent.runtime.figures import figures
@@ -59,7 +59,9 @@ async def notifying(home: Path, config: Config) -> AsyncIterator[tuple[Notifier,
     def tell(kind: Kind, severity: Severity, text: str) -> None:
         log.add(notice(text, kind=kind, severity=severity))
 
-    notifier = Notifier(ME, config, log, directory=home / "notify", figures=lambda: Figures(1, {}), tell=tell)
+    notifier = Notifier(
+        ME, config, log, directory=home / "notify", figures=lambda: NodeFigures(1, {}), tell=tell
+    )
     log.on_add = notifier.wake
     task = asyncio.create_task(notifier.run())
     try:
@@ -183,7 +185,7 @@ async def test_a_running_agent_tells_and_reloads_without_a_restart(tmp_path: Pat
     agent: Agent = make_agent(tmp_path, read_config(write_config(tmp_path, more=ops)))
     async with running(agent):
         await until(lambda: "in service here" in got(tmp_path, "ops"))
-        assert figures(agent.node) == Figures(nodes_alive=1, in_service={"app": True})
+        assert figures(agent.node) == NodeFigures(nodes_alive=1, in_service={"app": True})
         write_config(tmp_path, more=ops + more, port=agent.config.paths[0].port)
         assert (await Reloader(agent).reload()).accepted
         await until((tmp_path / "state" / "notify" / "more.position").exists)
@@ -196,4 +198,4 @@ async def test_a_running_agent_tells_and_reloads_without_a_restart(tmp_path: Pat
 
 
 def test_a_node_that_has_not_begun_sees_itself() -> None:
-    assert figures(None) == Figures(nodes_alive=1, in_service={})
+    assert figures(None) == NodeFigures(nodes_alive=1, in_service={})

@@ -27,11 +27,11 @@ from agent.pools.health import (
 )
 from agent.runtime import health
 from agent.runtime.agent import Agent
-from agent.runtime.health import HealthWatch, Thing
+from agent.runtime.health import HealthWatch, PolicySubject
 
 SHOP, AT_MS, HOUR_MS = HierarchyId("shop"), 10**12, 3_600_000
 LEAK = Policy(name="leak", of=(SHOP,), memory_above=85, lasting_ms=300_000)
-THING = Thing(SHOP, NodeId("app-01"))
+THING = PolicySubject(SHOP, NodeId("app-01"))
 
 
 def test_memory_breaches_a_policy_only_when_it_lasts() -> None:
@@ -112,7 +112,7 @@ class Watched:
     ) -> None:
         policy = policy or Policy(name="old", of=(SHOP,), older_than_ms=HOUR_MS, mode=mode)
         setup = HealthSetup(policy, (parse_hours(spares),) if spares else ())
-        self.told, self.begun, self.now_ms, self.spares = list[str](), list[Thing](), AT_MS, False
+        self.told, self.begun, self.now_ms, self.spares = list[str](), list[PolicySubject](), AT_MS, False
         self.alarms = list[str]()
         agent = SimpleNamespace(me="db-01", config=SimpleNamespace(health=(setup,)), tell=self._tell)
         self.watch = HealthWatch(cast(Agent, agent), self._begin, lambda *_: self.spares)
@@ -124,7 +124,7 @@ class Watched:
             self.alarms.append(text)
         self.told.append(text)
 
-    async def _begin(self, _policy: Policy, thing: Thing) -> str:
+    async def _begin(self, _policy: Policy, thing: PolicySubject) -> str:
         self.begun.append(thing)
         return ""
 

@@ -10,7 +10,7 @@ import pytest
 from agent.core.effects import Kind, Severity
 from agent.core.ids import FOREVER, Instant
 from agent.fencing import reach
-from agent.fencing.reach import Reach
+from agent.fencing.reach import ResetScope
 from agent.runtime.clock import boottime_ms
 from agent.runtime.lifeline import Lifeline
 from tests.runtime.inside import read_config, write_config
@@ -49,7 +49,12 @@ async def test_a_node_that_would_take_its_machine_along_says_so_when_it_starts(
 ) -> None:
     said = list[tuple[Kind, Severity, str]]()
     config = read_config(write_config(tmp_path))
-    for found, alarms in {Reach.HOST: 1, Reach.NOTHING: 1, Reach.ITSELF: 0, Reach.UNKNOWN: 0}.items():
+    for found, alarms in {
+        ResetScope.HOST: 1,
+        ResetScope.NOTHING: 1,
+        ResetScope.ITSELF: 0,
+        ResetScope.UNKNOWN: 0,
+    }.items():
         monkeypatch.setattr(reach, "look", lambda setup, found=found: found)
         lifeline = Lifeline(config, tmp_path / "guard", boottime_ms, lambda *notice: said.append(notice))
         await lifeline.start()

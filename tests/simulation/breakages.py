@@ -326,7 +326,7 @@ def a_stopped_agents_services_are_taken_over() -> list[Patch]:
     def regardless(newest: Register, claim: Claim, me: NodeId) -> str:
         return forbidden(replace(newest, unattended=False), claim, me)
 
-    def soon(view: placement.View) -> Wait | None:
+    def soon(view: placement.PlacementView) -> Wait | None:
         lost = PeerStanding.LOST if view.owner_standing is PeerStanding.LEFT else view.owner_standing
         unaware = replace(view, register=replace(view.register, unattended=False), owner_standing=lost)
         return why_not_ours(unaware)

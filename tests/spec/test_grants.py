@@ -54,7 +54,7 @@ class SlowVoter:
         if candidate == self.candidate and gave_up < self.term:
             self.bind(at)
 
-    def released(self, candidate: NodeId, gave_up: int, at: int) -> None:
+    def candidate_gave_up(self, candidate: NodeId, gave_up: int, at: int) -> None:
         if candidate == self.candidate and gave_up >= self.term:
             self.bound = {each for each in self.bound if each < at}
 
@@ -92,7 +92,7 @@ def test_a_lease_holds_exactly_while_more_than_half_grant_it(
 
 STEPS = some.lists(
     some.tuples(
-        some.sampled_from(["heard", "released", "asked"]),
+        some.sampled_from(["heard", "gave up", "asked"]),
         some.sampled_from(NODES),
         some.integers(0, 6),  # a term
         some.integers(0, 15),  # milliseconds since the step before
@@ -113,9 +113,9 @@ def test_a_voter_votes_for_another_exactly_when_no_promise_binds_it(
         if what == "heard":
             voter.heard(node, term, Instant(at))
             slow.heard(node, term, at)
-        elif what == "released":
-            voter.released(node, term, Instant(at))
-            slow.released(node, term, at)
+        elif what == "gave up":
+            voter.candidate_gave_up(node, term, Instant(at))
+            slow.candidate_gave_up(node, term, at)
         elif slow.may_vote(node, term, at):
             assert voter.may_vote(node, term, Instant(at))
             serial += 1

@@ -21,6 +21,9 @@ the margin after that. The upper line shows the stages (`state.Stage`), the lowe
 core sees (`contract.Standing`). Beside its claim each node is a voter: bound to the candidate of its newest
 vote while it hears that one, and for a while after.
 
+An owner *releases* a hierarchy: the register then names no owner. A node *gives up* a term, whether it owned
+by it or lost the vote: its voters are then free.
+
 Why a majority is safe
 ----------------------
 A node may run a hierarchy only while a majority of voters have an unexpired grant to it (a lease by
@@ -43,7 +46,7 @@ it is enough that no voter ever has live grants to two nodes, as each node count
    counts it only with that very report at hand, and only for the heartbeat of its own that it
    echoes. A voter that is about to vote for another stops saying its old vote in the same step
    (the new one is said once it is durable).
-4. *Giving up is for good.* An owner that releases a term says so (`gave_up`), and that life of it
+4. *Giving up is for good.* An owner that gives a term up says so (`gave_up`), and that life of it
    never again counts a grant up to that term, so its voters are free at once. It says so when nothing
    runs by that term any more, no sooner. Losing a campaign is giving its term up. Another life of the
    owner binds its voters anew by its own heartbeats, and only those are counted.

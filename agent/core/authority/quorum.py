@@ -248,7 +248,7 @@ class QuorumBased(Authority):
             self._count(peer, echo.answers)
         for seat in self._seats.values():
             if (said := seat.said(peer)) is not None:
-                seat.voter.released(peer, said[1].gave_up, at)
+                seat.voter.candidate_gave_up(peer, said[1].gave_up, at)
                 effects += voting.grant(seat, peer, said[1].claims, at)
         return effects
 

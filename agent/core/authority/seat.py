@@ -172,7 +172,7 @@ class Seat:
         """Nothing runs here by any term that has ended: this node's voters are free, itself as well."""
         if self.may_run_yet:
             self.life.gave_up = self.life.ended
-            self.voter.released(self.table.me, self.life.gave_up, at)
+            self.voter.candidate_gave_up(self.table.me, self.life.gave_up, at)
 
     def withdraw(self, at: Instant, until_term: int = 0) -> None:
         """Both at once, for a claim by which nothing runs."""

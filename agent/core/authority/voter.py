@@ -42,7 +42,7 @@ class Voter:
         if candidate == self._life.vote.candidate and gave_up < self._life.vote.term:
             self._bind(candidate, at)
 
-    def released(self, candidate: NodeId, gave_up: int, at: Instant) -> None:
+    def candidate_gave_up(self, candidate: NodeId, gave_up: int, at: Instant) -> None:
         """The candidate never again counts a grant up to that term: a promise to it is over."""
         if candidate == self._life.vote.candidate and gave_up >= self._life.vote.term:
             self._life.bound_until = min(self._life.bound_until, at)

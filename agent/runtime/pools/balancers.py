@@ -32,7 +32,7 @@ from agent.pools.health import Figures
 from agent.pools.model import InstanceState, Worker
 from agent.pools.page import Page
 from agent.runtime.agent import Agent
-from agent.runtime.health import Thing
+from agent.runtime.health import PolicySubject
 from agent.runtime.pools.counts import Counts
 
 LEAVES_WITHIN_S = 60.0  # an instance whose clients don't end
@@ -89,7 +89,7 @@ class Balancers:
         self._looked = set[HierarchyId]()  # pools of which that is all
         self._leaving: dict[tuple[HierarchyId, NodeId], float] = {}  # since when an instance has to go
         self._up: dict[tuple[HierarchyId, NodeId], float] = {}  # since when it is
-        self._counts = defaultdict[Thing, Counts](Counts)
+        self._counts = defaultdict[PolicySubject, Counts](Counts)
         self._last: tuple[object, float] = None, float("-inf")  # what was told, and when
         self._named: tuple[Config, dict[tuple[HierarchyId, NodeId], set[str]]] = agent.config, {}
 
@@ -156,7 +156,7 @@ class Balancers:
         now = time.monotonic()
         return any(each.is_late for each in self._seen_of(name) if now - each.begun_at < NEW_FOR_S)
 
-    def counted(self, figures: Mapping[Thing, Figures]) -> dict[Thing, Figures]:
+    def counted(self, figures: Mapping[PolicySubject, Figures]) -> dict[PolicySubject, Figures]:
         """With what balancers know of these instances, where there are any."""
         served, now, found = {pool.name for pool, _ in self._balanced()}, time.monotonic(), dict(figures)
         for thing, each in figures.items():
@@ -281,7 +281,7 @@ class Balancers:
     def _count(self, name: HierarchyId, up: Iterable[NodeId], read: Mapping[_Balancer, _Details]) -> None:
         now = time.monotonic()
         for node in up:
-            names, counts = self._names(name, node), self._counts[Thing(name, node)]
+            names, counts = self._names(name, node), self._counts[PolicySubject(name, node)]
             for balancer, details in read.items():
                 for each in details.members:
                     if each.name in names:

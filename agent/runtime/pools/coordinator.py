@@ -39,7 +39,7 @@ from agent.pools.shown import Order, PoolShown, Watched
 from agent.pools.together import Together
 from agent.runtime.agent import Agent
 from agent.runtime.colleagues import Silent
-from agent.runtime.health import HealthWatch, Thing
+from agent.runtime.health import HealthWatch, PolicySubject
 from agent.runtime.pools.agreeing import Agreement
 from agent.runtime.pools.balancers import Balancers
 from agent.runtime.pools.everything import HIERARCHY_OUT, Everything
@@ -225,7 +225,7 @@ class Coordinator:
         look = rolling.Look(at_ms=view.at_ms, workers=view.workers, free=free_nodes(spec, page, view))
         return rolling.go_on(spec, page, look)
 
-    def _spares(self, _policy: Policy, thing: Thing) -> bool:
+    def _spares(self, _policy: Policy, thing: PolicySubject) -> bool:
         """Do operators want that instance left alone?"""
         spec = next((each for each in self._agent.config.pools if each.name == thing.name), None)
         if spec is None:  # a reload took it away meanwhile
@@ -233,7 +233,7 @@ class Coordinator:
         page = self._agreement.book.pools.get(thing.name, Page())
         return page.mode_at(spec, _now_ms()) is Mode.MANUAL or self._heard.worker(thing.node).resting
 
-    async def _begin_anew(self, _policy: Policy, thing: Thing) -> str:
+    async def _begin_anew(self, _policy: Policy, thing: PolicySubject) -> str:
         """One instance, as a rolling change does it: the others go on."""
         if all(each.name != thing.name for each in self._agent.config.pools):
             return f"there is no pool {thing.name} any more"

@@ -18,7 +18,7 @@ from agent.pools.page import Page
 from agent.pools.planner import Change
 from agent.runtime.agent import Agent
 from agent.runtime.colleagues import Silent
-from agent.runtime.health import Thing
+from agent.runtime.health import PolicySubject
 from agent.runtime.pools.wire import REPORT, UNREADABLE, Ran, WorkerReport
 
 ASK_S = 0.5  # a worker that lives answers within milliseconds
@@ -106,11 +106,11 @@ class Heard:
         """Of the books that workers have followed: whoever plans has to go on from there."""
         return max((said.report.number for said in self._reports.values()), default=0)
 
-    def figures(self) -> dict[Thing, Figures]:
+    def figures(self) -> dict[PolicySubject, Figures]:
         """Of all instances that are up."""
         reports = [each for node in self._agent.config.guests if (each := self.report(node)) is not None]
         return {
-            Thing(spec.name, NodeId(each.node)): Figures(
+            PolicySubject(spec.name, NodeId(each.node)): Figures(
                 age_ms=each.ages_ms.get(spec.name),
                 memory=each.memory.get(spec.name),
                 answer_ms=each.answers_ms.get(spec.name),

@@ -8,10 +8,10 @@ import ssl
 from recovery_kits.mirror.nbd.negotiation import Found, agree, ask_for_tls, greet
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire, dialling, end_soon
-from recovery_kits.mirror.relay.order import Order, RelayCredentials
+from recovery_kits.mirror.relay.order import RelayCredentials, RelayOrder
 
 
-async def dial(order: Order) -> tuple[Wire, Found]:
+async def dial(order: RelayOrder) -> tuple[Wire, Found]:
     """Connect, and agree on the export. Raises NbdError."""
     wire = dialling(order.address, order.port, order.export, order.limit_s)
     try:

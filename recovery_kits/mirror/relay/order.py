@@ -38,7 +38,7 @@ class Behindhand:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Order:
+class RelayOrder:
     """Where to connect to, and how."""
 
     address: str
@@ -55,7 +55,7 @@ class Order:
         return json.dumps(asdict(self)).encode() + b"\n"
 
     @classmethod
-    def of(cls, line: bytes) -> Order:
+    def of(cls, line: bytes) -> RelayOrder:
         """As it was told."""
         told = json.loads(line)
         shown, behind = told.pop("credentials"), told.pop("behind")

@@ -15,7 +15,7 @@ from recovery_kits.mirror.relay.backlog import Bound, WriteRecord
 from recovery_kits.mirror.relay.behind import Behind
 from recovery_kits.mirror.relay.carrying import carry
 from recovery_kits.mirror.relay.dial import dial
-from recovery_kits.mirror.relay.order import LINE_BYTES, Behindhand, Order, answer
+from recovery_kits.mirror.relay.order import LINE_BYTES, Behindhand, RelayOrder, answer
 
 
 def main(sock: socket.socket, name: str) -> None:
@@ -37,7 +37,7 @@ def relay(sock: socket.socket, name: str) -> str:
     line = _told(sock)
     if not line.endswith(b"\n"):
         return "it was told nothing"
-    order = Order.of(line)
+    order = RelayOrder.of(line)
     try:
         target, found = asyncio.run(dial(order))
     except NbdError as error:

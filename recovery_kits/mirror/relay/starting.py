@@ -21,7 +21,7 @@ from recovery_kits.mirror import relay
 from recovery_kits.mirror.nbd.negotiation import Session
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire
-from recovery_kits.mirror.relay.order import LINE_BYTES, Behindhand, Order, RelayCredentials, answered
+from recovery_kits.mirror.relay.order import LINE_BYTES, Behindhand, RelayCredentials, RelayOrder, answered
 from recovery_kits.processes import FLAGS
 
 _PROGRAM = Path(relay.__file__).parent
@@ -91,7 +91,7 @@ class Relays:
 
         Raises NbdError, after `limit_s` and its start at the latest.
         """
-        order = Order(
+        order = RelayOrder(
             address=address,
             port=port,
             export=export,

@@ -30,7 +30,7 @@ from recovery_kits.mirror.nbd.wire import Wire
 from recovery_kits.mirror.relay.carrying import carry
 
 if TYPE_CHECKING:
-    from recovery_kits.mirror.server.listener import Export, Seat
+    from recovery_kits.mirror.server.listener import ClientSlot, Export
 
 _PROOF_S = 10.0  # until a client has proven itself
 _UNPROVEN = 64  # at a time
@@ -49,23 +49,23 @@ class Door:
         self._came = self._seated = 0  # how many clients have come, and the last one that may have the device
         self._seating = asyncio.Lock()
 
-    def serve(self, listeners: list[socket.socket], seat: Seat) -> None:
+    def serve(self, listeners: list[socket.socket], seat: ClientSlot) -> None:
         """Until killed, or an error that isn't one client's: the agent starts another one then."""
         asyncio.run(self._serve_or_end(listeners, seat))
 
-    async def _serve_or_end(self, listeners: list[socket.socket], seat: Seat) -> None:
+    async def _serve_or_end(self, listeners: list[socket.socket], seat: ClientSlot) -> None:
         try:
             await self._serve(listeners, seat)
         except BaseExceptionGroup as errors:
             syslog.syslog(f"{self._export.name}: its server ends: {errors.exceptions[0]!r}")
             os._exit(1)  # any other way waits for the client's thread, and nobody is let in meanwhile
 
-    async def _serve(self, listeners: list[socket.socket], seat: Seat) -> None:
+    async def _serve(self, listeners: list[socket.socket], seat: ClientSlot) -> None:
         async with asyncio.TaskGroup() as group:
             for listener in listeners:
                 group.create_task(self._accept(listener, seat, group))
 
-    async def _accept(self, listener: socket.socket, seat: Seat, group: asyncio.TaskGroup) -> None:
+    async def _accept(self, listener: socket.socket, seat: ClientSlot, group: asyncio.TaskGroup) -> None:
         while True:
             await asyncio.sleep(0)  # sock_accept gives no other task a turn while somebody waits
             try:
@@ -81,7 +81,7 @@ class Door:
             self._came += 1
             self._unproven.append(group.create_task(self._receive(client, self._came, seat)))
 
-    async def _receive(self, client: socket.socket, number: int, seat: Seat) -> None:
+    async def _receive(self, client: socket.socket, number: int, seat: ClientSlot) -> None:
         """One client, from its first word to its end."""
         wire, present = Wire(client, self._export.name, _PROOF_S), asyncio.current_task()
         try:
@@ -110,7 +110,7 @@ class Door:
                     await asyncio.to_thread(replace_file, Path(self._export.note), b"")
         return said
 
-    async def _seat(self, seat: Seat, number: int, said: bytes) -> socket.socket:
+    async def _seat(self, seat: ClientSlot, number: int, said: bytes) -> socket.socket:
         """The device's server, which has heard what this client said; raises NbdError or OSError."""
         ours, theirs = socket.socketpair()
         server, self._seated = Wire(ours, self._export.name, _PROOF_S), max(number, self._seated)
@@ -119,7 +119,7 @@ class Door:
             await introduce(server, said)
         return server.release()
 
-    async def _take(self, seat: Seat, number: int, client: socket.socket) -> None:
+    async def _take(self, seat: ClientSlot, number: int, client: socket.socket) -> None:
         """To its end, also when the client has given up: of two at a time one's server would be forgotten."""
         with client:
             async with self._seating:

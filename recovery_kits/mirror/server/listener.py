@@ -99,7 +99,7 @@ def main(directory: str, text: str) -> None:
     nowhere = os.open(os.devnull, os.O_RDWR)
     for standard in (0, 1, 2):
         os.dup2(nowhere, standard)
-    seat = Seat(export.name, server_command(program, directory, export))
+    seat = ClientSlot(export.name, server_command(program, directory, export))
     # Clients wait meanwhile: what TLS needs takes a busy machine longer to load than a start may take.
     serve = _door(export, directory) if export.tls or export.note else _in_the_clear(export)
     serve(listeners, seat)
@@ -119,7 +119,7 @@ def server_command(program: str, directory: str, export: Export) -> tuple[str, .
     )
 
 
-class Seat:
+class ClientSlot:
     """The device's one client; an ended server stays a zombie until the next one."""
 
     def __init__(self, name: str, command: tuple[str, ...]) -> None:
@@ -140,7 +140,7 @@ class Seat:
         self._server = subprocess.Popen(self._command, stdin=sock, stdout=sock)
 
 
-Serve = Callable[[list[socket.socket], Seat], None]  # until killed
+Serve = Callable[[list[socket.socket], ClientSlot], None]  # until killed
 
 
 def _door(export: Export, directory: str) -> Serve:
@@ -153,7 +153,7 @@ def _door(export: Export, directory: str) -> Serve:
 def _in_the_clear(export: Export) -> Serve:
     """For whoever comes from a peer's address."""
 
-    def serve(listeners: list[socket.socket], seat: Seat) -> None:
+    def serve(listeners: list[socket.socket], seat: ClientSlot) -> None:
         with selectors.DefaultSelector() as selector:
             for listener in listeners:
                 selector.register(listener, selectors.EVENT_READ, listener)

@@ -16,9 +16,9 @@ REQUEST = b"GET /health HTTP/1.1\r\nHost: lb\r\n\r\n"
 
 
 @asynccontextmanager
-async def serving() -> AsyncIterator[tuple[int, responder.Door]]:
+async def serving() -> AsyncIterator[tuple[int, responder.ProbeServer]]:
     """A door on this loop, and its port."""
-    door = responder.Door("/health")
+    door = responder.ProbeServer("/health")
     listener = responder.listen(ResponderDuty("127.0.0.1", 0, "/health"))
     server = await asyncio.start_server(door.serve, sock=listener, limit=LONGEST_REQUEST)
     async with server:

@@ -17,7 +17,7 @@ from agent.core.ids import Instant
 from recovery_kits.mirror.copies import AgreedCopies
 from recovery_kits.mirror.copy_queue import CopyQueue
 from recovery_kits.mirror.keeper import Hands, Keeper
-from recovery_kits.mirror.legs import Counted
+from recovery_kits.mirror.legs import Usable
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg, read_leg
 from recovery_kits.mirror.md.sysfs import ArrayState
@@ -230,5 +230,5 @@ async def healthy(world: World) -> AsyncIterator[None]:
     """In sync, and counted."""
     async with telling(world.copies):
         await world.live(3)
-        assert world.copies.counted("db-02") is Counted.YES
+        assert world.copies.counted("db-02") is Usable.YES
         yield

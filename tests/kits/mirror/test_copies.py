@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from recovery_kits.mirror.copies import AgreedCopies
-from recovery_kits.mirror.legs import Counted
+from recovery_kits.mirror.legs import Usable
 from tests.kits.mirror.voters import Voters, telling
 from tests.runtime.waiting import until
 
@@ -16,9 +16,9 @@ def quiet() -> None:
 
 def test_nothing_is_known_of_a_copy_before_the_voters_were_told() -> None:
     copies = AgreedCopies(Voters(), print, quiet)
-    assert copies.counted("b") is Counted.UNKNOWN
+    assert copies.counted("b") is Usable.UNKNOWN
     copies.whole({"a"})
-    assert copies.counted("b") is Counted.UNKNOWN
+    assert copies.counted("b") is Usable.UNKNOWN
 
 
 async def _dropped_and_back() -> None:
@@ -27,16 +27,16 @@ async def _dropped_and_back() -> None:
     async with telling(copies):
         voters.open.set()
         copies.whole({"a", "b"})
-        await until(lambda: copies.counted("b") is Counted.YES)
+        await until(lambda: copies.counted("b") is Usable.YES)
         voters.open.clear()
         copies.whole({"a"})
         await until(lambda: voters.asked[-1] == {"a"})
-        assert copies.counted("b") is Counted.UNKNOWN  # not before the voters say so
+        assert copies.counted("b") is Usable.UNKNOWN  # not before the voters say so
         voters.open.set()
-        await until(lambda: copies.counted("b") is Counted.NO)
+        await until(lambda: copies.counted("b") is Usable.NO)
         voters.open.clear()
         copies.whole({"a", "b"})
-        assert copies.counted("b") is Counted.UNKNOWN
+        assert copies.counted("b") is Usable.UNKNOWN
 
 
 def test_a_copy_stops_counting_only_when_that_is_agreed() -> None:
@@ -49,16 +49,16 @@ async def _superseded() -> None:
     async with telling(copies):
         voters.open.set()
         copies.whole({"a"})
-        await until(lambda: copies.counted("b") is Counted.NO)
+        await until(lambda: copies.counted("b") is Usable.NO)
         voters.open.clear()
         copies.whole({"a", "b"})
         await until(lambda: voters.asked[-1] == {"a", "b"})
         copies.whole({"a"})  # while the set with it is under way: the voters may count it
-        assert copies.counted("b") is Counted.UNKNOWN
+        assert copies.counted("b") is Usable.UNKNOWN
         await until(lambda: voters.asked[-1] == {"a"})
-        assert copies.counted("b") is Counted.UNKNOWN
+        assert copies.counted("b") is Usable.UNKNOWN
         voters.open.set()
-        await until(lambda: copies.counted("b") is Counted.NO)
+        await until(lambda: copies.counted("b") is Usable.NO)
         assert voters.agreed == [{"a"}, {"a"}]
 
 
@@ -74,10 +74,10 @@ async def _refused() -> None:
     async with telling(copies):
         copies.whole({"a"})
         await until(lambda: copies.why != "")
-        assert copies.counted("b") is Counted.UNKNOWN
+        assert copies.counted("b") is Usable.UNKNOWN
         await until(lambda: len(voters.asked) > 1)
         voters.refusals = 0
-        await until(lambda: copies.counted("b") is Counted.NO)
+        await until(lambda: copies.counted("b") is Usable.NO)
     assert said == ["can't say whose copies are whole: this node doesn't own app"]
     assert copies.why == ""
 
@@ -92,9 +92,9 @@ async def _of_none() -> None:
     voters.open.set()
     async with telling(copies):
         copies.whole({"a"})
-        await until(lambda: copies.counted("a") is Counted.YES)
+        await until(lambda: copies.counted("a") is Usable.YES)
         copies.whole(())
-        assert copies.counted("a") is Counted.YES
+        assert copies.counted("a") is Usable.YES
     assert voters.asked == [{"a"}]
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from agent.core.ids import Instant
 from recovery_kits.mirror.copy_queue import Queued
-from recovery_kits.mirror.legs import Counted, Member
+from recovery_kits.mirror.legs import Member, Usable
 from recovery_kits.mirror.md.leg import Leg
 from recovery_kits.mirror.md.recognition import Refused
 from tests.kits.mirror.keeper_world import PLACE, STEP_MS, World, healthy
@@ -32,7 +32,7 @@ async def test_a_leg_that_answers_nothing_is_detached_once_the_voters_agree(worl
         assert world.voters.asked[-1] == {"db-01"}
         assert world.done == []  # however long it takes them
         world.voters.open.set()
-        await until(lambda: world.copies.counted("db-02") is Counted.NO)
+        await until(lambda: world.copies.counted("db-02") is Usable.NO)
         await world.live(1)
         assert world.done == ["fail nbd0", "disconnect", "remove nbd0"]
 
@@ -55,7 +55,7 @@ async def test_a_dead_link_gets_another_connection_and_the_copy_goes_on_counting
         assert world.done == ["reconnect"]
         world.answered += 1
         await world.live(20)
-        assert world.copies.counted("db-02") is Counted.YES
+        assert world.copies.counted("db-02") is Usable.YES
 
 
 @on_loop
@@ -86,7 +86,7 @@ async def test_a_leg_that_was_used_meanwhile_is_detached_and_attached_anew(world
         assert world.done[:3] == ["fail nbd0", "disconnect", "remove nbd0"]
         await world.live(10)
         assert world.done[3:] == ["connect", "re-add nbd0"]
-        assert world.copies.counted("db-02") is Counted.NO  # while it is copied to
+        assert world.copies.counted("db-02") is Usable.NO  # while it is copied to
 
 
 @on_loop
@@ -97,10 +97,10 @@ async def test_a_copy_counts_again_when_md_says_that_it_is_whole(world: World) -
         await world.live(8)
         assert world.done == ["connect", "add nbd0"]
         assert world.keeper.details()["state"] == "copying"
-        assert world.copies.counted("db-02") is Counted.NO
+        assert world.copies.counted("db-02") is Usable.NO
         world.leg = {"slot": 1}
         await world.live(3)
-        assert world.copies.counted("db-02") is Counted.YES
+        assert world.copies.counted("db-02") is Usable.YES
         assert world.keeper.details()["state"] == "in-sync"
         assert world.keeper.last is not None
         assert world.keeper.last.kind == "full"
@@ -217,10 +217,10 @@ async def test_a_copy_counts_only_when_its_disk_notes_what_others_lack(world: Wo
         await world.live(5)
         world.leg, world.unshared = {"slot": 1}, 2
         await world.live(1)
-        assert world.copies.counted("db-02") is Counted.NO
+        assert world.copies.counted("db-02") is Usable.NO
         assert "hasn't noted 3 chunks" in world.keeper.details()["why"]
         await world.live(30)
-        assert world.copies.counted("db-02") is Counted.YES
+        assert world.copies.counted("db-02") is Usable.YES
         assert world.keeper.details()["why"] == ""
 
 
@@ -268,7 +268,7 @@ async def test_a_leg_that_answers_too_late_is_told_and_kept(world: World) -> Non
         assert 700 < world.keeper.slow_ms < 900
         assert world.keeper.details()["answer_ms"] == world.keeper.slow_ms
         assert world.done == []
-        assert world.copies.counted("db-02") is Counted.YES
+        assert world.copies.counted("db-02") is Usable.YES
         await answer(world, STEP_MS, 10_000)
         assert world.keeper.slow_ms == 0
 
@@ -287,7 +287,7 @@ async def test_a_leg_that_answers_too_late_is_done_without_for_a_while(strict: W
         await answer(strict, 800, 20_000)
         assert strict.done == []  # however long it takes the voters
         strict.voters.open.set()
-        await until(lambda: strict.copies.counted("db-02") is Counted.NO)
+        await until(lambda: strict.copies.counted("db-02") is Usable.NO)
         await strict.live(2)
         assert strict.done == ["fail nbd0", "disconnect", "remove nbd0"]
         await strict.live(20)
@@ -300,7 +300,7 @@ async def test_a_leg_that_answers_too_late_is_done_without_for_a_while(strict: W
         strict.busy_ms += 1 << 20  # copying kept it busy
         strict.answered += 1_000
         await strict.live(60)
-        assert strict.copies.counted("db-02") is Counted.YES  # judged by what it does as a copy
+        assert strict.copies.counted("db-02") is Usable.YES  # judged by what it does as a copy
 
 
 @on_loop
@@ -325,7 +325,7 @@ async def test_a_leg_is_not_done_without_where_this_nodes_disk_is_no_quicker(
         await answer(strict, 800, 30_000)
         assert strict.keeper.slow_ms == 0
         assert strict.done == []
-        assert strict.copies.counted("db-02") is Counted.YES
+        assert strict.copies.counted("db-02") is Usable.YES
 
 
 @on_loop

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from recovery_kits.mirror.legs import Counted
+from recovery_kits.mirror.legs import Usable
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.relay.backlog import LagReport
 from tests.kits.mirror.keeper_world import PLACE, STEP_MS, FakeSession, FakeUnsent, World, healthy
@@ -56,10 +56,10 @@ async def test_a_completed_copy_counts_when_its_relay_has_sent_what_it_had(world
         world.leg = {"slot": 1}
         world.unsent.told = LagReport(at_ms=world.now + STEP_MS, lag_bytes=4_096, lag_ms=STEP_MS * 2)
         await world.live(4)
-        assert world.copies.counted("db-02") is Counted.NO
+        assert world.copies.counted("db-02") is Usable.NO
         world.unsent.told = LagReport(at_ms=world.now, lag_bytes=4_096, lag_ms=STEP_MS)
         await world.live(3)
-        assert world.copies.counted("db-02") is Counted.YES
+        assert world.copies.counted("db-02") is Usable.YES
         assert world.keeper.details()["lag_bytes"] == 4_096
 
 
@@ -68,10 +68,10 @@ async def test_a_copy_completed_while_no_agent_ran_counts_no_earlier(world: Worl
     world.unsent.told = LagReport(at_ms=world.now, lag_bytes=4_096, lag_ms=STEP_MS)
     async with telling(world.copies):
         await world.live(5)
-        assert world.copies.counted("db-02") is Counted.NO
+        assert world.copies.counted("db-02") is Usable.NO
         world.unsent.told = LagReport(at_ms=world.now, lag_bytes=0, lag_ms=0)
         await world.live(3)
-        assert world.copies.counted("db-02") is Counted.YES
+        assert world.copies.counted("db-02") is Usable.YES
 
 
 @on_loop

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from agent.core.ids import Instant
-from recovery_kits.mirror.legs import Counted, Facts, Member, Retry, Step, decide
+from recovery_kits.mirror.legs import Facts, LegStep, Member, Retry, Usable, decide
 
 DEAD_AFTER_MS = 2_000
 
@@ -17,7 +17,7 @@ def facts(**different: Any) -> Facts:
     """A healthy leg, but for what is `different`."""
     healthy = {
         "member": Member.IN_SYNC,
-        "counted": Counted.YES,
+        "counted": Usable.YES,
         "connected": True,
         "link_dead": False,
         "troubled_ms": 0,
@@ -41,7 +41,7 @@ ALL = [
         slow=slow,
         may_try=may_try,
     )
-    for member, counted, troubled_ms in itertools.product(Member, Counted, (0, 100, 1_999, 2_000, 9_000))
+    for member, counted, troubled_ms in itertools.product(Member, Usable, (0, 100, 1_999, 2_000, 9_000))
     for connected, link_dead, paused, afresh, slow, may_try in itertools.product((True, False), repeat=6)
 ]
 
@@ -49,48 +49,48 @@ ALL = [
 @pytest.mark.parametrize(
     ("seen", "step"),
     [
-        (facts(), Step.REST),
-        (facts(counted=Counted.NO), Step.INCLUDE),
-        (facts(counted=Counted.UNKNOWN), Step.INCLUDE),
-        (facts(troubled_ms=500), Step.REST),  # slow, but connected
-        (facts(troubled_ms=500, link_dead=True), Step.RECONNECT),
-        (facts(troubled_ms=500, link_dead=True, may_try=False), Step.REST),
-        (facts(troubled_ms=2_000, link_dead=True), Step.EXCLUDE),
-        (facts(troubled_ms=2_000), Step.EXCLUDE),  # connected, and answers nothing
-        (facts(troubled_ms=2_000, counted=Counted.UNKNOWN), Step.EXCLUDE),
-        (facts(troubled_ms=2_000, counted=Counted.NO), Step.DETACH),
-        (facts(paused=True), Step.EXCLUDE),
-        (facts(paused=True, counted=Counted.NO), Step.DETACH),
-        (facts(afresh=True), Step.EXCLUDE),
-        (facts(afresh=True, counted=Counted.NO), Step.DETACH),
-        (facts(slow=True), Step.EXCLUDE),
-        (facts(slow=True, counted=Counted.NO), Step.DETACH),
-        (facts(member=Member.FAULTY), Step.EXCLUDE),
-        (facts(member=Member.FAULTY, counted=Counted.NO), Step.DETACH),
-        (facts(member=Member.COPYING, counted=Counted.NO), Step.REST),
-        (facts(member=Member.COPYING, counted=Counted.UNKNOWN), Step.EXCLUDE),
-        (facts(member=Member.COPYING, counted=Counted.NO, troubled_ms=999), Step.REST),
-        (facts(member=Member.COPYING, counted=Counted.NO, troubled_ms=1_000), Step.DETACH),
-        (facts(member=Member.ABSENT, counted=Counted.UNKNOWN), Step.EXCLUDE),
-        (facts(member=Member.ABSENT, counted=Counted.NO), Step.DETACH),  # a device that was left over
-        (facts(member=Member.ABSENT, counted=Counted.NO, connected=False), Step.ATTACH),
-        (facts(member=Member.ABSENT, counted=Counted.NO, connected=False, may_try=False), Step.REST),
-        (facts(member=Member.ABSENT, counted=Counted.NO, connected=False, paused=True), Step.REST),
+        (facts(), LegStep.REST),
+        (facts(counted=Usable.NO), LegStep.INCLUDE),
+        (facts(counted=Usable.UNKNOWN), LegStep.INCLUDE),
+        (facts(troubled_ms=500), LegStep.REST),  # slow, but connected
+        (facts(troubled_ms=500, link_dead=True), LegStep.RECONNECT),
+        (facts(troubled_ms=500, link_dead=True, may_try=False), LegStep.REST),
+        (facts(troubled_ms=2_000, link_dead=True), LegStep.EXCLUDE),
+        (facts(troubled_ms=2_000), LegStep.EXCLUDE),  # connected, and answers nothing
+        (facts(troubled_ms=2_000, counted=Usable.UNKNOWN), LegStep.EXCLUDE),
+        (facts(troubled_ms=2_000, counted=Usable.NO), LegStep.DETACH),
+        (facts(paused=True), LegStep.EXCLUDE),
+        (facts(paused=True, counted=Usable.NO), LegStep.DETACH),
+        (facts(afresh=True), LegStep.EXCLUDE),
+        (facts(afresh=True, counted=Usable.NO), LegStep.DETACH),
+        (facts(slow=True), LegStep.EXCLUDE),
+        (facts(slow=True, counted=Usable.NO), LegStep.DETACH),
+        (facts(member=Member.FAULTY), LegStep.EXCLUDE),
+        (facts(member=Member.FAULTY, counted=Usable.NO), LegStep.DETACH),
+        (facts(member=Member.COPYING, counted=Usable.NO), LegStep.REST),
+        (facts(member=Member.COPYING, counted=Usable.UNKNOWN), LegStep.EXCLUDE),
+        (facts(member=Member.COPYING, counted=Usable.NO, troubled_ms=999), LegStep.REST),
+        (facts(member=Member.COPYING, counted=Usable.NO, troubled_ms=1_000), LegStep.DETACH),
+        (facts(member=Member.ABSENT, counted=Usable.UNKNOWN), LegStep.EXCLUDE),
+        (facts(member=Member.ABSENT, counted=Usable.NO), LegStep.DETACH),  # a device that was left over
+        (facts(member=Member.ABSENT, counted=Usable.NO, connected=False), LegStep.ATTACH),
+        (facts(member=Member.ABSENT, counted=Usable.NO, connected=False, may_try=False), LegStep.REST),
+        (facts(member=Member.ABSENT, counted=Usable.NO, connected=False, paused=True), LegStep.REST),
     ],
 )
-def test_each_situation_has_its_step(seen: Facts, step: Step) -> None:
+def test_each_situation_has_its_step(seen: Facts, step: LegStep) -> None:
     assert decide(seen, DEAD_AFTER_MS) is step
 
 
-@pytest.mark.parametrize("step", [Step.DETACH, Step.ATTACH])
-def test_a_leg_is_touched_only_when_it_is_agreed_that_its_copy_does_not_count(step: Step) -> None:
+@pytest.mark.parametrize("step", [LegStep.DETACH, LegStep.ATTACH])
+def test_a_leg_is_touched_only_when_it_is_agreed_that_its_copy_does_not_count(step: LegStep) -> None:
     touched = [seen for seen in ALL if decide(seen, DEAD_AFTER_MS) is step]
     assert touched
-    assert {seen.counted for seen in touched} == {Counted.NO}
+    assert {seen.counted for seen in touched} == {Usable.NO}
 
 
 def test_a_copy_counts_only_while_md_says_that_it_is_in_sync_and_it_answers() -> None:
-    included = [seen for seen in ALL if decide(seen, DEAD_AFTER_MS) is Step.INCLUDE]
+    included = [seen for seen in ALL if decide(seen, DEAD_AFTER_MS) is LegStep.INCLUDE]
     assert {seen.member for seen in included} == {Member.IN_SYNC}
     assert {seen.troubled_ms for seen in included} == {0}
     assert not any(seen.paused or seen.afresh or seen.slow for seen in included)
@@ -98,7 +98,7 @@ def test_a_copy_counts_only_while_md_says_that_it_is_in_sync_and_it_answers() ->
 
 def test_no_leg_holds_writes_up_for_longer_than_dead_after() -> None:
     late = [seen for seen in ALL if seen.member is not Member.ABSENT and seen.troubled_ms >= DEAD_AFTER_MS]
-    assert {decide(seen, DEAD_AFTER_MS) for seen in late} == {Step.EXCLUDE, Step.DETACH}
+    assert {decide(seen, DEAD_AFTER_MS) for seen in late} == {LegStep.EXCLUDE, LegStep.DETACH}
 
 
 def test_tries_become_rarer_and_start_anew_after_one_that_worked() -> None:
