@@ -307,7 +307,7 @@ class AgentClient:
                 )
             case FileNotFoundError() | ConnectionRefusedError() if is_back_soon(self._path.parent):
                 return Unreachable(
-                    f"the agent of {self._path.parent} restarts, to take up a new configuration",
+                    f"the agent of {self._path.parent} is restarting to load a new configuration",
                     "applications keep running; try again in a moment",
                 )
             case FileNotFoundError() | ConnectionRefusedError() | NotADirectoryError():

@@ -65,7 +65,7 @@ class ConfigEndpoints:
             async with asyncio.timeout(APPLIED_WITHIN_S):
                 return to_json(await self._agent.plan_config(wanted.text, wanted.name))
         except LookupError as error:
-            raise HttpError(504, str(error), "`kage nodes` shows how each node stands") from None
+            raise HttpError(504, str(error), "`kage nodes` shows the state of each node") from None
 
     async def versions(self, _request: Request) -> Response:
         """What was in force here."""

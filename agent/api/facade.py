@@ -156,7 +156,7 @@ class Facade:
             except Silent as silent:
                 return str(silent)
             except TimeoutError:
-                return f"nothing was found out within {ANSWER_WITHIN_S:g} s"
+                return f"no result within {ANSWER_WITHIN_S:g} s"
 
         nodes = [NodeId(each.name) for each in status.nodes if not each.witness]
         told = dict(zip(nodes, await asyncio.gather(*map(ask, nodes)), strict=True))

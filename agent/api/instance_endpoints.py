@@ -48,7 +48,7 @@ class InstanceEndpoints:
         """Start, stop, or say who decides."""
         said = decode(await read_body(request), OrderBody, 'send {"do": "start"} or {"do": "stop"}')
         if said.for_s is not None and not 0 < said.for_s <= LONGEST_S:
-            raise HttpError(400, "that lasts a year at most", "without for_s it lasts until the next word")
+            raise HttpError(400, "that lasts a year at most", "without for_s it lasts until the next command")
         if not 0 <= said.settle_s <= LONGEST_S:
             raise HttpError(400, "settle_s is from 0 to a year", "a minute is usual")
         if (said.do == "mode") is (said.mode is None):
@@ -56,7 +56,7 @@ class InstanceEndpoints:
                 400, "`mode` belongs to a change of mode", 'send {"do": "mode", "mode": "manual"}'
             )
         if said.program and not self._believed:
-            raise HttpError(403, "the console can't have a program run", "kage pool roll --run, on a node")
+            raise HttpError(403, "the console may not run a program", "kage pool roll --run, on a node")
         name = request.path_params["name"]
         order = Order(pool=name, **msgspec.structs.asdict(said))
         return to_answer(await self._agent.order_pool(order))

@@ -42,7 +42,7 @@ class MaintenanceEndpoints:
         """Begin it, change it, or end it."""
         wanted = decode(await read_body(request), MaintenanceBody, 'send {"name": "NAME", "for_ms": 3600000}')
         if not 0 <= (wanted.for_ms or 0) <= LONGEST_MS:
-            raise HttpError(400, "maintenance lasts a year at most", "it can be begun anew at any time")
+            raise HttpError(400, "maintenance lasts a year at most", "it can be renewed at any time")
         told = [
             await self._agent.command(Maintain(word=each)) for each in _words(self._agent.status(), wanted)
         ]
@@ -54,7 +54,10 @@ def _words(status: StatusReport, wanted: MaintenanceBody) -> list[Maintenance]:
     """One for each thing that it is about; raises HttpError."""
     is_node = any(each.name == wanted.name for each in status.nodes)
     if is_node and wanted.stop:
-        hint = "kage maintenance on NAME --stop stops a hierarchy; on a node, --move gives away what it runs"
+        hint = (
+            "kage maintenance on NAME --stop stops a hierarchy; on a node, "
+            "--move moves its services to other nodes"
+        )
         raise HttpError(400, f"{wanted.name} is a node: it can be emptied, not stopped", hint)
     if wanted.move and not is_node:
         hint = "kage in-service NAME --node NODE moves a hierarchy"

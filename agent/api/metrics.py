@@ -40,7 +40,7 @@ METRICS = {
     "path_rtt_seconds": Metric("gauge", "Round-trip time of the newest answered heartbeat on a comm path."),
     "path_loss_ratio": Metric("gauge", "Lost heartbeats among the last hundred on a comm path, 0 to 1."),
     "heartbeats_sent_total": Metric("counter", "Heartbeats sent since the agent started."),
-    "heartbeats_heard_total": Metric("counter", "Heartbeats heard that counted, since the agent started."),
+    "heartbeats_heard_total": Metric("counter", "Valid heartbeats received since the agent started."),
     "dropped_total": Metric("counter", "Datagrams, frames and messages dropped since the agent started."),
     "arbiter_trouble": Metric("gauge", "1 while the arbiter is unavailable."),
     "hierarchy_owner": Metric("gauge", "1 for the node that owns a hierarchy, 0 for the others."),
@@ -54,21 +54,23 @@ METRICS = {
     "pool_waiting": Metric("gauge", "Requests that wait for a member of a load balancer's pool."),
     "pool_member_state": Metric("gauge", "1 for a member's state: up, down, closing, draining, drained."),
     "pool_member_requests": Metric("gauge", "Requests that a member is answering."),
-    "pool_member_requests_total": Metric("counter", "Requests that a member got since the balancer began."),
+    "pool_member_requests_total": Metric("counter", "Requests that a member got since the balancer started."),
     "pool_member_answer_seconds": Metric("gauge", "How long a member takes for an answer, on average."),
-    "class_requests_total": Metric("counter", "Requests of a class since the balancer was loaded anew."),
+    "class_requests_total": Metric("counter", "Requests of a class since the balancer was reloaded."),
     "class_refused_total": Metric("counter", "Requests of a class that were refused for a full queue."),
     "class_in_time_total": Metric("counter", "Requests of a class that were answered within its goal."),
     "instance_state": Metric("gauge", "1 for the state of a pool's instance on a node; where it is planned."),
     "instance_wanted": Metric("gauge", "1 for each node on which an instance of a pool belongs."),
     "instances_least": Metric("gauge", "How many instances of a pool run at least."),
-    "instances_load_ratio": Metric("gauge", "Load of a pool by what its instances can do, 0 to 1 and more."),
+    "instances_load_ratio": Metric(
+        "gauge", "Load of a pool as a share of its capacity; above 1 when overloaded."
+    ),
     "roll_left": Metric("gauge", "Nodes that a rolling change of a pool has yet to go through."),
     "roll_halted": Metric("gauge", "1 while a rolling change of a pool is halted."),
     "worker_cpu_ratio": Metric("gauge", "How busy a worker's processors are, 0 to 1."),
     "worker_memory_free_bytes": Metric("gauge", "Free memory of a worker."),
-    "health_breached": Metric("gauge", "1 while something is unwell by a health policy."),
-    "health_restarts_total": Metric("counter", "How often something was begun anew for a health policy."),
+    "health_breached": Metric("gauge", "1 while something breaches a health policy."),
+    "health_restarts_total": Metric("counter", "How often a health policy restarted something."),
     "mirror_in_sync": Metric("gauge", "1 for each node whose copy holds every acknowledged write."),
     "mirror_size_bytes": Metric("gauge", "Size of a mirror; on the source."),
     "mirror_leg_state": Metric("gauge", "1 for the state of a target's copy; on the source."),
@@ -79,7 +81,7 @@ METRICS = {
     "mirror_leg_rate_bytes_per_second": Metric("gauge", "How fast the copy under way is; on the source."),
     "mirror_leg_lag_bytes": Metric("gauge", "What a target's copy lacks; on the source."),
     "mirror_leg_lag_seconds": Metric(
-        "gauge", "For how long a target's copy hasn't been whole, or how far it is behind; on the source."
+        "gauge", "For how long a target's copy has been incomplete, or how far it is behind; on the source."
     ),
     "mirror_leg_stalled_seconds": Metric(
         "gauge", "For how long writes have waited for a target; on the source."

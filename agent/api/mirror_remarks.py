@@ -46,7 +46,7 @@ def _way_back(mirror: MirrorReport, way: Way) -> Iterator[str]:
     if not mirror.in_sync:
         create = f"choose the node that gets the first copy: kage mirror create {mirror.tag} NODE"
         create += f" --lose-writes-of {','.join(way.mend)}" if way.mend else ""
-        use = f"use a whole copy: {way.command}{dated}" if dated else create
+        use = f"use a complete copy: {way.command}{dated}" if dated else create
         unknown = f", but {' and '.join(way.mend)} can't be asked: first {first}" if first else ""
         lost = "; if that data is lost, " if first else "; "
         yield f"no copy is in sync yet{unknown}{lost}{use}"

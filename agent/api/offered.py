@@ -68,7 +68,7 @@ def _state(agent: AgentFacade, api: Endpoints) -> tuple[Operation, ...]:
     return (
         _ask("/v1/status", api.status, "the cluster as this node sees it", StatusReport),
         _ask("/v1/stream", api.stream, "server-sent events: status, event, beat", "text/event-stream"),
-        _ask("/v1/ready", within(api.ready), "are the standbys as good as the owner", list[ReadyView]),
+        _ask("/v1/ready", within(api.ready), "are the standbys ready to take over", list[ReadyView]),
         _ask("/v1/tasks", within(tasks.all), "questions that wait for an operator", TasksReport),
         _answer("/v1/tasks/{number}", within(tasks.answer), "answer a task", body=TaskAnswer, console=True),
         _ask("/v1/console", api.console, "how people sign in to the console", ConsoleReport),

@@ -54,7 +54,7 @@ class PlanEndpoints:
         try:
             return to_json(await self._agent.plan(wanted))
         except LookupError as error:
-            raise HttpError(504, str(error), "`kage nodes` shows how each node stands") from None
+            raise HttpError(504, str(error), "`kage nodes` shows the state of each node") from None
 
 
 def _checked(wanted: PlanWanted, status: StatusReport) -> PlanWanted:

@@ -92,7 +92,7 @@ class PoolEndpoints:
         answers = await asyncio.gather(*map(self._agent.command, asked))
         told = zip(asked, answers, strict=True)
         if refused := [f"{each.node}: {answer.text}" for each, answer in told if not answer.accepted]:
-            text = f"not done everywhere; say it again later: {'; '.join(refused)}"
+            text = f"not done on every node; repeat the command later: {'; '.join(refused)}"
             return to_answer(AnswerReport(accepted=False, text=text))
         return to_answer(answers[0])
 

@@ -26,7 +26,7 @@ def _standby(node: NodeId, on: HierarchyOnNode, name: str, told: Sequence[Standb
         shortfalls.append(ShortfallView(about=node, problem=why, remedy="kage status says what to do"))
     look = None if isinstance(told, str) else next((each for each in told if each.hierarchy == name), None)
     if look is None:
-        unknown = told if isinstance(told, str) else "it hasn't looked yet; ask again"
+        unknown = told if isinstance(told, str) else "it hasn't checked yet; try again"
         ready = False if shortfalls else None
         return StandbyView(node=node, ready=ready, why_unknown=unknown, shortfalls=shortfalls)
     shortfalls += [

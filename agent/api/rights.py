@@ -69,7 +69,7 @@ class Rights:
         if right is None or right.kind != "right":
             raise HttpError(403, "this needs an administrator's right", "sign in as administrator")
         if right.by_password and all(each.name != right.user for each in self._administrators()):
-            raise HttpError(403, f"{right.user} is no administrator any more", "sign in again")
+            raise HttpError(403, f"{right.user} is no longer an administrator", "sign in again")
 
     def _administrators(self) -> list[ConsoleUser]:
         web = self._agent.console().web

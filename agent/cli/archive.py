@@ -39,7 +39,7 @@ def unpack(
                 content = archive.extractfile(member)
                 found[member.name] = content.read() if content is not None else b""
     except (tarfile.TarError, EOFError, zlib.error) as error:
-        raise BadArchive(f"{path} is no archive, or damaged: {error}") from error
+        raise BadArchive(f"{path} is not an archive, or is damaged: {error}") from error
     if missing := sorted(set(names) - found.keys()):
         raise BadArchive(f"{path} is another archive: {', '.join(missing)} isn't in it")
     return found

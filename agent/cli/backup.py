@@ -41,7 +41,7 @@ def create(options: Namespace) -> int:
     except FileExistsError:
         complain(f"{file} exists already", "name another file; a backup is never overwritten")
         return exits.REFUSED
-    text = f"{file}: the configuration and the key of {config.cluster.name}; whoever can read it can join"
+    text = f"{file}: the configuration and the key of {config.cluster.name}; anyone who can read it can join"
     return _answer(options, AnswerReport(accepted=True, text=text))
 
 

@@ -33,7 +33,8 @@ def show_address(options: Namespace) -> int:
     port = ports[settings.node] if settings.web is None else settings.web.port
     if taken := strangers(HOST, port, (CONSOLE_USER,)):
         complain(
-            f"port {port} belongs to {taken[0]}, not to the console: an address would let him in as you",
+            f"port {port} belongs to {taken[0]}, not to the console: "
+            "that user could use the address to sign in as you",
             "end that program, then: systemctl restart kagemusha-console",
         )
         return exits.REFUSED
@@ -56,7 +57,7 @@ def show_address(options: Namespace) -> int:
     others = [tunnel for node, tunnel in tunnels.items() if node != settings.node]
     say(f"On your own machine, keep this running:\n  {tunnels[settings.node]}")
     if others:
-        say("and, so that the page goes on when this node dies:\n  " + "\n  ".join(others))
+        say("and, so that the page still works when this node dies:\n  " + "\n  ".join(others))
     say(f"Then open, once and within {tokens.LINK_S // 60} minutes:\n  {address}")
     return exits.OK
 
@@ -68,7 +69,7 @@ def show_password(options: Namespace) -> int:
     if sys.stdin.isatty():
         password = getpass("password: ")
         if password != getpass("once more: "):
-            complain("these are two passwords")
+            complain("the two passwords differ")
             return exits.REFUSED
     else:
         password = sys.stdin.readline().rstrip("\n")

@@ -127,7 +127,7 @@ def _why_not(plan: PlanReport, knocking: Knocking | None) -> str:
 def _is_agreed(client: AgentClient, plan: PlanReport) -> bool:
     """After a look at the standbys."""
     if not sys.stdin.isatty():
-        complain("this needs your confirmation, and standard input is no terminal", "to go on, add --yes")
+        complain("this needs your confirmation, and standard input is no terminal", "to continue, add --yes")
         return False
     takes = {(each.hierarchy, each.after) for each in _concerned(plan)}
     unready = [

@@ -163,7 +163,7 @@ class _Sequence:
             *([f"the agents continue with {', '.join(begun)}"] if begun else []),
             *([f"not begun: {', '.join(left)}"] if left else []),
         ]
-        complain(f"{why}: {'; '.join(told)}", f"to go on: {self._command(up=self._up)}")
+        complain(f"{why}: {'; '.join(told)}", f"to continue: {self._command(up=self._up)}")
 
     def _end(self, took_ms: int) -> int:
         state = "in service" if self._up else "out of service"

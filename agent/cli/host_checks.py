@@ -66,7 +66,7 @@ async def _bounded(look: Look) -> list[Finding]:
         certain = not isinstance(exc, Unanswered)
         return [Finding(exc.reason, "fix that, then check again", certain=certain)]
     except TimeoutError:
-        problem = f"could not be looked at within {WITHIN_S:g} s"
+        problem = f"could not be checked within {WITHIN_S:g} s"
         return [Finding(problem, "find out what hangs, then check again", certain=False)]
 
 

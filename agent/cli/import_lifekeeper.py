@@ -34,7 +34,7 @@ name = {name}
 quorum = "majority"
 key_file = "/etc/kagemusha/cluster.key"  # made by `kage keygen`, the same on every node
 
-# The third vote, so that two nodes that lose sight of each other don't both go on: create this table first.
+# The third vote, so that two nodes that can't hear each other don't both continue: create this table first.
 [arbiter]
 kind = "dynamodb"
 table = "kagemusha"
@@ -222,7 +222,7 @@ def _filesystem(at: _Here) -> Iterator[str]:
 
 
 def _mirror(at: _Here) -> Iterator[str]:
-    yield "# Its data can't be taken over in place: make the mirror anew, and restore a backup into it."
+    yield "# Its data can't be taken over in place: create a new mirror, and restore a backup into it."
     yield 'kit = "mirror"'
     yield f"name = {_quoted(_mirror_name(at.resource, at.names))}"
     for node in at.nodes:

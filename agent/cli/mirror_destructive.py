@@ -87,7 +87,7 @@ def wipe(options: Namespace) -> int:
         return told(options, AnswerReport(accepted=False, text=why))
     warning = f"everything in the copy of {options.tag} on {node} will be deleted"
     if known.of(node).holds is Holds.UNKNOWN and not any(copy.good for copy in known.each):
-        warning += "\n  what it holds is unknown: it may be the last whole copy"
+        warning += "\n  what it holds is unknown: it may be the last complete copy"
     given = None if options.lose_copy_of is None else [options.lose_copy_of]
     if code := _refused(warning, word=node, whose=[node], given=given, option="--lose-copy-of"):
         return code
@@ -105,7 +105,7 @@ def force(options: Namespace) -> int:
         complain("no copy is in sync yet", f"first: kage mirror create {mirror.tag} {node}")
         return exits.REFUSED
     if (copy := known.of(node)).good or (copy.counts and not copy.present):
-        complain(f"the copy of {node} is whole", f"kage in-service {mirror.hierarchy} --node {node}")
+        complain(f"the copy of {node} is complete", f"kage in-service {mirror.hierarchy} --node {node}")
         return exits.REFUSED
     if why := known.why_not("force", node, lose=list(mirror.nodes)):  # the word is asked for below
         return told(options, AnswerReport(accepted=False, text=why))
@@ -142,13 +142,13 @@ def _what_is_lost(mirror: MirrorReport, node: str) -> Iterator[str]:
     if copy.holds is Holds.WHOLE:
         yield f"  it goes back to its state {as_of(copy)}"
     else:
-        yield f"  it is unknown whether the copy of {node} is whole, and how old it is"
+        yield f"  it is unknown whether the copy of {node} is complete, and how old it is"
     if more:
         yield f"  {more} may have acknowledged writes that {node} lacks, and will be overwritten"
     for each in known.each:
         if each.good:
             loses_nothing = f"kage in-service {mirror.hierarchy} --node {each.node}"
-            yield f"  {each.node} answers and its copy is whole: with {loses_nothing} nothing is lost"
+            yield f"  {each.node} answers and its copy is complete: with {loses_nothing} nothing is lost"
     details = mirror.nodes[node].details if node in mirror.nodes else None
     if details is not None and details.disk.why:
         yield f"  the disk of {node}: {details.disk.why}"
@@ -183,7 +183,7 @@ def _bring_in(client: AgentClient, options: Namespace, verb: str, body: dict[str
 
 def _await_creation(client: AgentClient, options: Namespace, began: float) -> JobDetails | None:
     """The kit's job once it has ended, or as it is when time is up; None where it needs none."""
-    again = "run the same command again: it goes on where it is by then"
+    again = "run the same command again: it continues where it stopped"
     with ProgressLine(wanted=not options.json, without_us=again) as progress:
         while True:
             mirror = client.mirror(options.tag)

@@ -41,7 +41,7 @@ def parse_moment(text: str) -> Moment:
         at = _on_day(today, read, 0)
         return Moment(at if at <= now else _on_day(today, read, -1), of_day=True)
     raise ArgumentTypeError(
-        f'"{text}" is no moment such as 2h (ago), 14:30, 2026-12-24 or "2026-12-24 14:30"'
+        f'"{text}" is not a time such as 2h (ago), 14:30, 2026-12-24 or "2026-12-24 14:30"'
     )
 
 

@@ -121,8 +121,8 @@ def _refused(report: StatusReport) -> list[Row]:
     """First of all: what was written isn't what counts."""
     lines = list[Row]()
     for refused, in_force in (
-        (report.config_refused, "the configuration before it (kage config show)"),
-        (report.keys_refused, "the keys before it"),
+        (report.config_refused, "the previous configuration (kage config show)"),
+        (report.keys_refused, "the previous keys"),
     ):
         if refused is not None:
             since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(refused.since_time))

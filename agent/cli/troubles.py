@@ -10,7 +10,7 @@ from agent.api.reports import StatusReport, TaskView, WholeStatus
 from agent.cli.screen import Cell, Row
 from agent.pools.shown import PoolShown
 
-NOBODY_PLANS = "nobody plans: too few nodes are heard, or they have different pools in their files"
+NOBODY_PLANS = "no node plans: too few nodes are heard, or they have different pools in their files"
 
 
 def whole(client: AgentClient, report: StatusReport) -> WholeStatus:

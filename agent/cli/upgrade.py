@@ -31,5 +31,7 @@ def _text(steps: list[UpgradeStep], unsettled: list[str]) -> str:
         runs = f"runs {', '.join(step.runs)}" if step.runs else "runs nothing"
         head = f"# {step.node}, {step.version or 'version unknown'}, {runs}"
         lines += [f"{head}: {step.why_not}" if step.why_not else head, *step.commands]
-    lines += ["# Go on with the next node when kage status shows the one before up and warns of nothing new."]
+    lines += [
+        "# Continue with the next node when kage status shows the previous one up, with no new warning."
+    ]
     return "\n".join(lines) + "\n"

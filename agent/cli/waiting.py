@@ -93,7 +93,7 @@ def stopped_alone(tag: str) -> Goal:
         return (
             Observation(reached=True, text=f"{tag} is out of service on {hierarchy.owner}")
             if on.state == "OSU"
-            else Observation(hopeless=f"{tag} can't be stopped, and goes on")
+            else Observation(hopeless=f"{tag} can't be stopped, and keeps running")
         )
 
     return look

@@ -18,17 +18,21 @@ class ClassTable:
     """[class.NAME]"""
 
     importance: Annotated[
-        int, Meta(description="1 comes first. What is in no class comes after 7.", ge=1, le=7)
+        int, Meta(description="1 is served first. Requests in no class come after 7.", ge=1, le=7)
     ]
     paths: Annotated[
         tuple[RequestPath, ...],
-        Meta(description="Requests of one of these belong to it. One may end with *.", min_length=1),
+        Meta(
+            description="Requests for one of these paths belong to the class. One may end with *.",
+            min_length=1,
+        ),
     ]
     goal_ms: Annotated[
         int | None,
         Meta(
-            description="Within how long they are to be answered. Of equal importance, who is due first comes"
-            " first. Without it: `queue_within` of the pool.",
+            description="The time within which they should be answered. At equal importance, "
+            "the request that is due first is"
+            " served first. Without it: `queue_within` of the pool.",
             ge=1,
             le=120_000,
         ),

@@ -86,7 +86,7 @@ def with_former_arbiter(text: str, before: str, region: str | None) -> str:
         former.setdefault("region", region)
     wanted["arbiter"][FORMER] = former
     rows = [f"{key} = {quoted(value)}" for key, value in former.items()]
-    header = f"[{show_key(where)}]  # votes, too, until all nodes have the new one: then it goes by itself"
+    header = f"[{show_key(where)}]  # votes, too, until all nodes have the new one; then it is removed"
     return _as_wanted("\n".join([text.rstrip("\r\n"), header, *rows, ""]), wanted, where)
 
 

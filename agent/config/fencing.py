@@ -103,7 +103,7 @@ class ClusterLabsTarget:
     ]
     options: Annotated[
         tuple[str, ...],
-        Meta(description="What it is told, each as `key=value`; `fence_… -o metadata` lists the keys."),
+        Meta(description="Its options, each as `key=value`; `fence_… -o metadata` lists the keys."),
     ] = ()
     secrets: Annotated[
         tuple[str, ...],
@@ -193,7 +193,7 @@ def read_fencing(
     settings = read_known(FencingTable, table, lambda key: (*where, key), problems)
     tables = subtables(table, "level", "NAME", where=where, problems=problems)
     if "level" not in table:
-        problems.add(where, "has no level; write a table [fencing.level.NAME] for each means")
+        problems.add(where, "has no level; write a table [fencing.level.NAME] for each fencing method")
     read = [
         _read_level(name, level, (*where, "level", name), nodes=nodes, running=running, problems=problems)
         for name, level in tables.items()

@@ -21,14 +21,17 @@ from agent.pools.health import Policy, PolicyMode, Reaction
 class HealthTable:
     """[health.NAME]"""
 
-    of: Annotated[tuple[str, ...], Meta(description="Pools and hierarchies that it is about.", min_length=1)]
+    of: Annotated[
+        tuple[str, ...], Meta(description="The pools and hierarchies that it applies to.", min_length=1)
+    ]
     older_than_ms: Annotated[
         int | None, Meta(description="It has run for longer than this.", ge=60_000, le=365 * DAY_MS)
     ] = None
     requests_above: Annotated[
         int | None,
         Meta(
-            description="It has got more requests than this since it began; for pools that a load balancer "
+            description="It has received more requests than this since it started; "
+            "for pools that a load balancer "
             "serves.",
             ge=1,
         ),
@@ -53,33 +56,31 @@ class HealthTable:
     ] = None
     lasting_ms: Annotated[
         int,
-        Meta(
-            description="How long memory or answers are beyond that before it counts.", ge=10_000, le=DAY_MS
-        ),
+        Meta(description="How long memory or answer time must stay above the limit.", ge=10_000, le=DAY_MS),
     ] = 300_000
     mode: Annotated[
         PolicyMode,
         Meta(
-            description="`monitor` tells you; `supervised` asks whether to begin it anew; `automatic` does: "
+            description="`monitor` reports it; `supervised` asks whether to restart it; `automatic` acts: "
             "an instance is restarted, a hierarchy as `reaction` says."
         ),
     ] = PolicyMode.MONITOR
     reaction: Annotated[
         Reaction,
         Meta(
-            description="How a hierarchy begins anew: `switch-over` to another node, which most times is the "
+            description="How a hierarchy is restarted: `switch-over` to another node, which is usually the "
             "shorter outage, or `restart` where it is."
         ),
     ] = Reaction.SWITCH_OVER
     not_between: Annotated[
         tuple[str, ...],
-        Meta(description="Hours at which nothing is begun anew; it is done afterwards if it is still true."),
+        Meta(description="Hours in which nothing is restarted; it is done afterwards if still needed."),
     ] = ()
     restarts_most: Annotated[
         int,
         Meta(
-            description="After so many new starts in a row that didn't help there is an alarm, "
-            "and no more of them until it has been well for `restart_every`.",
+            description="After this many restarts in a row that didn't help: an alarm, "
+            "and no restart until it has been healthy for `restart_every`.",
             ge=1,
             le=5,
         ),
@@ -87,7 +88,9 @@ class HealthTable:
     restart_every_ms: Annotated[
         int,
         Meta(
-            description="The least time between two; a hierarchy stays at least so long where it is.",
+            description=(
+                "The least time between two restarts; a hierarchy stays on its node at least this long."
+            ),
             ge=60_000,
             le=365 * DAY_MS,
         ),
@@ -96,7 +99,7 @@ class HealthTable:
     def __post_init__(self) -> None:
         if {self.older_than_ms, self.requests_above, self.memory_above, self.slower_than_ms} == {None}:
             others = "requests_above, memory_above or slower_than"
-            raise BadParameter("older_than", f"write this, or {others}: else it is never unwell")
+            raise BadParameter("older_than", f"write this, or {others}: otherwise the policy never applies")
         for each in self.not_between:
             try:
                 parse_hours(each)

@@ -68,7 +68,7 @@ class InstancesTable:
     ] = None
     answer_within_ms: Annotated[
         int,
-        Meta(description="How long a supervised pool's proposal stands.", ge=1_000, le=DAY_MS),
+        Meta(description="How long a supervised pool's proposal waits for an answer.", ge=1_000, le=DAY_MS),
     ] = 900_000
 
     def __post_init__(self) -> None:

@@ -163,7 +163,8 @@ def _refuse_too_many(document: Table, source: Path) -> None:
     resources = [each.get("resource") for each in tables if isinstance(each, dict)]
     if (count := sum(len(each) for each in resources if isinstance(each, dict))) > MOST_RESOURCES:
         what = (
-            f"there are {count:,} resources, and an agent bears {MOST_RESOURCES:,}: make two clusters of it"
+            f"there are {count:,} resources, and an agent supports at most {MOST_RESOURCES:,}: "
+            "split them into two clusters"
         )
         raise ConfigError(source, [Problem(0, "hierarchy", what)])
 

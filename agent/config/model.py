@@ -63,9 +63,9 @@ class AwsSetup:
     announcements: Annotated[
         Literal["ask", "move"] | None,
         Meta(
-            description="What becomes of a reboot, a retirement or a Spot interruption that AWS announces: "
-            '"ask" makes it a task, "move" gives what the node runs to others 15 min before. Without it '
-            "nobody looks for them."
+            description="What to do about a reboot, a retirement or a Spot interruption that AWS announces: "
+            '"ask" makes it a task, "move" moves its services away 15 min before. Without it '
+            "the agent ignores them."
         ),
     ] = None
 

@@ -193,13 +193,15 @@ class CloudWatchParameters:
             examples=["Kagemusha"],
         ),
     ] = "Kagemusha"
-    interval_ms: Annotated[int, Meta(description="Time between two puts.", ge=10_000, le=3_600_000)] = 60_000
+    interval_ms: Annotated[
+        int, Meta(description="Time between two uploads of metrics.", ge=10_000, le=3_600_000)
+    ] = 60_000
     alarm_topics: Annotated[
         tuple[TopicArn, ...],
         Meta(
-            description="Topics of the same region that CloudWatch tells when the metrics fail to come, or "
-            "say that a hierarchy isn't in service: the agent then makes and keeps the alarms. Without any "
-            "it makes none.",
+            description="Topics of the same region that CloudWatch notifies when metrics are missing, "
+            "or show that a hierarchy isn't in service: the agent then makes and keeps the alarms. Without "
+            "any it makes none.",
             max_length=5,
         ),
     ] = ()

@@ -67,7 +67,7 @@ class PoolTable:
     """[pool.NAME]"""
 
     members: Annotated[
-        tuple[_MemberText, ...], Meta(description="Who answers. A weight is up to 256, else 1.")
+        tuple[_MemberText, ...], Meta(description="The servers. A weight is at most 256; the default is 1.")
     ] = ()
     members_by: Annotated[
         str | None,
@@ -89,12 +89,14 @@ class PoolTable:
         ),
     ] = ()
     protocol: Annotated[
-        Literal["http", "tcp"], Meta(description="What they speak; `tcp` is anything else, such as SQL.")
+        Literal["http", "tcp"],
+        Meta(description="The members' protocol; `tcp` is anything else, such as SQL."),
     ] = "http"
     balance: Annotated[
         Literal["least-connections", "round-robin", "client", "first-alive"],
         Meta(
-            description="Who gets the next request. `client`: always the same member for a client's address; "
+            description="Which member gets the next request. `client`: "
+            "always the same member for a client's address; "
             "`first-alive`: the first of the list that works."
         ),
     ] = "least-connections"
@@ -102,7 +104,7 @@ class PoolTable:
         Literal["active", "active-conditional", "passive", "client"] | None,
         Meta(
             description="Keep each client at its member: by the balancer's cookie (`active`); by a mark in "
-            "the application's, so that only who has a session stays (`active-conditional`); by the "
+            "the application's, so that only clients with a session stay (`active-conditional`); by the "
             "application's as it is (`passive`); by the client's address (`client`)."
         ),
     ] = None
@@ -145,7 +147,7 @@ class PoolTable:
     guarantee: Annotated[
         int,
         Meta(
-            description="Of all requests so many percent, drawn by lot, come first whatever their class, so "
+            description="This percentage of requests, chosen at random, comes first whatever their class, so "
             "that none starves.",
             ge=0,
             le=50,
@@ -154,7 +156,7 @@ class PoolTable:
     answer_within_ms: Annotated[
         int,
         Meta(
-            description="How long a member, or a client, may say nothing before it is given up.",
+            description="How long a member, or a client, may be silent before the connection is closed.",
             ge=100,
             le=DAY_MS,
         ),
@@ -168,7 +170,7 @@ class PoolTable:
     tls_authority: Annotated[
         Path | None,
         Meta(
-            description="Members are asked by TLS, and this PEM file says who signs their certificates. "
+            description="Connect to members by TLS; this PEM file has the CA that signs their certificates. "
             "/etc/ssl/certs/ca-certificates.crt has the public authorities."
         ),
     ] = None
@@ -197,7 +199,9 @@ class PoolTable:
     check_user: Annotated[
         Annotated[str, Meta(title="a user's name", pattern=r"^[A-Za-z0-9_-]{1,32}\Z")] | None,
         Meta(
-            description="As whom the checks `mysql` and `pgsql` ask, without a password: MySQL must know it.",
+            description=(
+                "The user for the checks `mysql` and `pgsql`, without a password: MySQL must know it."
+            ),
             examples=["haproxy"],
         ),
     ] = None
@@ -217,9 +221,7 @@ class PoolTable:
 
     def __post_init__(self) -> None:
         if bool(self.members) is (self.members_by is not None):
-            raise BadParameter(
-                "members", "list who answers, or say by members_by how to find them: one of both"
-            )
+            raise BadParameter("members", "write either members or members_by")
         if isinstance(self.requests_at_once, int) and self.requests_at_once < 1:
             raise BadParameter("requests_at_once", "is at least 1; leave it out for no limit")
         if (self.members_by is None) is not (self.port is None):
@@ -236,7 +238,9 @@ class PoolTable:
             if getattr(self, key) and not there:
                 raise BadParameter(key, f"needs {what}")
         if self.checks_by in _ASK_AS and self.check_user is None:
-            raise BadParameter("check_user", f'check = "{self.checks_by}" needs it: as whom to ask')
+            raise BadParameter(
+                "check_user", f'check = "{self.checks_by}" needs it: the user that the check connects as'
+            )
 
     def _each_need(self) -> Iterator[tuple[str, bool, str]]:
         """A key, whether what it needs is there, and what that is."""

@@ -41,7 +41,7 @@ wrong with it, each with line and key. Durations are strings of a whole number a
 
 _PATH_NOTE = """\
 Besides these keys it holds the address of each node: `db-01 = "10.0.3.4"`. The cluster's nodes are those
-named here, and every comm path names every node. Use at least two, over networks that fail apart.
+named here, and every comm path names every node. Use at least two, over networks that fail independently.
 """
 
 _RESOURCE_NOTE = """\
@@ -59,15 +59,15 @@ With `nodes` the cluster runs the members itself, on [workers](../pools.md). The
 """
 
 _HEALTH_NOTE = """\
-When something that passes its checks is better begun anew: [how it works](../pools.md#health-policies).
+When something that passes its checks should be restarted: [how it works](../pools.md#health-policies).
 """
 
 _RULE_NOTE = """\
-Requests that load balancers answer themselves. The first rule of the file that fits and is on holds.
+Requests that load balancers answer themselves. The first rule in the file that matches and is on applies.
 """
 
 _CLASS_NOTE = """\
-Who comes first when requests wait for a pool with `requests_at_once`. The first class that fits counts.
+The order of requests that wait for a pool with `requests_at_once`. The first class that matches applies.
 """
 
 _LEVEL_NOTE = """\

@@ -56,7 +56,7 @@ class RuleTable:
             examples=["22:00-06:00", "22:00-06:00 Asia/Tokyo"],
         ),
     ] = None
-    on: Annotated[bool, Meta(description="Whether it holds until `kage rule` says something else.")] = True
+    on: Annotated[bool, Meta(description="Whether it is on, until `kage rule` changes that.")] = True
 
     def __post_init__(self) -> None:
         if not _ANSWER.fullmatch(self.answer):

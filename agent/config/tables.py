@@ -53,8 +53,8 @@ class ClusterTable:
     key_file: Annotated[
         Path,
         Meta(
-            description="The 32-byte key that seals everything the nodes say to each other, made by "
-            "`kage keygen`; the same on every node, mode 0400.",
+            description="The 32-byte key that encrypts and authenticates all traffic between the nodes, "
+            "made by `kage keygen`; the same on every node, mode 0400.",
             examples=["/etc/kagemusha/cluster.key"],
         ),
     ]
@@ -112,7 +112,7 @@ class ClusterTable:
     arbiter_silence_ms: Annotated[
         int,
         Meta(
-            description="How long a node that runs something goes on while it hears no other node and the "
+            description="How long a node keeps its services running while it hears no other node and the "
             "arbiter doesn't answer. If it dies while it is alone, another node waits as long before it "
             "takes over. `0s`: no longer than `dead_after`.",
             ge=0,
@@ -246,7 +246,7 @@ class HierarchyTable:
         tuple[Path, ...],
         Meta(
             description="More files that `kage ready` compares between its nodes, such as an application's "
-            "configuration. Of a certificate, only the end counts.",
+            "configuration. For a certificate, only its expiry date is compared.",
         ),
     ] = ()
     after: Annotated[
@@ -286,7 +286,7 @@ class ResourceTable:
     ] = Resource.depends_on
     check_interval_ms: Annotated[
         int | None,
-        Meta(description="Time between two checks; if not set, as the kit has it.", ge=100, le=DAY_MS),
+        Meta(description="Time between two checks; if not set, the kit's default.", ge=100, le=DAY_MS),
     ] = None
     check_failures: Annotated[
         int,

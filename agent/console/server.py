@@ -258,7 +258,7 @@ class Console:
         if token.by_password and not any(
             (each.name, each.role) == (token.user, token.role) for each in self._users()
         ):
-            raise HttpError(401, "the configuration has this user no more", "sign in again")
+            raise HttpError(401, "this user is no longer in the configuration", "sign in again")
         if tokens.ROLES.index(token.role) < tokens.ROLES.index(role):
             raise HttpError(403, f"the role {token.role} isn't enough", f"sign in as {role}")
         return token

@@ -2,7 +2,7 @@
 
 Keeps:
 - only a whole copy is made the truth, and a copy that counts isn't given up while anybody may have it whole;
-- the last copy that is known to be whole isn't destroyed;
+- the last copy that is known to be complete isn't destroyed;
 - no copy takes the place of others without a word that names the nodes whose writes may be lost;
 - whatever state the copies are in, `way_back` names commands that aren't refused.
 
@@ -198,10 +198,10 @@ class Copies:
         option = f"--lose-writes-of {','.join(perhaps)}"
         if whole:
             newest = max(whole, key=lambda each: each.as_of_s)
-            why = f"the copy of {_names(whole)} is whole: kage mirror force {self.tag} {newest.node}"
+            why = f"the copy of {_names(whole)} is complete: kage mirror force {self.tag} {newest.node}"
             return why if born else f"{why}; if you don't need its data, add {option}"
         if missing := [name for name in perhaps if name not in lose]:
-            why = f"the copy of {' and '.join(missing)} may be whole: check that node first"
+            why = f"the copy of {' and '.join(missing)} may be complete: check that node first"
             return f"{why}; if the data there is lost, add {option}"
         if born and self.owner not in {None, copy.node}:
             stop = f"kage out-of-service {self.hierarchy}"
@@ -217,9 +217,9 @@ class Copies:
             return f"the copy of {node} is in sync; if another copy is in sync too, first: {pause}"
         left = any(each.good or (each.present and each.holds is Holds.WHOLE) for each in others)
         if copy.holds is Holds.WHOLE and not left:
-            return f"the copy of {node} is the last copy that is known to be whole"
+            return f"the copy of {node} is the last copy that is known to be complete"
         if copy.holds is Holds.UNREADABLE and not left:
-            return f"the copy of {node} can't be read, and may be the last whole one"
+            return f"the copy of {node} can't be read, and may be the last complete one"
         return ""
 
     @property

@@ -68,7 +68,7 @@ def why_not(state: NodeState, spec: Hierarchy, vouched_off: Collection[NodeId]) 
     last = register.owner or register.previous
     if last in state.peers and last not in vouched_off and spec.name in state.peers[last].unlike:
         return (
-            f"it would be something else here than on {last}, whose configuration differs: kage config diff "
+            f"its resources here differ from those on {last}, whose configuration differs: kage config diff "
             f"{last}; if {last} is off, run on {state.me}: kage in-service {spec.name} --owner-is-off {last}"
         )
     return ""

@@ -115,7 +115,7 @@ def configuration_file(host: Host) -> Iterator[DoctorVerdict]:
             )
     for each in host.console_open:
         yield problem(
-            f"{each} can be read by every user, and holds secrets of the console's", f"chmod o= {each}"
+            f"{each} can be read by every user, and holds the console's secrets", f"chmod o= {each}"
         )
     if not unsafe:
         yield ok("only root can change the configuration and the programs of fencing and notices")

@@ -22,7 +22,7 @@ async def findings(setup: NotifySetup) -> list[Finding]:
     try:
         return await disk.do(lambda: list(_look(setup)))
     except OSError as error:
-        return [Finding(error.strerror or str(error), "see what its files lie on")]
+        return [Finding(error.strerror or str(error), "check the disk that holds its files")]
 
 
 def _look(setup: NotifySetup) -> Iterator[Finding]:

@@ -99,7 +99,7 @@ class Announcements:
         for each in self._known:
             if self._answers.get(each.id, False) is None:
                 me = self._agent.me
-                question = f"{self._what(each)}. Shall what it runs move to other nodes 15 min before?"
+                question = f"{self._what(each)}. Move its services to other nodes 15 min earlier?"
                 yield Open(
                     Task(number=number_of(me, each.id), node=me, question=question),
                     partial(self._answer, each),
@@ -108,7 +108,9 @@ class Announcements:
     async def _tell(self, each: Announcement) -> None:
         asks = self._agent.config.aws.announcements == "ask"
         number = number_of(self._agent.me, each.id)
-        then = f"to move what it runs before: kage accept {number}" if asks else "what it runs moves before"
+        then = (
+            f"to move its services first: kage accept {number}" if asks else "its services move before that"
+        )
         severity = Severity.ALARM if asks else Severity.WARNING
         self._agent.tell(Kind.ANNOUNCED, severity, f"{self._what(each)}; {then}")
         await self._keep(each, None if asks else True)
@@ -116,11 +118,11 @@ class Announcements:
     async def _answer(self, each: Announcement, accept: bool) -> Taken:
         await self._keep(each, accept)
         if not accept:
-            return Taken(accepted=True, text=f"{self._agent.me} keeps what it runs")
+            return Taken(accepted=True, text=f"{self._agent.me} keeps its services")
         await self._move(time.time())
         return Taken(
             accepted=True,
-            text=f"{self._agent.me} gives away what it runs at {_clock(each.begins - BEFORE_S)}",
+            text=f"{self._agent.me} moves its services to other nodes at {_clock(each.begins - BEFORE_S)}",
         )
 
     async def _keep(self, each: Announcement, answer: bool | None) -> None:

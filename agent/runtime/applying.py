@@ -166,7 +166,10 @@ class Applying:
         agent, node = self._agent, self._agent.node
         if is_worker(agent.me, agent.config):
             voters = " or ".join(agent.config.guests)
-            return f"{agent.me} is a worker, and takes what the others have: run this on {voters}"
+            return (
+                f"{agent.me} is a worker, and gets its configuration from the other nodes: "
+                f"run this on {voters}"
+            )
         if self._is_busy():
             return f"{self._busy[0]} is applying another configuration: try again in a moment"
         if len(text) > MOST_TEXT:
@@ -190,7 +193,7 @@ class Applying:
         """What becomes of a node that isn't there."""
         node = self._agent.node
         if node is not None and node.state.peers[away].vocabulary >= KINDS[Question]:
-            return "away; takes it when it is back"
+            return "away; gets it when it is back"
         by_hand = f"write it into {self._agent.config.source} there before it starts"
         return f"away, and its agent may be too old to take it later: {by_hand}"
 
@@ -198,10 +201,14 @@ class Applying:
         newest = self.versions.newest
         if newest is not None and newest.text != self._agent.config.text:
             return (
-                f"comments in the file were changed after version {newest.number}: look at it and change that"
+                f"comments in the file were changed after version {newest.number}: "
+                "make your change in that version"
             )
         which = f"version {newest.number}, made on {newest.node}," if newest else "another configuration"
-        return f"{which} is in force instead of the one that this was made from: look at it and change that"
+        return (
+            f"{which} is in force instead of the one that this was made from: "
+            "make your change in that version"
+        )
 
     def _is_everywhere(self, text: str, told: Mapping[str, _Told]) -> bool:
         """Whether it was applied to all these nodes before, and is in force on them."""

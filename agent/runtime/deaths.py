@@ -45,7 +45,7 @@ def processes_of(tag: Tag, kit: Kit[Any]) -> Collection[int]:
     try:
         return kit.processes()
     except Exception as error:  # noqa: BLE001 (somebody else's code runs here: anything may come out)
-        _log.warning("%s: its kit can't tell its processes: %r", tag, error)
+        _log.warning("%s: its kit can't list its processes: %r", tag, error)
         return ()
 
 

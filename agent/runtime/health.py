@@ -111,7 +111,7 @@ class HealthWatch:
         """What operators are asked."""
         for number, (setup, thing, why) in self._asked.items():
             what = f"{thing.name} on {thing.node}: {why} (health policy {setup.policy.name})"
-            task = Task(number=number, node=self._agent.me, question=f"{what}. Shall it begin anew?")
+            task = Task(number=number, node=self._agent.me, question=f"{what}. Restart it?")
             yield Open(task, partial(self._answer, number))
 
     def _see(
@@ -130,9 +130,9 @@ class HealthWatch:
         record = self._records[key]
         gives_up = bool(why) and is_hopeless(policy, record) and is_due(policy, record, _now_ms())
         if gives_up:
-            then = f"; {record.in_a_row} new starts in a row didn't help, so it is left as it is"
+            then = f"; {record.in_a_row} restarts in a row didn't help, so it is left as it is"
         elif number is not None:
-            then = f". Shall it begin anew? {answers(number)}"
+            then = f". Restart it? {answers(number)}"
         known_why, known_then = self._told.get(key, ("", ""))
         self._told[key] = why, then
         if why and (why != known_why or then not in {"", known_then}):
@@ -152,7 +152,7 @@ class HealthWatch:
         key = setup.policy.name, thing
         self._records[key] = restarted(self._records.get(key, Record()), _now_ms())
         self._restarts[key] += 1
-        text = f"{thing.name} on {thing.node} begins anew: {why}"
+        text = f"{thing.name} on {thing.node} is restarted: {why}"
         self._agent.tell(Kind.UNWELL, Severity.INFO, text)
         return ""
 
@@ -164,9 +164,9 @@ class HealthWatch:
         if not accept:
             key = setup.policy.name, thing
             self._records[key] = replace(self._records[key], restarted_ms=_now_ms())  # asked again as late
-            return Taken(accepted=True, text="it goes on as it is")
+            return Taken(accepted=True, text="it keeps running")
         trouble = await self._begin_anew(setup, thing, why)
-        return Taken(accepted=not trouble, text=trouble or f"{thing.name} begins anew")
+        return Taken(accepted=not trouble, text=trouble or f"{thing.name} is restarted")
 
 
 class HierarchyHealth:

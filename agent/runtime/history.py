@@ -125,7 +125,9 @@ class History:
                 if not news.more:
                     return NodeSource(peer, ahead_s=ahead_s)
         except Silent as silent:
-            return NodeSource(peer, trouble=str(silent) if ahead_s is None else "not all has come yet")
+            return NodeSource(
+                peer, trouble=str(silent) if ahead_s is None else "some events haven't arrived yet"
+            )
 
     async def _fetch(self, peer: NodeId, *, wait_s: float, within_s: float) -> tuple[_News, float]:
         """Take the next letter of news; how far the peer's clock is ahead, to half a round trip."""

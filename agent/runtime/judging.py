@@ -153,7 +153,7 @@ class Judge:
             if time.monotonic() > until:
                 where = "; ".join(f"{', '.join(each.tags)} on {each.node}" for each in behind)
                 raise Refusal(
-                    f"still in service with the configuration before it: {where}: run kage config reload "
+                    f"still in service with the previous configuration: {where}: run kage config reload "
                     "there first"
                 )
             await asyncio.sleep(AGREE_S / 20)

@@ -27,7 +27,7 @@ class KeyFile:
         try:
             ring = await self._take()
         except Refusal as refusal:
-            stays, why = "the keys before them stay in force", str(refusal)
+            stays, why = "the previous keys stay in force", str(refusal)
             self.refused = tell_refused(self._agent, stays, why, self.refused, again=asked)
             return Reloaded(accepted=False, text=why)
         self.refused = None

@@ -82,7 +82,7 @@ class Reaching:
             self._troubles.pop(tag, None)
             return {f"{tag} {name}": reached for name, reached in told.items()}
         if why != self._troubles.get(tag):
-            _log.warning("%s: nobody can tell what it reaches: %s", tag, why)
+            _log.warning("%s: it is unknown what it reaches: %s", tag, why)
             self._troubles[tag] = why
         return None
 

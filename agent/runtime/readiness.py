@@ -225,9 +225,9 @@ async def _things(kit: Kit[Any]) -> Iterable[Same]:
         async with asyncio.timeout(KIT_WITHIN_S):
             return await kit.relies_on()
     except (KitError, CommandFailed, TimeoutError) as error:
-        _log.info("%s can't tell what it relies on: %s", kit.tools.tag, str(error) or "it took too long")
+        _log.info("%s can't list what it relies on: %s", kit.tools.tag, str(error) or "it took too long")
     except Exception as error:  # noqa: BLE001 (somebody else's code runs here: anything may come out)
-        _log.warning("%s can't tell what it relies on: %s: %s", kit.tools.tag, type(error).__name__, error)
+        _log.warning("%s can't list what it relies on: %s: %s", kit.tools.tag, type(error).__name__, error)
     return ()
 
 
@@ -243,14 +243,14 @@ def _remedy(fact: _Fact, here: str, owner: NodeId) -> str:
     number = fact.value.rpartition(" ")[2]
     match fact.kind:
         case "file":
-            return f"have the same on both nodes: scp -p {owner}:{fact.name} {fact.name}"
+            return f"make it the same on both nodes: scp -p {owner}:{fact.name} {fact.name}"
         case "program":
             return f"install the same version on both nodes: {fact.value}"
         case "user" | "group":
             verb, option = ("add", "--") if here == ABSENT else ("mod", "--")
             return f"{fact.kind}{verb} {option}{fact.kind[0]}id {number} {fact.name}"
         case _:
-            return "have the same on both nodes"
+            return "make it the same on both nodes"
 
 
 def _full(*paths: Path) -> Iterator[Shortfall]:
@@ -272,5 +272,5 @@ def _ending(files: Iterable[Path]) -> Iterator[Shortfall]:
     """Certificates that end soon, or have ended."""
     for path in files:
         if (days := days_left(path)) is not None and days < CERTIFICATE_DAYS:
-            ends = f"ends in {days} days" if days > 0 else "has ended, or ends today"
+            ends = f"expires in {days} days" if days > 0 else "has expired, or expires today"
             yield Shortfall(COMPARE, f"the certificate {path} {ends}", "renew it, on every node")

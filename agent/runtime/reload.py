@@ -245,7 +245,7 @@ class Reloader:
                 await self._disk.do(lambda: forget_restart(self._agent.state_dir))
 
     def _tell_refused(self, why: str, digest: str, *, again: bool = True) -> None:
-        stays = "the configuration before it stays in force"
+        stays = "the previous configuration stays in force"
         self.refused = replace(
             tell_refused(self._agent, stays, why, self.refused, again=again), digest=digest
         )

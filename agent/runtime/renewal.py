@@ -121,7 +121,7 @@ class Renewal:
         if (config := self.next) is None or self._agent.node is None:
             return
         if why := _why_not_voters(self._agent.node, config):
-            _log.warning("the configuration before stays in force: %s", why)
+            _log.warning("the previous configuration stays in force: %s", why)
             return
         now = time.time()
         try:

@@ -48,7 +48,7 @@ def _node(header: Header) -> Node:
     try:
         return Node(header.state)
     except (LookupError, AssertionError) as error:
-        raise BadRecord(f"no node can know this: {error!r}") from error
+        raise BadRecord(f"this state is impossible: {error!r}") from error
 
 
 def _step(node: Node, line: bytes) -> Iterator[str]:

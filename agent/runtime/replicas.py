@@ -73,7 +73,7 @@ class Agreements:
     def _is_agreed(self, hierarchy: HierarchyId, nodes: tuple[NodeId, ...]) -> bool:
         parts, at = self._parts, self._clock_ms()
         if parts is None or hierarchy not in parts.machines:
-            raise NotAgreed(f"the agent doesn't look after {hierarchy}")
+            raise NotAgreed(f"the agent doesn't manage {hierarchy}")
         if parts.authority.standing(hierarchy, at) is Standing.NONE:
             raise NotAgreed(f"this node doesn't own {hierarchy}")
         return replicas.agreed(parts, hierarchy, nodes, at)

@@ -117,7 +117,8 @@ def _voted_out(before: Config, new: Config, state_dir: Path) -> Iterator[str]:
         return
     if others := ", ".join(sorted(each for each, said in heard.items() if said.config_digest not in digests)):
         yield (
-            f"other voters than those that {others} goes by: kage config apply {new.source} changes them on "
+            f"its voters differ from those that {others} uses: "
+            f"kage config apply {new.source} changes them on "
             "all nodes. Or end the agents of all nodes before you start one with the new file"
         )
 

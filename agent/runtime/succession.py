@@ -24,7 +24,7 @@ from agent.runtime.reloaded import Reloaded
 
 TELL_AFTER_S = 60.0
 TRY_S = 7.0  # within what a node has for its answer
-UNTIL_THEN = "the arbiter before it votes, too, until every node has the new one"
+UNTIL_THEN = "the old arbiter votes, too, until every node has the new one"
 
 
 class Succession:
@@ -62,7 +62,7 @@ class Succession:
                 result = Reloaded(accepted=False, text=str(error))
             if not result.accepted and at_s - self._since_s > TELL_AFTER_S and result.text != self._told:
                 self._told = result.text
-                text = f"the arbiter before this one still votes, too: {result.text}"
+                text = f"the old arbiter still votes, too: {result.text}"
                 self._agent.tell(Kind.CONFIG_REFUSED, Severity.WARNING, text)
 
 

@@ -42,9 +42,9 @@ class DatabaseParameters:
             "each node has its own."
         ),
     ] = None
-    user: Annotated[str | None, Meta(description="Who runs it; without: who owns `data`.", min_length=1)] = (
-        None
-    )
+    user: Annotated[
+        str | None, Meta(description="The user that runs it; by default the owner of `data`.", min_length=1)
+    ] = None
     port: Annotated[
         int | None, Meta(description="Its port; without: the configuration's.", ge=1, le=65_535)
     ] = None

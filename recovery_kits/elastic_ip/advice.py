@@ -25,7 +25,7 @@ def private_findings(eni: Mapping[str, Any], address: Address, private: IPv4Addr
     if wanted not in own:
         return [
             Finding(
-                f"{wanted} is no address of {interface}, which has {', '.join(own)}",
+                f"{wanted} is not an address of {interface}, which has {', '.join(own)}",
                 "correct private_address for this node, or: aws ec2 assign-private-ip-addresses "
                 f"--network-interface-id {interface} --private-ip-addresses {wanted}",
             )
@@ -36,7 +36,7 @@ def private_findings(eni: Mapping[str, Any], address: Address, private: IPv4Addr
     other = f"{held.get('PublicIp', '?')} ({held['AllocationId']})"
     return [
         Finding(
-            f"{wanted} on {interface} has the Elastic IP {other}, which this one would drive out",
+            f"{wanted} on {interface} has the Elastic IP {other}, which this one would replace",
             "name another address of the ENI as private_address, or: aws ec2 disassociate-address "
             f"--association-id {held.get('AssociationId', '…')}",
         )

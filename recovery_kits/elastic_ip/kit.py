@@ -151,7 +151,7 @@ class ElasticIpKit(MovedAddressKit[ElasticIpParameters]):
                 AwsFault.NOT_FOUND,
                 "DescribeAddresses",
                 "NoSuchAddress",
-                text=f"{value} is no Elastic IP of this account in this region",
+                text=f"{value} is not an Elastic IP of this account in this region",
                 step="`aws ec2 describe-addresses` lists those there are",
             )
         return read_address(answer["Addresses"][0])

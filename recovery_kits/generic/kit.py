@@ -35,7 +35,7 @@ class GenericParameters:
     remove: Annotated[Path, Meta(description="The script that stops it; 0 only when it is stopped.")]
     quick_check: Annotated[
         Path | None,
-        Meta(description="The script that looks whether it works. Without one nothing watches it (ISU)."),
+        Meta(description="The script that checks whether it works. Without one nothing watches it (ISU)."),
     ] = None
     recover: Annotated[
         Path | None,
@@ -46,7 +46,10 @@ class GenericParameters:
         Meta(description="The script that stops it by force after `remove` failed."),
     ] = None
     info: Annotated[
-        str, Meta(description="More for the scripts, as KAGE_INFO. It makes no other resource.")
+        str,
+        Meta(
+            description="Extra text for the scripts, as KAGE_INFO. It isn't part of the resource's identity."
+        ),
     ] = ""
 
     def scripts(self) -> dict[Path, str]:
@@ -168,5 +171,5 @@ def _stopping_check(parameters: GenericParameters) -> list[Finding]:
         return []  # script_findings says why
     if not text.startswith(b"#!") or b"KAGE_ACTION" in text:
         return []
-    remedy = "name the script that looks whether it works, or have this one do what $KAGE_ACTION says"
+    remedy = "name the script that checks whether it works, or have this one do what $KAGE_ACTION says"
     return [Finding(f"`quick_check` is {script}, the script that stops it", remedy)]

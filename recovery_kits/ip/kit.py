@@ -55,7 +55,7 @@ class IpParameters:
     announce: Annotated[
         bool,
         Meta(
-            description="Tell the neighbours on the link that the address has moved (gratuitous ARP, "
+            description="Announce to the neighbours on the link that the address has moved (gratuitous ARP, "
             "unsolicited neighbour advertisement). Off: in a VPC it is the route that moves."
         ),
     ] = False

@@ -99,7 +99,7 @@ class LinkKit(Kit[LinkParameters]):
     async def validate(self) -> list[Finding]:
         """What can't be connected to now: it may be down, or a wrong port."""
         silent = await self._silent()
-        remedy = "correct `reach`, or let this node through"
+        remedy = "correct `reach`, or allow this node's connections"
         return [Finding(f"no connection to {each}", remedy, note=True) for each in silent]
 
     async def _silent(self) -> list[str]:

@@ -129,7 +129,7 @@ def _read_client(path: str, text: str) -> tuple[str, str]:
     try:
         network = ip_network(name)
     except ValueError as problem:
-        raise BadParameter("exports", f"{name} is no address, network or *: {problem}") from problem
+        raise BadParameter("exports", f"{name} is not an address, a network or *: {problem}") from problem
     # An address alone would be looked up in DNS: exportfs(8) wants its name.
     return str(network), ",".join(options)
 

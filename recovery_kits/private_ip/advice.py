@@ -56,7 +56,9 @@ class Surroundings:
         where = f"{name} ({network}, {subnet['AvailabilityZone']})"
         if self.address not in network:
             interface = self.own["NetworkInterfaceId"]
-            problem = f"{self.address} isn't of {where}, the subnet of {interface}, and can't come there"
+            problem = (
+                f"{self.address} isn't of {where}, the subnet of {interface}, and can't be assigned there"
+            )
             return [Finding(problem, f"choose an address of {network}; {USE_A_ROUTE}")]
         offset = int(self.address) - int(network.network_address)
         if offset < RESERVED_FIRST or self.address == network.broadcast_address:

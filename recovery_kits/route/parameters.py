@@ -56,7 +56,7 @@ class RouteParameters:
     repair_source_dest_check: Annotated[
         bool,
         Meta(
-            description="Turn the ENI's source/dest check off at each restore, for else AWS drops "
+            description="Turn the ENI's source/dest check off at each restore; otherwise AWS drops "
             "packets for the destination."
         ),
     ] = False

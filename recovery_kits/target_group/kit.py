@@ -65,7 +65,10 @@ class TargetGroupParameters:
         ),
     ] = ()
     deregister_on_remove: Annotated[
-        bool, Meta(description="Whether a node that is left deregisters its own target; it tries for 1 s.")
+        bool,
+        Meta(
+            description="Whether a node that stops the resource deregisters its own target; it tries for 1 s."
+        ),
     ] = True
 
     def __post_init__(self) -> None:

@@ -83,7 +83,7 @@ def test_without_an_agent_it_says_how_to_start_one(socket_path: Path) -> None:
 
 def test_an_agent_that_restarts_by_itself_neednt_be_started(socket_path: Path) -> None:
     say_back_soon(socket_path.parent)
-    with pytest.raises(Unreachable, match="restarts, to take up a new configuration") as caught:
+    with pytest.raises(Unreachable, match="is restarting to load a new configuration") as caught:
         AgentClient(socket_path).status()
     assert "systemctl" not in caught.value.hint
     os.utime(socket_path.parent / "restarts", (0, 0))

@@ -130,7 +130,7 @@ async def test_from_the_first_copy_to_a_forced_one(
         assert born.nodes["a"].details is not None
 
         assert await kage("mirror", "create", "db", "a", "--mkfs", "xfs") == 1
-        assert "the copy of b may be whole: check that node first" in capsys.readouterr().err
+        assert "the copy of b may be complete: check that node first" in capsys.readouterr().err
         word = ("--lose-writes-of", "b")
         assert await kage("mirror", "create", "db", "a", "--mkfs", "xfs", *word) == 0
         assert pretended.asked == [("create", {"mkfs": "xfs", "lose_writes_of": "b"})]

@@ -170,7 +170,7 @@ def test_what_is_no_backup_is_said_to_be_none(
     file = cluster.home / "strange"
     file.write_bytes(content)
     assert kage(cluster, "restore", str(file)) == 2
-    assert "strange is no archive" in capsys.readouterr().err
+    assert "strange is not an archive" in capsys.readouterr().err
 
 
 def test_another_archive_is_no_backup(cluster: Loopback, capsys: pytest.CaptureFixture[str]) -> None:

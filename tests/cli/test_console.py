@@ -40,7 +40,7 @@ def test_people_read_how_to_get_there_from_their_own_machine(
     assert lines[:4] == [
         "On your own machine, keep this running:",
         "  ssh -N -L 7441:127.0.0.1:7441 db-01",
-        "and, so that the page goes on when this node dies:",
+        "and, so that the page still works when this node dies:",
         "  ssh -N -L 7442:127.0.0.1:7442 db-02",
     ]
     assert lines[4] == "Then open, once and within 5 minutes:"

@@ -170,4 +170,4 @@ def test_what_hangs_is_given_up(checked: Checked, tmp_path: Path, monkeypatch: p
         'node.db-01.options = ["plug=1"]\nnode.db-02.options = ["plug=2"]\n'
     )
     # A busy machine may need longer for others, too.
-    assert "fencing power: could not be looked at within 0.5 s" in checked.findings(power, ALONE)
+    assert "fencing power: could not be checked within 0.5 s" in checked.findings(power, ALONE)

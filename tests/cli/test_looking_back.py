@@ -47,7 +47,7 @@ def test_moments_are_read_as_people_write_them(text: str, meant: str) -> None:
 
 @pytest.mark.parametrize("text", ["", "yesterday", "25:00", "2026-13-01", "2 weeks", "-2h", "12"])
 def test_what_is_no_moment_is_refused(text: str) -> None:
-    with pytest.raises(ArgumentTypeError, match="is no moment such as"):
+    with pytest.raises(ArgumentTypeError, match="is not a time such as"):
         parse_moment(text)
 
 

@@ -176,9 +176,9 @@ def test_force_says_what_may_be_lost_and_what_loses_nothing(
     assert kage("mirror", "force", TAG, "db-01") == 2
     assert capsys.readouterr().err == (
         "kage: groupware will run on the copy of db-01; writes that this copy doesn't have are lost "
-        "permanently:\n  it is unknown whether the copy of db-01 is whole, and how old it is\n  db-02 may "
+        "permanently:\n  it is unknown whether the copy of db-01 is complete, and how old it is\n  db-02 may "
         "have acknowledged writes that db-01 lacks, and will be overwritten\n  db-02 answers and its copy "
-        "is whole: with kage in-service groupware --node db-02 nothing is lost\n  the disk of db-01: a "
+        "is complete: with kage in-service groupware --node db-02 nothing is lost\n  the disk of db-01: a "
         "copy onto it was never finished\nthis needs your confirmation, and standard input is no "
         "terminal\n  hint: to accept the loss, add --lose-writes-of db-02\n"
     )
@@ -196,7 +196,7 @@ def test_force_says_what_may_be_lost_and_what_loses_nothing(
         (
             BEHIND,
             ("force", TAG, "db-02"),
-            "the copy of db-02 is whole",
+            "the copy of db-02 is complete",
             "kage in-service groupware --node db-02",
         ),
         (
@@ -277,7 +277,7 @@ def test_force_calls_no_copy_whole_whose_disk_was_replaced(
         (
             ("wipe", TAG, "db-01"),
             seen("db-02", db_01=copy("whole"), db_02=copy("blank")),
-            "the copy of db-01 is the last copy that is known to be whole",
+            "the copy of db-01 is the last copy that is known to be complete",
         ),
     ],
 )
@@ -300,7 +300,7 @@ def test_where_nobody_can_tell_what_a_disk_holds_the_typed_word_says_so(
 ) -> None:
     agent.then = [seen("db-02", away=True)]
     assert kage("mirror", "wipe", TAG, "db-01") == 2
-    assert "what it holds is unknown: it may be the last whole copy" in capsys.readouterr().err
+    assert "what it holds is unknown: it may be the last complete copy" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("job", [told(), CREATED], ids=["never made", "made once, on a disk that has gone"])
@@ -329,7 +329,7 @@ def test_where_all_disks_are_blank_a_new_copy_takes_the_place_of_what_counted(
 @pytest.mark.parametrize(
     ("away", "lose", "why"),
     [
-        (True, (), f"the copy of db-01 is whole: kage mirror force {TAG} db-01"),
+        (True, (), f"the copy of db-01 is complete: kage mirror force {TAG} db-01"),
         (False, (), "the copy of db-02 is in sync already"),
         (False, ("--lose-writes-of", "db-02"), "the copy of db-02 is in sync already"),
     ],

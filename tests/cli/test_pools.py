@@ -107,7 +107,7 @@ def test_a_node_that_could_not_be_told_is_named(
 ) -> None:
     agent.answer = AnswerReport(accepted=False, text="it is away")
     assert kage("drain", FIRST, "--now") == 1
-    assert "not done everywhere; say it again later: db-01: it is away" in capsys.readouterr().err
+    assert "not done on every node; repeat the command later: db-01: it is away" in capsys.readouterr().err
     assert kage("drain", "10.0.9.9") == 1
     assert f"hint: there is {FIRST}, {SECOND}" in capsys.readouterr().err
 

@@ -235,7 +235,7 @@ def test_an_application_that_leaks_begins_anew_and_no_visitor_notices(shop: Shop
         (shop.home / "leaks").unlink()
         assert shop.agents["a"].api.apply_config(before + LEAK, dry_run=False).accepted
         wait_until(
-            lambda: any("begins anew" in each.text for each in shop.agents["a"].events("unwell")), WITHIN_S
+            lambda: any("is restarted" in each.text for each in shop.agents["a"].events("unwell")), WITHIN_S
         )
         wait_until(lambda: (pool := shop.pool("a")) is not None and not pool.rolling, WITHIN_S)
     assert shop.agents["a"].api.apply_config(before, dry_run=False).accepted

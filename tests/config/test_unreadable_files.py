@@ -45,7 +45,8 @@ def test_more_resources_than_an_agent_bears_are_refused_at_once() -> None:
     with pytest.raises(ConfigError) as refused:
         parse(tables, SOURCE, KITS)
     assert str(refused.value).endswith(
-        "hierarchy: there are 1,001 resources, and an agent bears 1,000: make two clusters of it"
+        "hierarchy: there are 1,001 resources, and an agent supports at most 1,000: "
+        "split them into two clusters"
     )
 
 

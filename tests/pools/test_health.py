@@ -158,10 +158,10 @@ def test_a_supervised_one_asks_and_an_answer_counts_once(monkeypatch: pytest.Mon
     watched = Watched(PolicyMode.SUPERVISED, monkeypatch)
     watched.look()
     (asked,) = watched.watch.open()
-    assert asked.task.question.endswith("(health policy old). Shall it begin anew?")
+    assert asked.task.question.endswith("(health policy old). Restart it?")
     (told,) = watched.told
     number = asked.task.number
-    assert told.endswith(f". Shall it begin anew? kage accept {number}, or kage deny {number}")
+    assert told.endswith(f". Restart it? kage accept {number}, or kage deny {number}")
     assert asyncio.run(asked.take(True)).accepted
     assert not asyncio.run(asked.take(True)).accepted
     assert watched.begun == [THING]
@@ -200,4 +200,4 @@ def test_there_is_one_alarm_when_new_starts_dont_help(monkeypatch: pytest.Monkey
         watched.now_ms += HOUR_MS // 12
     assert len(watched.begun) == 3
     (alarm,) = watched.alarms
-    assert alarm.endswith("(health policy leak); 3 new starts in a row didn't help, so it is left as it is")
+    assert alarm.endswith("(health policy leak); 3 restarts in a row didn't help, so it is left as it is")

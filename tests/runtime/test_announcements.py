@@ -64,7 +64,7 @@ def test_a_denied_one_moves_nothing_and_is_not_asked_again_by_the_next_agent(tmp
     machine.look(AT - 86_400)
     (number,) = machine.questions()
     asyncio.run(machine.tasks.answer(number, accept=False, user="m.sato"))
-    assert machine.desk.told[-1][2] == f"deny {number}, asked for by m.sato: {A} keeps what it runs"
+    assert machine.desk.told[-1][2] == f"deny {number}, asked for by m.sato: {A} keeps its services"
     machine.begin()
     asyncio.run(machine.watch.remember())
     machine.look(AT)

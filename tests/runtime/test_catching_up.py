@@ -23,7 +23,7 @@ async def test_a_node_that_was_away_takes_it_when_it_is_back(tmp_path: Path, tex
     async with member(tmp_path / "a", ME, text) as a:
         await was_here(a, tmp_path / "b", text)
         result = await a.applying.apply(text + WEB, dry_run=False)
-        assert result.text.endswith("b: away; takes it when it is back")
+        assert result.text.endswith("b: away; gets it when it is back")
         async with member(tmp_path / "b", PEER, text) as b:
             await until(lambda: b.digest == a.digest, 30)
             assert b.file.read_text() == text + WEB

@@ -54,7 +54,7 @@ async def test_a_wrong_key_file_is_refused_without_being_quoted_and_the_old_keys
         assert agent.comm.key_ids == before
         refused = told(agent, "config-refused")
         assert len(refused) == 4
-        assert all(each.notice.text.startswith("the keys before them stay in force: ") for each in refused)
+        assert all(each.notice.text.startswith("the previous keys stay in force: ") for each in refused)
         assert not any("0202" in each.notice.text for each in refused)
         write_keys(tmp_path, KEY)
         assert (await reloader.reload()).accepted

@@ -90,7 +90,7 @@ async def test_what_differs_is_told_once_with_its_remedy_and_so_is_its_end(
         assert shortfall.problem.startswith(
             "the file /bin/true isn't the same as on a: contents 0123 here, contents "
         )
-        assert shortfall.remedy == "have the same on both nodes: scp -p a:/bin/true /bin/true"
+        assert shortfall.remedy == "make it the same on both nodes: scp -p a:/bin/true /bin/true"
         (event,) = told(standby, "standby-not-ready")
         assert event.notice.text == f"db: {shortfall.problem}"
         assert told(standby, "standby-ready") == []
@@ -177,7 +177,7 @@ def certificate(path: Path, days: int) -> None:
     path.write_bytes(made.public_bytes(serialization.Encoding.PEM))
 
 
-@pytest.mark.parametrize(("days", "said"), [(90, ""), (6, "ends in 6 days"), (-3, "has ended")])
+@pytest.mark.parametrize(("days", "said"), [(90, ""), (6, "expires in 6 days"), (-3, "has expired")])
 def test_a_certificate_that_ends_soon_is_told(tmp_path: Path, days: int, said: str) -> None:
     certificate(tmp_path / "app.pem", days)
     found = list(module._ending([tmp_path / "app.pem", tmp_path / "nothing"]))

@@ -65,7 +65,7 @@ async def test_a_wrong_file_is_refused_with_all_problems_and_the_old_one_stays(t
         assert f"{path}:" in result.text
         assert agent.config is before
         (refused,) = told(agent, "config-refused")
-        assert refused.notice.text == f"the configuration before it stays in force: {result.text}"
+        assert refused.notice.text == f"the previous configuration stays in force: {result.text}"
         for broken in (b"", b"[", b"\xff\xfe"):
             path.write_bytes(broken)
             assert not (await reloader.reload()).accepted

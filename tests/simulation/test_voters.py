@@ -97,7 +97,7 @@ def test_an_arbiter_goes_once_the_one_that_stays_knows_of_the_change_before() ->
         assert authority.why_no_change(alone), "the other node, or an arbiter, isn't as far"
         scene.run(10 * GRANT_MS)
     assert not scene.node(CANDIDATE).parts.authority.why_no_change(alone)
-    assert "must vote, too" in scene.node(OWNER).parts.authority.why_no_change(
+    assert "must also vote" in scene.node(OWNER).parts.authority.why_no_change(
         replace(both, arbiters=("third",), voters_mark="2")
     )
 

@@ -31,7 +31,7 @@ def test_a_node_that_would_start_something_else_waits_for_an_operators_word(sett
     world = apart(GROUPWARE, **settings)
     request = world.command(A, bring(B))
     world.run(10_000)
-    assert "it would be something else here than on db-01" in world.answers[request].text
+    assert "its resources here differ from those on db-01" in world.answers[request].text
     assert world.in_service(GROUPWARE) == [A]
     world.power_off(A)
     world.run(60_000)

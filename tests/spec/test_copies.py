@@ -154,7 +154,11 @@ def test_no_copy_takes_the_place_of_one_that_can_be_used_unless_a_word_names_it(
 @pytest.mark.parametrize("elsewhere", [Holds.WHOLE, Holds.BLANK])
 def test_a_copy_that_cannot_be_read_is_emptied_only_where_another_is_whole(elsewhere: Holds) -> None:
     state = (Disk(Holds.UNREADABLE, counts=False, on=True), Disk(elsewhere, counts=False, on=True))
-    why = "" if elsewhere is Holds.WHOLE else "the copy of db-01 can't be read, and may be the last whole one"
+    why = (
+        ""
+        if elsewhere is Holds.WHOLE
+        else "the copy of db-01 can't be read, and may be the last complete one"
+    )
     assert known(state).why_not("wipe", "db-01") == why
 
 

@@ -71,7 +71,7 @@ def test_where_no_copy_counts_a_first_one_is_made_beside_a_node_that_is_off_only
     world.run(5_000)
     find(world, A, Holds.BLANK)
     assert ask(world, A, "create") == (
-        "the copy of db-02 may be whole: check that node first; if the data there is lost, add "
+        "the copy of db-02 may be complete: check that node first; if the data there is lost, add "
         "--lose-writes-of db-02"
     )
     assert ask(world, A, "create", lose_writes_of=B) == ""
@@ -99,10 +99,10 @@ def test_the_last_whole_copy_is_not_wiped_though_the_register_names_another_that
     world.boot(A)
     find(world, A, Holds.BLANK)
     world.run(1_000)
-    assert ask(world, B, "wipe") == "the copy of db-02 is the last copy that is known to be whole"
+    assert ask(world, B, "wipe") == "the copy of db-02 is the last copy that is known to be complete"
     assert (
         ask(world, B, "create", overwrite="yes")
-        == f"the copy of db-02 is whole: kage mirror force {FS} db-02"
+        == f"the copy of db-02 is complete: kage mirror force {FS} db-02"
     )
     assert ask(world, A, "wipe") == ""
 

@@ -30,7 +30,7 @@ def _out_of_service(menu: Menu) -> None:
 
 
 def _stop(menu: Menu) -> None:
-    verb = menu.add("stop", "move:stop_alone", "stop one resource; the rest of its hierarchy goes on")
+    verb = menu.add("stop", "move:stop_alone", "stop one resource; the rest of its hierarchy keeps running")
     verb.add_argument("name", metavar="TAG", help="the resource")
     verb.add_argument("--above", action="store_true", help="stop what depends on it, too")
     add_waiting(verb)
@@ -80,7 +80,7 @@ def _maintenance(menu: Menu) -> None:
     )
     begin.add_argument("--why", default="", metavar="TEXT", help="for colleagues")
     begin.add_argument("--stop", action="store_true", help="take the hierarchy out of service meanwhile")
-    begin.add_argument("--move", action="store_true", help="give what the node runs to other nodes")
+    begin.add_argument("--move", action="store_true", help="move what the node runs to other nodes")
     add_timeout(begin, "60s")
 
 
@@ -110,11 +110,11 @@ def _pool(menu: Menu) -> None:
         return verb
 
     for verb in (
-        add("start", "have it run where it fits, or on one node"),
-        add("stop", "have it run nowhere, or not on one node, until you start it"),
+        add("start", "start it on any suitable nodes, or on one node"),
+        add("stop", "stop it on all nodes, or on one, until you start it"),
     ):
         verb.add_argument("--node", metavar="NODE", help="one instance alone")
-    verb = add("mode", "say who decides where instances run")
+    verb = add("mode", "choose who decides where instances run")
     verb.add_argument("mode", choices=("automatic", "supervised", "manual"), help="from now on")
     verb.add_argument(
         "--for",
@@ -123,7 +123,7 @@ def _pool(menu: Menu) -> None:
         metavar="TIME",
         help="return to the file's setting after this time (default: when you change it)",
     )
-    verb = add("roll", "restart its instances one after the other, say for an upgrade")
+    verb = add("roll", "restart its instances one after the other, such as for an upgrade")
     verb.add_argument(
         "--run",
         dest="program",
@@ -143,7 +143,7 @@ def _pool(menu: Menu) -> None:
 def _rule(menu: Menu) -> None:
     verb = menu.add("rule", "pools:switch_rule", "switch a rule of the load balancers on or off")
     verb.add_argument("name", metavar="NAME", help="of [rule.NAME]")
-    verb.add_argument("state", choices=("on", "off"), help="what it is from now on")
+    verb.add_argument("state", choices=("on", "off"), help="the rule's new state")
     verb.add_argument(
         "--for",
         type=long_duration_ms,

@@ -92,7 +92,7 @@ def _config(menu: Menu) -> None:
 def _extend(menu: Menu) -> None:
     for name, summary in (
         ("extend", "let another node of the cluster run a hierarchy"),
-        ("unextend", "take a node from those that may run a hierarchy"),
+        ("unextend", "remove a node from those that may run a hierarchy"),
     ):
         verb = menu.add(name, f"config:{name}", summary)
         add_hierarchy(verb)
@@ -123,14 +123,14 @@ def _node(menu: Menu) -> None:
     )
     add_dry_run(verb)
     verb = actions.add("remove", "node:remove", "remove a node; stop its agent first")
-    verb.add_argument("node", metavar="NODE", help="the node that goes")
+    verb.add_argument("node", metavar="NODE", help="the node to remove")
     add_dry_run(verb)
     verb = actions.add(
         "invite",
         "inviting:invite",
-        "send configuration and key to a node's new machine, where kage join takes them",
+        "send configuration and key to a node's new machine, where kage join receives them",
     )
-    verb.add_argument("node", metavar="NODE", help="that node; the cluster has it already")
+    verb.add_argument("node", metavar="NODE", help="the node, which must be in the configuration already")
     add_state_dir(verb)
     add_timeout(verb, "30min")
 

@@ -48,7 +48,7 @@ def _events(menu: Menu) -> None:
         choices=("info", "warning", "alarm"),
         default="info",
         metavar="SEVERITY",
-        help="info (default), warning or alarm: these and what is worse",
+        help="info (default), warning or alarm: this severity and higher",
     )
     _add_window(verb)
 
@@ -63,7 +63,7 @@ def _report(menu: Menu) -> None:
 
 
 def _ready(menu: Menu) -> None:
-    verb = menu.add("ready", "ready:show_ready", "show whether the standbys are as good as the owners")
+    verb = menu.add("ready", "ready:show_ready", "show whether the standbys are ready to take over")
     verb.add_argument(
         "name", metavar="NAME", nargs="?", help="a hierarchy, or a resource in it (default: all)"
     )
@@ -102,7 +102,7 @@ def _pools(menu: Menu) -> None:
 
 
 def _classes(menu: Menu) -> None:
-    menu.add("classes", "pools:show_classes", "show which requests load balancers have answered in time")
+    menu.add("classes", "pools:show_classes", "show how many requests of each class were answered in time")
 
 
 def _console(menu: Menu) -> None:

@@ -38,7 +38,7 @@ from agent.core.state import OwnershipLife, PeerLife
 from agent.core.wait import Wait
 
 _OUTDATED = (
-    "the arbiter's record is by a newer list of voters than this node's configuration, so this node can't "
+    "the arbiter's record has a newer list of voters than this node's configuration, so this node can't "
     "have its vote. If another machine has replaced this one, stop this agent: systemctl disable --now "
     "kagemusha. Otherwise copy the configuration of another node here, and restart the agent"
 )

@@ -64,7 +64,7 @@ def why_not(table: Table, seats: Iterable[Seat], after: Cluster) -> str:
         if seat.arbiter is not None and after.arbiter and seat.arbiter.trouble:
             whys.append(f"the arbiter must answer: {seat.arbiter.trouble}")
         elif is_first_without_one and seat.arbiter is not None and not seat.arbiter.shares_voter_list:
-            whys.append(f"the arbiters don't all know of the change before this one yet ({seat.name})")
+            whys.append(f"the arbiters don't all know of the previous change yet ({seat.name})")
     return next(filter(None, whys), "")
 
 
@@ -86,7 +86,7 @@ def _why_not_with(table: Table, name: NodeId, after: Cluster) -> str:
         return f"{name} isn't heard, and all nodes that stay must be"
     if peer.vocabulary < VOTER_LISTS:
         return f"{name} has an older version, which can't do this while services run: upgrade it first"
-    return "" if _is_near(table, name, after) else f"{name} hasn't taken up the change before this one yet"
+    return "" if _is_near(table, name, after) else f"{name} hasn't applied the previous change yet"
 
 
 def _why_not_yet(seat: Seat, peer: NodeId) -> str:
@@ -109,22 +109,26 @@ def _too_much(before: Cluster, after: Cluster, gone: set[NodeId]) -> str:
     """Why that can't be done in one step."""
     if lacking := _forgotten(before, after):
         return (
-            f"add {', '.join(lacking)} to cluster.replaced, and keep what is there: by that a machine that "
-            "went is known to have no vote, should it come back"
+            f"add {', '.join(lacking)} to cluster.replaced, and keep the other entries: this takes the vote "
+            "from the old machine, in case it comes back"
         )
     if strange := set(Counter(after.replaced) - Counter(before.replaced)).difference(
         before.nodes, after.nodes
     ):
         return (
-            f"cluster.replaced has {', '.join(sorted(strange))}, and no machine of that name goes: correct it"
+            f"cluster.replaced has {', '.join(sorted(strange))}, "
+            "but no machine of that name is removed or replaced: correct it"
         )
     added, removed = set(after.nodes).difference(before.nodes), gone.difference(after.nodes)
     other_arbiter = before.arbiter != after.arbiter or set(before.arbiters) != set(after.arbiters)
     if len(added) + len(removed) + (len(gone) > len(removed)) + other_arbiter > 1:
-        return "more than one voter comes or goes: change one, and the next when all nodes have that"
+        return (
+            "more than one voter is added or removed: change one, "
+            "and the next when all nodes have that change"
+        )
     if before.arbiter and after.arbiter and other_arbiter and not _shares_arbiter(before, after):
         return (
-            "it has another arbiter, and the one before must vote, too, meanwhile: kage config apply does so"
+            "it has another arbiter, and the old one must also vote during the change: use kage config apply"
         )
     if not _overlap(before, after, staying_nodes=len(before.nodes) - len(gone)):
         return "too few voters stay: the others could be a majority without them"

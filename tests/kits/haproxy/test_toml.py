@@ -173,9 +173,9 @@ def test_classes_without_a_queue_are_noted() -> None:
 @pytest.mark.parametrize(
     ("keys", "wrong"),
     [
-        ('members_by = "tag:pool=shop"\nport = 80', "one of both"),
+        ('members_by = "tag:pool=shop"\nport = 80', "write either members or members_by"),
         ("port = 80", "goes with members_by"),
-        ('check = "mysql"', 'check = "mysql" needs it: as whom to ask'),
+        ('check = "mysql"', 'check = "mysql" needs it: the user that the check connects as'),
         ('check_user = "haproxy"', 'needs check = "mysql" or "pgsql"'),
         ('tls_name = "shop.example.com"', "needs tls_authority"),
         ('error_pages = ["200 /x"]', "404 /etc/kagemusha/404.html"),

@@ -92,7 +92,7 @@ def test_an_address_that_is_not_there_is_a_failure(
     assert not isinstance(caught.value, Unanswered)
     check = run(kit.quick_check())
     assert check.health is Health.FAILED
-    assert "is no Elastic IP of this account in this region" in check.why
+    assert "is not an Elastic IP of this account in this region" in check.why
     (finding,) = run(kit.validate())
     assert finding.remedy == "`aws ec2 describe-addresses` lists those there are"
 
@@ -112,7 +112,7 @@ def test_without_metadata_whatever_else_there_is_is_found(scene: Elastic, agent:
     unknown, lacking = run(kit.validate())
     assert (unknown.certain, lacking.certain) == (False, True)
     assert unknown.problem.startswith("instance metadata: ")
-    assert lacking.problem.startswith("10.0.6.77 is no address of")
+    assert lacking.problem.startswith("10.0.6.77 is not an address of")
 
 
 def test_a_device_that_is_not_there_is_found(scene: Elastic, agent: Agent, run: Run) -> None:
@@ -138,7 +138,7 @@ def test_a_private_address_that_the_interface_lacks_is_found(scene: Elastic, age
     kit = scene.kit(agent, "db-02", private_address=IPv4Address("10.0.6.77"))
     (finding,) = run(kit.validate())
     interface = scene.interface("db-02")
-    assert finding.problem == f"10.0.6.77 is no address of {interface}, which has 10.0.6.4"
+    assert finding.problem == f"10.0.6.77 is not an address of {interface}, which has 10.0.6.4"
     assert finding.remedy.endswith(
         f"assign-private-ip-addresses --network-interface-id {interface} --private-ip-addresses 10.0.6.77"
     )

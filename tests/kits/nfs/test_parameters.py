@@ -39,7 +39,7 @@ def test_a_file_handle_does_not_depend_on_what_else_is_exported() -> None:
         (("/mnt/a",), "/mnt/a has no client"),
         (("/mnt/a *(rw",), "is not a client"),
         (("/mnt/a (rw)",), "is not a client"),
-        (("/mnt/a app-01(rw)",), "app-01 is no address, network or *"),
+        (("/mnt/a app-01(rw)",), "app-01 is not an address, a network or *"),
         (("/mnt/a 10.0.1.0/16(rw)",), "has host bits set"),
         (("/mnt/a *(rw,async)",), "would lose acknowledged writes"),
         (("/mnt/a * *(ro)",), "exported to * twice"),
