@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import os
 import stat
 from pathlib import Path
@@ -42,6 +43,9 @@ def interpreter_findings(script: Path) -> list[Finding]:
         return [Finding(f"{script} can't be read: {problem.strerror}", f"chmod u+r {script}")]
     if first.startswith(b"\x7fELF"):
         return []
+    if first.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        remedy = "save it as UTF-8 without a byte order mark (BOM), with the line ends of Unix"
+        return [Finding(f"{script} begins with a byte order mark, which hides its #! line", remedy)]
     if not first.startswith(b"#!"):
         return [Finding(f"{script} doesn't name its interpreter", "begin it with a line such as #!/bin/sh")]
     if first.endswith(b"\r\n"):

@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlsplit
 
+from agent.text import first_line
+
 HIDDEN = "(hidden)"
 SHORTEST = 4  # shorter ones are hidden only where they are named: they would be found in any word
 SHORT = 8  # below that they are hidden as whole words
@@ -95,7 +97,7 @@ def _known(text: str) -> Iterator[str]:
         return
     for key, value in _leaves("", document):
         if _NAMES_FILES.match(key):
-            yield from _first_line(Path(value.partition("=")[2] or value))
+            yield from _secret_in(Path(value.partition("=")[2] or value))
         elif _NAMED.search(key):
             yield value
         elif key == "url":  # a webhook's: whoever knows it may post there
@@ -114,11 +116,11 @@ def _leaves(key: str, value: Any) -> Iterator[tuple[str, str]]:
         yield key, str(value)
 
 
-def _first_line(path: Path) -> Iterator[str]:
+def _secret_in(path: Path) -> Iterator[str]:
     try:
         if path.is_file():
             with path.open("rb") as file:
-                yield file.read(LONGEST_LINE).partition(b"\n")[0].decode(errors="replace").strip()
+                yield first_line(file.read(LONGEST_LINE)).strip()
     except OSError:  # then nothing here has read it either
         return
 

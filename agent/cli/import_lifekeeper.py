@@ -19,7 +19,7 @@ from pathlib import Path
 from agent.cli import exits, lifekeeper
 from agent.cli.lifekeeper import LifekeeperResource, NotUnderstood, Printed
 from agent.cli.output import complain, print_text
-from agent.text import one_line
+from agent.text import decoded, one_line
 
 MOST_BYTES = 1 << 22
 LONGEST_NAME = 63
@@ -55,7 +55,7 @@ def convert(options: Namespace) -> int:
         with file.open("rb") as opened:
             data = opened.read(MOST_BYTES)
     try:
-        text = translate(lifekeeper.read(data.decode(errors="replace"), options.node or ""))
+        text = translate(lifekeeper.read(decoded(data), options.node or ""))
     except NotUnderstood as error:
         complain(f"{file or 'standard input'}: {error}")
         return exits.USAGE

@@ -26,6 +26,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from agent.core.ids import NodeId
 from agent.files import create_file, replace_file
 from agent.memory import keep_from_dumps
+from agent.text import decoded
 
 KEY_BYTES = 32
 KEY_ID_BYTES = 4
@@ -245,7 +246,7 @@ def _check_owner(path: Path, status: os.stat_result) -> None:
 def _parse(path: Path, text: bytes) -> list[bytes]:
     if len(text) > MAX_FILE_BYTES:
         raise KeyFileError(path, f"is longer than {MAX_FILE_BYTES} bytes: not a key file")
-    lines = text.split()
+    lines = decoded(text).encode().split()
     if not 1 <= len(lines) <= MAX_KEYS:
         raise KeyFileError(
             path, f"holds {len(lines)} keys, not one, or two while keys are rotated; {_COPY_AGAIN}"

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import codecs
 import hashlib
 import json
 import re
 import stat
 import tomllib
+import unicodedata
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
@@ -30,6 +30,7 @@ from agent.config.values import Problems
 from agent.config.watchdogs import WatchdogSetup
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Cluster, CommPath
+from agent.text import decoded
 
 T = TypeVar("T")
 
@@ -39,7 +40,7 @@ _TOP_KEYS = (
     *("cluster", "comm_path", "hierarchy", "arbiter", "fencing", "watchdog", "aws", "self_fence"),
     *("notify", "console", "pool", "rule", "class", "health"),
 )
-_POSITION = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)\Z")
+_POSITION = re.compile(r" \(at (?:line (\d+), column (\d+)|end of document)\)\Z")
 _KEY_TUPLE, _KEY = re.compile(r"\('.*\)"), re.compile(r"'([^']*)'")
 _REMEDIES = (  # how tomllib's messages begin, and what to do
     ("Invalid value", 'a string needs straight quotes ("), a list brackets; true and false are lower case'),
@@ -50,6 +51,7 @@ _REMEDIES = (  # how tomllib's messages begin, and what to do
     ("Expected '='", 'write key = "value"'),
     ("Illegal character '\\n'", "a string ends on the line where it begins"),
     ("Found invalid character '\\n'", "a string ends on the line where it begins"),
+    ("Found invalid character '\\r'", "save the file with the line ends of Unix or Windows"),
     ("Unescaped '\\' in a string", "write \\\\ for a backslash, or put the string in single quotes"),
 )
 
@@ -81,19 +83,10 @@ def read_text(path: Path) -> str:
     if len(data) > MAX_BYTES:
         raise ConfigError(path, [Problem(0, "", "is larger than 1 MiB; a configuration is a few kilobytes")])
     try:
-        return data.decode(_encoding(data))
+        return decoded(data, "strict")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ConfigError(path, [Problem(line, "", "is not UTF-8 text; save the file as UTF-8")]) from error
-
-
-def _encoding(data: bytes) -> str:
-    """UTF-8, unless the file says that it is UTF-16, as Windows saves it, by its mark or by its zeros."""
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return "utf-16"
-    if 0 in data[:2]:  # TOML begins with an ASCII character, and has no zeros
-        return "utf-16-be" if data[0] == 0 else "utf-16-le"
-    return "utf-8-sig"
 
 
 def parse(text: str, source: Path, kits: Kits, borne: Collection[Clash] | None = ()) -> Config:
@@ -293,4 +286,15 @@ def _syntax_problem(message: str, text: str) -> Problem:
     at_end = position is None or position[1] is None
     line = text.rstrip().count("\n") + 1 if at_end or position is None else int(position[1])
     remedy = next((remedy for start, remedy in _REMEDIES if reason.startswith(start)), "")
+    if position is not None and not at_end:
+        remedy = _foreign_character(text.split("\n")[line - 1], int(position[2])) or remedy
     return Problem(line, "", f"not valid TOML: {reason}" + (f": {remedy}" if remedy else ""))
+
+
+def _foreign_character(line: str, column: int) -> str:
+    """One that looks like a space, a quote or nothing: web pages and Japanese keyboards bring such."""
+    found = line[column - 1 : column]
+    if found.isascii():
+        return ""
+    name = unicodedata.name(found, f"U+{ord(found):04X}")
+    return f"column {column} holds the character {name}; outside strings and comments write ASCII only"

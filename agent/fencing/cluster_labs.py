@@ -23,6 +23,7 @@ from agent.core.ids import NodeId
 from agent.fencing.contract import FenceFailed, FenceUnanswered
 from agent.fencing.process import Ended, run
 from agent.fencing.secretfiles import exposed
+from agent.text import UNREADABLE, first_line
 from recovery_kits.contract import Finding
 
 POLL_S, POLL_MAX_S = 0.25, 2.0
@@ -151,14 +152,16 @@ async def _read_secrets(target: ClusterLabsTarget) -> _Given:
         key, _, path = secret.partition("=")
         try:
             async with asyncio.timeout(target.limit_ms / 1_000 * STATUS_SHARE):
-                value = (await asyncio.to_thread(Path(path).read_text)).partition("\n")[0]
+                value = first_line(await asyncio.to_thread(Path(path).read_bytes))
         except TimeoutError as error:
             raise FenceUnanswered(f"{path} can't be read: its disk doesn't answer") from error
-        except (OSError, UnicodeDecodeError) as error:
+        except OSError as error:
             step = f"write {key} into it as one line, mode 0400"
             raise FenceFailed(f"{path} can't be read: {error}", step) from error
         if not value:
             raise FenceFailed(f"{path} is empty", f"write {key} into it as one line")
+        if UNREADABLE in value:
+            raise FenceFailed(f"{path} is not UTF-8 text", "save it as UTF-8")
         secrets[key] = value
     return _Given(target, secrets)
 

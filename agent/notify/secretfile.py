@@ -7,6 +7,7 @@ import stat
 from pathlib import Path
 
 from agent.notify.contract import NotSent
+from agent.text import UNREADABLE, first_line
 
 LONGEST = 4_096  # bytes
 _MODES = (0o400, 0o600)
@@ -23,19 +24,18 @@ def read_secret(path: Path) -> str:
         ) from error
     try:
         _check(path, os.fstat(descriptor))
-        line = os.read(descriptor, LONGEST + 1).partition(b"\n")[0].rstrip(b"\r")
+        line = first_line(os.read(descriptor, 4 * LONGEST))
     except OSError as error:
         raise NotSent(f"{path} can't be read: {error.strerror}") from error
     finally:
         os.close(descriptor)
-    if not 1 <= len(line) <= LONGEST:
+    if not 1 <= len(line.encode()) <= LONGEST:
         raise NotSent(
             f"{path} has no first line of 1 to {LONGEST} bytes", "write the secret into it as one line"
         )
-    try:
-        return line.decode()
-    except UnicodeDecodeError:
-        raise NotSent(f"{path} is not UTF-8 text") from None  # the error would quote it
+    if UNREADABLE in line:
+        raise NotSent(f"{path} is not UTF-8 text", "save it as UTF-8")
+    return line
 
 
 def _check(path: Path, status: os.stat_result) -> None:

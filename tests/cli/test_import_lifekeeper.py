@@ -229,3 +229,12 @@ def test_it_reads_a_file_or_standard_input_and_names_what_it_does_not_understand
     (tmp_path / "status").write_text("cluster: {}\n")
     assert main(["import-lifekeeper", str(tmp_path / "status")]) == 2
     assert "give what `lcdstatus` or `lcdstatus -e` prints" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_what_was_saved_on_windows_is_the_same(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], encoding: str
+) -> None:
+    (tmp_path / "status").write_bytes(SHORT.replace("\n", "\r\n").encode(encoding))
+    assert main(["import-lifekeeper", str(tmp_path / "status")]) == 0
+    assert capsys.readouterr().out == translate(read(SHORT))

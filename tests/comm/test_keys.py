@@ -116,6 +116,13 @@ def test_what_is_not_a_key_is_refused_without_being_quoted(tmp_path: Path, text:
     assert OLD.hex()[:8] not in str(caught.value)
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_key_file_as_windows_saves_it_has_the_same_keys(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "k").write_bytes(f"{NEW.hex().upper()}\r\n{OLD.hex()}\r\n".encode(encoding))
+    (tmp_path / "k").chmod(0o400)
+    assert load(tmp_path / "k").ids == Keyring([NEW, OLD]).ids
+
+
 def test_the_first_of_two_keys_seals_and_both_open(tmp_path: Path) -> None:
     ring = load(key_file(tmp_path / "k", f"{NEW.hex()}\n{OLD.hex()}\n"))
     assert ring.newest == Keyring([NEW]).newest

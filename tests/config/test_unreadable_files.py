@@ -66,6 +66,22 @@ def test_a_file_as_windows_saves_it_is_the_same_file(tmp_path: Path, encoding: s
     assert load(tmp_path / "a.toml", KITS).digest == parse(GOOD, SOURCE, KITS).digest
 
 
+@pytest.mark.parametrize(
+    ("line", "says"),
+    [
+        ('name =\u00a0"shop"', "column 7 holds the character NO-BREAK SPACE"),
+        ('\u3000name = "shop"', "column 1 holds the character IDEOGRAPHIC SPACE"),
+        ("name = \u201cshop\u201d", "column 8 holds the character LEFT DOUBLE QUOTATION MARK"),
+        ('name = "shop"\u200b', "column 14 holds the character ZERO WIDTH SPACE"),
+        ('# ours\rname = "shop"', "save the file with the line ends of Unix or Windows"),
+    ],
+)
+def test_a_character_that_nobody_sees_is_named(tmp_path: Path, line: str, says: str) -> None:
+    (tmp_path / "a.toml").write_bytes(f"[cluster]\r\n{line}\r\n".encode())
+    assert refusal(tmp_path / "a.toml").startswith("a.toml:2: ")
+    assert says in refusal(tmp_path / "a.toml")
+
+
 def test_a_number_of_thousands_of_digits(tmp_path: Path) -> None:
     (tmp_path / "a.toml").write_text("a = 1" + "0" * 5_000)
     assert refusal(tmp_path / "a.toml").startswith("a.toml: is not valid TOML: Exceeds the limit")

@@ -295,6 +295,16 @@ def test_a_secret_reaches_the_agent_by_stdin_alone_and_is_masked(
         assert SECRET not in text
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_secret_as_windows_saves_it_is_the_same_secret(
+    fence: Callable[..., str], agent: Agent, secret_file: Path, encoding: str
+) -> None:
+    secret_file.chmod(0o600)
+    secret_file.write_bytes(f"{SECRET}\r\n".encode(encoding))
+    agent.does(off=f'[ "$password" = "{SECRET}" ] && echo "logged in with $password"')
+    assert "logged in with ***" in fence(secrets=(f"password={secret_file}",))
+
+
 @pytest.mark.parametrize(("content", "says"), [(None, "No such file"), ("", "is empty"), ("\nx", "is empty")])
 def test_a_secret_that_cannot_be_had_is_a_failure(
     fence: Callable[..., str], agent: Agent, tmp_path: Path, content: str | None, says: str

@@ -149,7 +149,7 @@ async def test_nobody_there_is_told_without_the_path() -> None:
     [
         (0o444, b"x\n", "has mode 0444 (chmod 0400"),
         (0o400, b"", "has no first line"),
-        (0o400, b"\xff\xfe\n", "is not UTF-8 text"),
+        (0o400, "pässword\n".encode("latin-1"), "is not UTF-8 text"),
         (0o400, b"x" * 5_000, "has no first line of 1 to 4096 bytes"),
     ],
 )
@@ -167,6 +167,17 @@ async def test_a_secret_that_others_can_read_or_that_is_none_isnt_used(
             "is not", "isn't"
         )
     assert not web.posts
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@on_loop
+async def test_a_secret_as_windows_saves_it_signs_alike(tmp_path: Path, encoding: str) -> None:
+    (tmp_path / "secret").write_bytes("swordfish\r\n".encode(encoding))
+    (tmp_path / "secret").chmod(0o400)
+    with web_server() as web:
+        await webhook(web.port, secret_file=tmp_path / "secret").send(message())
+    (post,) = web.posts
+    assert post.headers[SIGNATURE] == f"sha256={hmac.new(b'swordfish', post.body, 'sha256').hexdigest()}"
 
 
 def test_a_url_is_in_no_repr() -> None:

@@ -215,6 +215,7 @@ def lives(pid: int) -> bool:
         ("#!/bin/sh\r\necho\r\n", 0o755, "has DOS line ends"),
         ("#!/no/such/shell -e\n", 0o755, "'/no/such/shell -e', which doesn't exist"),
         ("echo hello\n", 0o755, "doesn't name its interpreter"),
+        ("\ufeff#!/bin/sh\n", 0o755, "begins with a byte order mark"),
         ("#!\n", 0o755, "which doesn't exist"),
     ],
 )
