@@ -74,7 +74,9 @@ __all__ = [  # all that a kit's author needs, from one place
 ]
 
 P = TypeVar("P")
-Service = Literal["ec2", "route53", "elbv2", "dynamodb", "s3", "sts", "sns", "ses", "cloudwatch"]  # of AWS
+Service = Literal[
+    "ec2", "route53", "elbv2", "autoscaling", "dynamodb", "s3", "sts", "sns", "ses", "cloudwatch"
+]  # of AWS
 
 
 @dataclass(frozen=True)

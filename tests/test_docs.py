@@ -24,7 +24,7 @@ DOCUMENTS = sorted(
     for path in ROOT.glob(pattern)
 )
 LINK = re.compile(r"\]\((?!https?://|#|mailto:)([^)#\s]+)")
-AWS = re.compile(r"aws (?:ec2|dynamodb|s3api|iam|route53|elbv2|sns|ses|cloudwatch|sts) [a-z-]+.*")
+AWS = re.compile(r"aws (?:ec2|dynamodb|s3api|iam|route53|elbv2|autoscaling|sns|ses|cloudwatch|sts) [a-z-]+.*")
 OUTSIDE_THE_MODEL = {"region", "profile", "output", "query", "dry-run", "no-dry-run"}  # of the command itself
 
 

@@ -72,8 +72,8 @@ class PoolTable:
     members_by: Annotated[
         str | None,
         Meta(
-            description="In place of `members`: the running EC2 instances that have this tag, or are in this "
-            "Auto Scaling group, looked for every 30 s.",
+            description="In place of `members`: the running EC2 instances that have this tag, or are in "
+            "service in this Auto Scaling group, looked for every 30 s.",
             pattern=r"^(tag:[^=\x00-\x1f]+=[^\x00-\x1f]*|group:[^\x00-\x1f]+)\Z",
             examples=["tag:pool=shop", "group:shop"],
         ),
@@ -264,11 +264,16 @@ class PoolTable:
     @property
     def tag(self) -> tuple[str, str]:
         """Name and value, where `members_by` is given; EC2 gives members of a group one of its own."""
-        kind, _, rest = (self.members_by or "").partition(":")
-        if kind == "group":
-            return "aws:autoscaling:groupName", rest
-        name, _, value = rest.partition("=")
+        if self.group:
+            return "aws:autoscaling:groupName", self.group
+        name, _, value = (self.members_by or "").removeprefix("tag:").partition("=")
         return name, value
+
+    @property
+    def group(self) -> str:
+        """The Auto Scaling group that `members_by` names; "": none."""
+        kind, _, name = (self.members_by or "").partition(":")
+        return name if kind == "group" else ""
 
     @property
     def checks_by(self) -> str:

@@ -20,6 +20,7 @@ from recovery_kits.haproxy.quoting import quoted
 from recovery_kits.haproxy.weights import scale
 
 USER = "haproxy"  # as whom it serves, once it listens
+REPLACED_ENDS_S = 60  # a worker that a reload has replaced, even if its connections don't end
 _NOTHING = Path("/dev/null")
 _PEERS = "kagemusha"  # the section's name
 _PLAIN = 80  # the port that never speaks TLS
@@ -122,7 +123,7 @@ def _global(place: ProxyPlace, mark: str) -> Iterator[str]:
     yield f"server-state-file {quoted(place.state)}"
     yield f"user {USER}"
     yield f"group {USER}"
-    yield "hard-stop-after 60s"  # a replaced worker with connections that don't end
+    yield f"hard-stop-after {REPLACED_ENDS_S}s"
 
 
 def _defaults(pool: PoolTable) -> Iterator[str]:

@@ -31,6 +31,7 @@ from recovery_kits.contract import (
     Tools,
     WorksInPart,
 )
+from recovery_kits.haproxy import leaving
 from recovery_kits.haproxy.configuration import ProxyPlace, write
 from recovery_kits.haproxy.finding import Finder
 from recovery_kits.haproxy.parameters import HaproxyParameters
@@ -60,7 +61,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
         self._place = ProxyPlace(site.runtime_dir / self.kind / tools.tag, tools.tag, site.cluster, peers)
         self._proxy = Proxy(self._place, parameters.listen, tools)
         self._finder = Finder(parameters.pool, tools)
-        self._watch = PoolWatch(parameters.pool, self._place, self._proxy, tools)
+        self._watch = PoolWatch(parameters.pool, self._place, self._proxy, tools, finder=self._finder)
 
     @classmethod
     def touches(cls, parameters: HaproxyParameters) -> tuple[Thing, ...]:
@@ -74,9 +75,10 @@ class HaproxyKit(Kit[HaproxyParameters]):
 
     @classmethod
     def permissions(cls, parameters: HaproxyParameters) -> tuple[Permission, ...]:
-        """EC2 is asked for members alone."""
+        """AWS is asked about members alone."""
         asks = parameters.pool.settings.members_by is not None
-        return (Permission(why="FindMembers", actions=("ec2:DescribeInstances",)),) if asks else ()
+        find = Permission(why="FindMembers", actions=("ec2:DescribeInstances",))
+        return (find, *leaving.permissions(parameters)) if asks else ()
 
     @classmethod
     def notes(cls, parameters: HaproxyParameters) -> tuple[str, ...]:
@@ -145,13 +147,16 @@ class HaproxyKit(Kit[HaproxyParameters]):
             await self.restore()
 
     async def attend(self) -> None:
-        """Take up what changes: the file's parameters, certificates, pages."""
+        """Take up what changes: the file's parameters, certificates, pages; let drained members go."""
+        hook = leaving.Hook(self.parameters, self.tools)
         while True:
             await self._find("attend")
             wanted, present = await self._compare("attend")
             if present is not None:  # one that has ended is found by the next check
                 with self._explained("attend"):
                     await self._watch.look(tell=True)
+                    if self.parameters.lifecycle_hook is not None:
+                        await hook.look(self._watch.members, await asyncio.to_thread(self._finder.found))
                 if present != wanted.mark:  # last: while HAProxy refuses it, members are watched all the same
                     await self._reload("attend", wanted)
                     continue  # its new workers know nothing of what was found at run time
@@ -172,7 +177,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
             await asyncio.sleep(LOOK_S)
 
     async def validate(self) -> list[Finding]:
-        """HAProxy is here, and takes its configuration."""
+        """HAProxy is here, and takes its configuration; the lifecycle hook is there."""
         if shutil.which(PROGRAM) is None:
             return [Finding("haproxy isn't installed", "apt-get install haproxy")]
         try:
@@ -181,7 +186,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
             )
         except KitError as problem:
             return [Finding(problem.reason, "correct it in cluster.toml, or make what is missing")]
-        return []
+        return await leaving.Hook(self.parameters, self.tools).findings()
 
     async def reach(self) -> Mapping[str, bool]:
         """Which members answer this node."""
@@ -231,7 +236,8 @@ class HaproxyKit(Kit[HaproxyParameters]):
         with self._explained(action):
             secrets = self.tools.secrets(self.kind)
             rules = await asyncio.to_thread(self._watch.rules)
-            parameters = replace(self.parameters, pool=await self._finder.pool())
+            listed = await self._finder.pool()  # it names no group, and HAProxy knows of no hook
+            parameters = replace(self.parameters, pool=listed, lifecycle_hook=None)
             wanted = await asyncio.to_thread(setup_of, parameters, self._place, secrets, rules)
             return wanted, await self._proxy.mark()
 

@@ -42,6 +42,7 @@ class SeenMember:
     errors: int = 0  # of `total`, answered with a status of 5xx
     waiting: int = 0  # requests of clients that belong to it
     user_weight: int = 0  # as HAProxy was told
+    answers: bool = False  # its last check; a new one is "up" before its first
 
 
 @dataclass(frozen=True)
@@ -77,7 +78,12 @@ def _member(row: Mapping[str, str], drains: Mapping[str, MemberState]) -> SeenMe
         errors=_number(row["hrsp_5xx"]),
         waiting=_number(row["qcur"]),
         user_weight=_number(row["uweight"]),
+        answers=state not in {"down", "drained"} and _last_check(row) in _ANSWERED,
     )
+
+
+def _last_check(row: Mapping[str, str]) -> str:
+    return row["check_status"].removeprefix("* ")  # the next one is under way
 
 
 def _number(text: str) -> int:
@@ -91,7 +97,7 @@ def reached(pool: str, told: str) -> Mapping[str, bool] | None:
     until the third.
     """
     rows = [row for row in csv.DictReader(told.lstrip("# ").splitlines()) if row["pxname"] == pool]
-    checks = {row["svname"]: row["check_status"].removeprefix("* ") for row in rows if row["check_status"]}
+    checks = {row["svname"]: _last_check(row) for row in rows if row["check_status"]}
     watched = {row["svname"] for row in rows if not row["status"].startswith("MAINT")}
     if not rows or "INI" in checks.values():
         return None

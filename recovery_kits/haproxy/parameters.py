@@ -44,8 +44,18 @@ class HaproxyParameters:
             le=65_535,
         ),
     ] = 7410
+    lifecycle_hook: Annotated[
+        Annotated[str, Meta(title="a hook's name", pattern=r"^[A-Za-z0-9_/-]{1,255}\Z")] | None,
+        Meta(
+            description="A hook of the pool's Auto Scaling group, for instances that terminate. This "
+            "balancer completes it once the member is drained; give each balancer one of its own.",
+            examples=["lb-web"],
+        ),
+    ] = None
 
     def __post_init__(self) -> None:
+        if self.lifecycle_hook is not None and not self.pool.settings.group:
+            raise BadParameter("lifecycle_hook", 'needs a pool with members_by = "group:NAME"')
         for each in self.listen:
             try:
                 ip_address(each.host)

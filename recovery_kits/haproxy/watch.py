@@ -18,8 +18,19 @@ from agent.core.command_routing import PLACED
 from recovery_kits.haproxy.classes import Fared, SeenClass
 from recovery_kits.haproxy.classes import read as read_counts
 from recovery_kits.haproxy.configuration import ProxyPlace
+from recovery_kits.haproxy.finding import Finder
+from recovery_kits.haproxy.leaving import to_drain
 from recovery_kits.haproxy.limits import Limits
-from recovery_kits.haproxy.members import MemberState, SeenPool, as_known, news, orders, reached, read
+from recovery_kits.haproxy.members import (
+    MemberState,
+    SeenMember,
+    SeenPool,
+    as_known,
+    news,
+    orders,
+    reached,
+    read,
+)
 from recovery_kits.haproxy.proxy import Proxy
 from recovery_kits.haproxy.requests import counts_of
 from recovery_kits.haproxy.weights import Weights
@@ -50,7 +61,8 @@ class Switch(Wish, frozen=True, kw_only=True):
 class PoolWatch:
     """One pool on this node. Everything raises OSError where HAProxy or the disk doesn't answer."""
 
-    def __init__(self, pool: Pool, place: ProxyPlace, proxy: Proxy, tools: Tools) -> None:
+    def __init__(self, pool: Pool, place: ProxyPlace, proxy: Proxy, tools: Tools, *, finder: Finder) -> None:
+        self._finder = finder
         self._pool, self._place, self._proxy, self._tools = pool, place, proxy, tools
         folder, name = tools.site.state_dir / "haproxy", f"{tools.tag}.json"
         self._drains = Wishes(folder / "drains" / name, Drain)
@@ -90,8 +102,9 @@ class PoolWatch:
 
     async def _drain(self) -> bool:
         """Have HAProxy drain whom it should, and see what the members are like then; False: it has none."""
-        name, drains = self._pool.name, await asyncio.to_thread(self._drained)
-        seen = read(name, await self._proxy.order("show stat"), drains)
+        name, told = self._pool.name, await self._proxy.order("show stat")
+        drains = await asyncio.to_thread(self._drained, read(name, told, {}).members)
+        seen = read(name, told, drains)
         if ordered := orders(name, seen, drains):
             for order in ordered:
                 await self._proxy.order(order)
@@ -113,6 +126,11 @@ class PoolWatch:
     async def reach(self) -> Mapping[str, bool] | None:
         """Which members answer this node's checks; None: it isn't known yet."""
         return reached(self._pool.name, await self._proxy.order("show stat"))
+
+    @property
+    def members(self) -> Sequence[SeenMember]:
+        """As they were seen last."""
+        return self._seen.members
 
     def details(self) -> Mapping[str, Any]:
         """As it was seen last."""
@@ -151,7 +169,7 @@ class PoolWatch:
         if known is None or known.members != placed.members or (known.until or 0) < soon:
             self._placed.keep(self._pool.name, placed)
 
-    def _drained(self) -> Mapping[str, MemberState]:
+    def _drained(self, members: Sequence[SeenMember]) -> Mapping[str, MemberState]:
         placed = self._placed.all().get(self._pool.name)
         elsewhere = {
             each.name
@@ -161,7 +179,11 @@ class PoolWatch:
         asked = self._drains.all().items()
         resting = self._pool.settings.drained_at(datetime.now(UTC))
         drains: dict[str, MemberState] = dict.fromkeys([*elsewhere, *resting], "draining")
-        return drains | {name: "drained" if each.now else "draining" for name, each in asked}
+        drains |= {name: "drained" if each.now else "draining" for name, each in asked}
+        leaving: dict[str, MemberState] = dict.fromkeys(
+            to_drain(members, self._finder.found(), drains), "draining"
+        )
+        return leaving | drains
 
     async def _switch(self, wanted: Mapping[str, bool]) -> None:
         shown = (await self._proxy.order(f"show map {self._place.rules}")).splitlines()

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from moto import settings
+from moto.autoscaling.responses import AutoScalingResponse
 from moto.core.authorization import ActionAuthenticatorMixin
 from moto.core.exceptions import AccessDeniedError
 from moto.dynamodb.responses import DynamoHandler
@@ -44,6 +45,7 @@ _check_signature = IAMRequestBase.check_signature
 def patches() -> Iterator[tuple[type, str, object]]:
     """What to replace in moto."""
     yield EC2Response, "_determine_resource", _ec2
+    yield AutoScalingResponse, "_determine_resource", _autoscaling
     yield DynamoHandler, "_determine_resource", _dynamodb
     yield ELBV2Response, "_determine_resource", _elbv2
     yield Route53, "_determine_resource", _route53
@@ -104,6 +106,13 @@ def _attached(backend: Any, attachment: str) -> Iterator[tuple[str, str]]:
             yield "network-interface", interface.id
             if interface.instance:
                 yield "instance", interface.instance.id
+
+
+def _autoscaling(response: Any) -> str:
+    if response.querystring.get("Action", [""])[0].startswith("Describe"):
+        return ALL
+    group = response.autoscaling_backend.autoscaling_groups.get(response._get_param("AutoScalingGroupName"))
+    return str(group.arn) if group is not None else ALL
 
 
 def _dynamodb(response: Any) -> str:

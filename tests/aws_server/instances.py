@@ -13,10 +13,12 @@ from typing import Any
 from moto.ec2.models.elastic_network_interfaces import NetworkInterface
 from moto.ec2.models.instances import Instance
 from moto.ec2.models.nat_gateways import NatGatewayBackend
+from moto.ec2.responses.instances import InstanceResponse
 
 from tests.aws_server.launch_templates import interfaces_of
 
 _moto_delete_nat = NatGatewayBackend.delete_nat_gateway
+_moto_parameter = InstanceResponse._get_param
 _moto_prepare = Instance.prep_nics
 _moto_terminate = Instance.terminate
 
@@ -27,8 +29,15 @@ def patches() -> Iterator[tuple[type, str, object]]:
     yield Instance, "source_dest_check", property(_checks, _set_check)
     yield Instance, "prep_nics", _prepare
     yield Instance, "terminate", _terminate
+    yield InstanceResponse, "_get_param", _parameter
     yield NatGatewayBackend, "delete_nat_gateway", _delete_nat
     yield NetworkInterface, "group_set", property(lambda eni: eni._group_set)
+
+
+def _parameter(response: Any, name: str, *args: Any, **kwargs: Any) -> Any:
+    """Without a token of `habits.page`, which cuts the page from the whole answer: moto doesn't know it."""
+    value = _moto_parameter(response, name, *args, **kwargs)
+    return None if name == "NextToken" and str(value).isdigit() else value
 
 
 def _prepare(instance: Any, wanted: list[dict[str, Any]], *args: Any, **kwargs: Any) -> None:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from agent.config.hostports import HostPort
 from agent.runtime.process import Runner
 from recovery_kits.contract import Site, Tools
 from recovery_kits.testing import tools as usual
@@ -28,14 +29,15 @@ class Member(http.server.ThreadingHTTPServer):
     daemon_threads = True
     request_queue_size = 128  # a busy machine may let more than 5 connections wait
 
-    def __init__(self, name: str, tls: ssl.SSLContext | None = None) -> None:
-        super().__init__(("127.0.0.1", free_port()), _Answers)  # nobody else's when this one is closed
+    def __init__(self, name: str, tls: ssl.SSLContext | None = None, *, at: HostPort | None = None) -> None:
+        at = at or HostPort("127.0.0.1", free_port())  # nobody else's when this one is closed
+        super().__init__((at.host, at.port), _Answers)
         if tls is not None:
             self.socket = tls.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
         self.name, self.asked, self.answers = name, list[str](), threading.Event()
         self.answers.set()
         self.health = "ready"
-        self.at = f"127.0.0.1:{self.server_port}"
+        self.at = str(at)
 
 
 class _Answers(http.server.BaseHTTPRequestHandler):

@@ -67,12 +67,12 @@ class Fleet:
 
     async def ec2(self, _operation: str, **_filters: object) -> dict[str, object]:
         """Its address."""
-        return {"Reservations": [{"Instances": [{"PrivateIpAddress": "127.0.0.1"}]}]}
+        return {"Reservations": [{"Instances": [{"InstanceId": "i-1", "PrivateIpAddress": "127.0.0.1"}]}]}
 
 
 def test_a_balancer_asks_whom_it_has_found(members: tuple[Member, Member], tools: Tools) -> None:
     at, member = free_place(), members[0]
-    table = PoolTable(members_by="group:shop", port=member.server_port)
+    table = PoolTable(members_by="tag:pool=shop", port=member.server_port)
     own = replace(tools, aws=Fleet())  # type: ignore[arg-type]
     kit = HaproxyKit(HaproxyParameters(listen=(at,), pool=Pool("shop", table)), own)
 

@@ -9,12 +9,13 @@ from types import MappingProxyType
 from recovery_kits.haproxy.members import MemberState, SeenPool, as_known, news, orders, read
 
 ABC = ("a", "b", "c")
-COLUMNS = "pxname,svname,qcur,scur,stot,status,weight,check_desc,last_chk,ttime,rtime,slim,hrsp_5xx,uweight"
+COLUMNS = "pxname,svname,qcur,scur,stot,status,weight,check_desc,last_chk,ttime,rtime,slim,hrsp_5xx,uweight,"
+COLUMNS += "check_status"
 
 
 def seen(drains: Mapping[str, MemberState] = MappingProxyType({}), /, **states: str) -> SeenPool:
     """A pool of `ABC`; who isn't named works."""
-    rows = [f"shop,{name},,0,5,{states.get(name, 'UP')},1,Layer4 timeout,,7,6,,,1" for name in ABC]
+    rows = [f"shop,{name},,0,5,{states.get(name, 'UP')},1,Layer4 timeout,,7,6,,,1,L4OK" for name in ABC]
     told = "\n".join(
         [f"# {COLUMNS}", "web,FRONTEND,,0,9,OPEN,,,,,,,,", *rows, "shop,BACKEND,4,0,9,UP,3,,,7,6,,,3", ""]
     )

@@ -1,0 +1,59 @@
+"""Lifecycle hooks of Auto Scaling: an instance waits for them before it ends, where moto ends it at once.
+
+Their time limits never pass here. Patches moto's classes for the whole process; written against moto 5.2.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from moto.autoscaling.exceptions import ValidationError
+from moto.autoscaling.models import AutoScalingBackend, TerminateInstanceActivity
+from moto.autoscaling.responses import AutoScalingResponse
+from moto.core.responses import EmptyResult
+
+TERMINATING = "autoscaling:EC2_INSTANCE_TERMINATING"
+
+
+def patches() -> Iterator[tuple[type, str, object]]:
+    """Class, name, and what belongs there."""
+    yield AutoScalingBackend, "terminate_instance", _terminate
+    yield AutoScalingResponse, "complete_lifecycle_action", _complete
+
+
+def _terminate(backend: Any, instance_id: str, should_decrement: bool) -> Any:
+    group, state = _find(backend, instance_id)
+    hooks = backend.describe_lifecycle_hooks(group.name)
+    state.lifecycle_state = "Terminating:Wait"
+    state.waits_for = {each.name for each in hooks if each.lifecycle_transition == TERMINATING}
+    state.instance.autoscaling_group, size = group, group.desired_capacity
+    group.desired_capacity -= should_decrement
+    _end_if_free(backend, instance_id)
+    return TerminateInstanceActivity(state.instance, size)
+
+
+def _complete(response: Any) -> Any:
+    backend, instance_id = response.autoscaling_backend, response._get_param("InstanceId")
+    _, state = _find(backend, instance_id)
+    if (hook := response._get_param("LifecycleHookName")) not in getattr(state, "waits_for", ()):
+        raise ValidationError(f"No active Lifecycle Action found with instance ID {instance_id}")
+    goes_on = response._get_param("LifecycleActionResult") == "CONTINUE"
+    state.waits_for = state.waits_for - {hook} if goes_on else set()
+    _end_if_free(backend, instance_id)
+    return EmptyResult()
+
+
+def _end_if_free(backend: Any, instance_id: str) -> None:
+    group, state = _find(backend, instance_id)
+    if not state.waits_for:
+        group.instance_states.remove(state)
+        backend.ec2_backend.terminate_instances([instance_id])
+
+
+def _find(backend: Any, instance_id: str) -> tuple[Any, Any]:
+    for group in backend.autoscaling_groups.values():
+        for state in group.instance_states:
+            if state.instance.id == instance_id:
+                return group, state
+    raise ValidationError(f"Instance Id not found - No managed instance found for instance ID: {instance_id}")
