@@ -79,6 +79,7 @@ class InstancesTable:
 
 
 KEYS = (*parameters_of(InstancesTable), "resource")
+_NO_APPLICATIONS = ("filesystem", "ip", "lb-health", "link", "lvm")  # kits of what an application needs
 _FOR_BALANCERS = tuple(key for key in parameters_of(PoolTable) if key not in {*KEYS, "members", "members_by"})
 
 
@@ -99,9 +100,13 @@ class PoolDraft:
         given = self.settings
         assert given is not None, self.instance.name
         nodes = tuple(NodeId(node) for node in given.nodes)
+        resources = in_order(self.instance)
         return PoolSpec(
             hierarchy=Hierarchy(
-                name=HierarchyId(self.instance.name), resources=in_order(self.instance), nodes=nodes
+                name=HierarchyId(self.instance.name),
+                resources=resources,
+                nodes=nodes,
+                applications=tuple(each.tag for each in resources if each.kit not in _NO_APPLICATIONS),
             ),
             least=given.least,
             most=given.most or len(nodes),

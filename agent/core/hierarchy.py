@@ -72,6 +72,14 @@ class HierarchyMachine:
         return any(each.activity is Activity.ACTIVE for each in self.life.resources.values())
 
     @property
+    def application_may_run(self) -> bool:
+        """Something runs here, and it isn't certain that this is only a mount, an address or the like."""
+        lives = self.life.resources
+        return self.some_active and any(
+            lives[tag].activity is not Activity.INACTIVE for tag in self.spec.applications or lives
+        )
+
+    @property
     def finds_nothing(self) -> bool:
         """Each check has answered, and none found anything that runs here; something may be left of it."""
         lives = self.life.resources.values()

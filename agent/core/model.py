@@ -72,6 +72,7 @@ class Hierarchy:
     confirm: Confirmation | None = None  # None: nobody is asked
     on_shutdown: OnShutdown = OnShutdown.SWITCH_OVER  # of the machine that runs it
     on_demand: bool = False  # held out of service at first and after each boot, until it is asked for
+    applications: tuple[Tag, ...] = ()  # of one on demand: without these it hasn't run; (): all count
 
     def rank(self, node: NodeId) -> int:
         """0 for the node of highest priority."""

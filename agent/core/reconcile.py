@@ -311,7 +311,8 @@ def _without_authority(parts: Parts, machine: HierarchyMachine, at: Instant) -> 
     life.replicas.clear()
     if machine.is_down:
         parts.authority.nothing_runs(name, at)
-    if life.goal is Goal.PROBE and machine.some_active and machine.spec.on_demand and register.term == 0:
+    is_new = life.goal is Goal.PROBE and machine.spec.on_demand and register.term == 0
+    if is_new and machine.application_may_run:
         return parts.authority.seek(name, at)  # it ran before anybody could ask for it
     foreign = register.owner is not None or register.held
     ours = register.owner == parts.state.me and parts.state.cluster.quorum is Quorum.MAJORITY

@@ -11,9 +11,8 @@ from agent.core.ids import Tag
 from agent.core.messages import BringInService, TakeOutOfService
 from tests.spec.host import ADDRESS, APP, CLUSTER, DB, DISK, ME, SPEC, Host
 
-ALONE = replace(
-    CLUSTER, nodes=(ME,), quorum=Quorum.NONE, hierarchies=(replace(SPEC, nodes=(ME,), on_demand=True),)
-)
+INSTANCE = replace(SPEC, nodes=(ME,), on_demand=True, applications=(APP,))
+ALONE = replace(CLUSTER, nodes=(ME,), quorum=Quorum.NONE, hierarchies=(INSTANCE,))
 
 
 def worker(*runs: Tag) -> Host:
@@ -36,11 +35,18 @@ def test_an_instance_waits_until_it_is_asked_for() -> None:
     assert phase(host) is Phase.RUNNING
 
 
-@pytest.mark.parametrize("runs", [(DISK, APP, ADDRESS), (DISK, APP)])
+@pytest.mark.parametrize("runs", [(DISK, APP, ADDRESS), (DISK, APP), (APP,)])
 def test_an_application_that_ran_before_it_was_in_a_pool_goes_on(runs: tuple[Tag, ...]) -> None:
     host = worker(*runs)
     assert phase(host) is Phase.RUNNING
     assert not [each for each in host.done if each[0] is Action.REMOVE]
+
+
+@pytest.mark.parametrize("runs", [(DISK,), (ADDRESS,), (DISK, ADDRESS)])
+def test_a_mount_or_an_address_alone_starts_no_instance(runs: tuple[Tag, ...]) -> None:
+    host = worker(*runs)
+    assert (phase(host), host.runs) == (Phase.STOPPED, set())
+    assert not [each for each in host.done if each[0] is Action.RESTORE]
 
 
 def test_what_was_stopped_by_a_word_and_comes_up_with_the_machine_is_stopped_again() -> None:

@@ -222,3 +222,25 @@ def test_a_rule_holds_at_its_hours_in_its_time_zone() -> None:
     assert not RuleTable(answer="sorry", hours="08:00-10:00", on=False).holds(
         datetime(2026, 7, 1, 9, tzinfo=UTC)
     )
+
+
+OF_WORKERS = (
+    WEB.replace('quorum = "none"', 'quorum = "none"\nworkers = ["app-01"]')
+    .replace("priority = 1", 'priority = 1\napp-01 = "10.0.3.21"')
+    .replace('members = ["10.0.3.21:8080"]', 'nodes = ["app-01"]\nport = 8080')
+    + """
+[pool.shop.resource.pages]
+kit = "filesystem"
+device = "/dev/xvdf"
+mount_point = "/srv/pages"
+type = "ext4"
+[pool.shop.resource.shop-app]
+kit = "systemd"
+unit = "shop.service"
+"""
+)
+
+
+def test_a_mount_of_an_instance_isnt_its_application() -> None:
+    (pool,) = read(OF_WORKERS).pools
+    assert pool.hierarchy.applications == ("shop-app",)
