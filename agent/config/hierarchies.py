@@ -36,10 +36,11 @@ def read_hierarchies(
     kits: Kits,
     problems: Problems,
     workers: Collection[NodeId] = (),
+    placed: Collection[str] = (),
 ) -> list[HierarchyDraft]:
-    """Every [hierarchy.NAME], checked one by one and against each other."""
+    """Every [hierarchy.NAME], checked one by one and against each other; `placed`: pools of workers."""
     tables = subtables(document, "hierarchy", "NAME", where=(), problems=problems)
-    pools = read_pools(document, problems)
+    pools = read_pools(document, problems, placed)
     drafts = [
         _read_hierarchy(name, table, nodes, workers, kits=kits, pools=pools, problems=problems)
         for name, table in tables.items()

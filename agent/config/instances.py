@@ -127,12 +127,8 @@ def read_instances(
     problems: Problems,
 ) -> list[PoolDraft]:
     """Every pool that has `nodes`, checked one by one and against the hierarchies."""
-    tables = subtables(document, "pool", "NAME", where=(), problems=Problems({}))  # told by `read_pools`
-    drafts = [
-        _read(name, table, workers, kits=kits, problems=problems)
-        for name, table in tables.items()
-        if is_run_here(table)
-    ]
+    tables = run_here(document)
+    drafts = [_read(name, table, workers, kits=kits, problems=problems) for name, table in tables.items()]
     names = [each.name for each in hierarchies]
     for draft in drafts:
         name = draft.instance.name
@@ -145,6 +141,12 @@ def read_instances(
         _refuse_single_things(draft.instance, problems)
     _refuse_same_ports(drafts, problems)
     return drafts
+
+
+def run_here(document: Table) -> Mapping[str, Table]:
+    """The tables of those pools, by name."""
+    tables = subtables(document, "pool", "NAME", where=(), problems=Problems({}))  # told by `read_pools`
+    return {name: table for name, table in tables.items() if is_run_here(table)}
 
 
 def for_balancers(document: Table, paths: Iterable[PathDraft]) -> Table:

@@ -206,6 +206,7 @@ def _read_all(document: Table, kits: Kits, problems: Problems) -> _Draft:
         kits=kits,
         problems=problems,
         workers=working,
+        placed=instances.run_here(document),
     )
     order.check_order(drafts, problems)
     running = {node for draft in drafts for node in draft.nodes}

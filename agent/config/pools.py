@@ -6,7 +6,7 @@ A kit that needs one has a parameter of the type `Pool`, and the file names it t
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from ipaddress import ip_address
@@ -331,13 +331,14 @@ class Pool:
     settings: PoolTable
     rules: tuple[Rule, ...] = ()  # the first that fits a request holds
     classes: tuple[RequestClass, ...] = ()  # likewise
+    is_placed: bool = False  # the cluster runs it: only some of its members have an instance
 
 
 Pools = Mapping[str, Pool | str | None]  # by name; None: it was refused; a text: why no balancer can have it
 
 
-def read_pools(document: Table, problems: Problems) -> Pools:
-    """Every [pool.NAME], with the rules and classes of the file where it speaks HTTP.
+def read_pools(document: Table, problems: Problems, placed: Collection[str] = ()) -> Pools:
+    """Every [pool.NAME], with the rules and classes of the file where it speaks HTTP; `placed`: see Pool.
 
     A table that names the cluster's nodes yet has nobody for a balancer to ask: `instances.for_balancers`.
     """
@@ -352,7 +353,8 @@ def read_pools(document: Table, problems: Problems) -> Pools:
         settings = read(PoolTable, table, ("pool", name), problems)
         if settings is None:
             return None
-        return Pool(name, settings, rules, classes) if settings.protocol == "http" else Pool(name, settings)
+        of_http = (rules, classes) if settings.protocol == "http" else ((), ())
+        return Pool(name, settings, *of_http, is_placed=name in placed)
 
     return {name: pool(name, each) for name, each in tables.items()}
 

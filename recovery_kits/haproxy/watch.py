@@ -50,6 +50,7 @@ class Placed(Wish, frozen=True, kw_only=True):
     """The cluster runs instances on these members, and on no others."""
 
     members: tuple[str, ...]
+    unknown: tuple[str, ...] = ()  # of these: their workers were never heard
 
 
 class Switch(Wish, frozen=True, kw_only=True):
@@ -70,6 +71,7 @@ class PoolWatch:
         self._switches = Wishes(folder / "rules" / name, Switch)
         self._seen = SeenPool()
         self._known = SeenPool()  # as people know it
+        self._answered = set[str]()  # members that did at some time
         self._fared = Fared()
         self._classes: Sequence[SeenClass] = ()
         self._rules: Mapping[str, bool] = {}
@@ -145,7 +147,9 @@ class PoolWatch:
         name, for_s = arguments["name"], arguments.get("for_s")
         until = None if for_s is None else time.time() + float(for_s)
         if verb == PLACED:
-            await asyncio.to_thread(self._write_down, Placed(members=tuple(name.split()), until=until))
+            unknown = tuple(arguments.get("unknown", "").split())
+            placed = Placed(members=tuple(name.split()), unknown=unknown, until=until)
+            await asyncio.to_thread(self._write_down, placed)
             if await self._proxy.mark() is not None:
                 await self._drain()
             return json.dumps(self.details())
@@ -166,16 +170,12 @@ class PoolWatch:
         known = self._placed.all().get(self._pool.name)
         assert placed.until is not None, placed
         soon = (placed.until + time.time()) / 2
-        if known is None or known.members != placed.members or (known.until or 0) < soon:
+        is_same = known is not None and (known.members, known.unknown) == (placed.members, placed.unknown)
+        if known is None or not is_same or (known.until or 0) < soon:
             self._placed.keep(self._pool.name, placed)
 
     def _drained(self, members: Sequence[SeenMember]) -> Mapping[str, MemberState]:
-        placed = self._placed.all().get(self._pool.name)
-        elsewhere = {
-            each.name
-            for each in self._pool.settings.each_member()
-            if placed is not None and each.name not in placed.members
-        }
+        elsewhere = self._without_instance(members)
         asked = self._drains.all().items()
         resting = self._pool.settings.drained_at(datetime.now(UTC))
         drains: dict[str, MemberState] = dict.fromkeys([*elsewhere, *resting], "draining")
@@ -184,6 +184,16 @@ class PoolWatch:
             to_drain(members, self._finder.found(), drains), "draining"
         )
         return leaving | drains
+
+    def _without_instance(self, members: Sequence[SeenMember]) -> list[str]:
+        """As whoever plans says. Where that isn't known: those that have never answered."""
+        placed = self._placed.all().get(self._pool.name)
+        self._answered |= {each.name for each in members if each.answers}
+        silent = [each.name for each in members if each.state == "down" and each.name not in self._answered]
+        if placed is None:
+            return silent if self._pool.is_placed else []
+        others = [each.name for each in self._pool.settings.each_member() if each.name not in placed.members]
+        return [*others, *(name for name in silent if name in placed.unknown)]
 
     async def _switch(self, wanted: Mapping[str, bool]) -> None:
         shown = (await self._proxy.order(f"show map {self._place.rules}")).splitlines()

@@ -30,6 +30,7 @@ class Balanced:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.members: dict[NodeId, dict[str, Any]] | None = {W1: {"state": "up"}, W2: {"state": "up"}}
         self.told, self.now_s, self.is_late = list[str](), 0.0, False
+        self.unknown = ""  # as it was told last
         monkeypatch.setattr(balancers, "time", SimpleNamespace(monotonic=lambda: self.now_s))
         pool = Pool("shop", PoolTable(members=tuple(AT.values())))
         spec = SimpleNamespace(name="web", nodes=("a",), resources=(SimpleNamespace(tag="lb"),))
@@ -46,6 +47,7 @@ class Balanced:
 
     async def _command(self, command: AskKit) -> Any:
         self.told.append(dict(command.arguments)["name"])
+        self.unknown = dict(command.arguments)["unknown"]
         members = [{"name": AT[node], **each} for node, each in (self.members or {}).items()]
         told = {"members": members, "classes": [{"name": "orders", "is_late": self.is_late}]}
         return SimpleNamespace(accepted=self.members is not None, text=json.dumps(told))
@@ -85,6 +87,12 @@ def test_one_that_serves_clients_goes_on_while_its_agent_begins_or_has_yet_to_te
     balanced.look(W1, W2, state=InstanceState.UNKNOWN)
     both = " ".join(AT.values())
     assert [each for each in balanced.told if each != both] == [AT[W1]]
+
+
+def test_they_are_told_whose_worker_was_never_heard(monkeypatch: pytest.MonkeyPatch) -> None:
+    balanced = Balanced(monkeypatch)
+    balanced.look(W1, met=(W1,))
+    assert (balanced.told, balanced.unknown) == ([" ".join(AT.values())], AT[W2])
 
 
 def test_it_counts_as_up_only_once_it_gets_clients(monkeypatch: pytest.MonkeyPatch) -> None:

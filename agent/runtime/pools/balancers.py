@@ -2,7 +2,7 @@
 
 A member is drained wherever no instance belongs, or it isn't up yet: so one that stops has its clients'
 requests answered first, and a node without one is no member that is down. Of a worker that has yet to tell
-nothing is known: its member stays as it is.
+nothing is known: its member stays as it is, and is left out by balancers that it has never answered.
 
 Keeps:
 - all is told again and again: another node may plan from now on, and drains of operators are theirs;
@@ -109,7 +109,9 @@ class Balancers:
         if (up, phases) == self._last[0] and self._is_calm(pages, up):
             return
         self._last = (up, phases), time.monotonic()
-        await asyncio.gather(*(self._look(name, balancers, up[name]) for name, balancers in places))
+        await asyncio.gather(
+            *(self._look(name, balancers, up[name], pages.get(name, Page())) for name, balancers in places)
+        )
 
     def _is_calm(self, pages: Mapping[HierarchyId, Page], up: Mapping[HierarchyId, list[NodeId]]) -> bool:
         """Does nothing wait for what balancers tell, and did they tell it a moment ago?"""
@@ -246,11 +248,13 @@ class Balancers:
         }
         return {member for member, at in members.items() if at.host in addresses}
 
-    async def _look(self, name: HierarchyId, balancers: list[_Balancer], up: list[NodeId]) -> None:
+    async def _look(
+        self, name: HierarchyId, balancers: list[_Balancer], up: list[NodeId], page: Page
+    ) -> None:
         begun_at = time.monotonic()
-        members = " ".join(sorted(member for node in up for member in self._names(name, node)))
+        members = self._listed(name, up), self._listed(name, [node for node in up if node not in page.met])
         heard = {each: phase for each in balancers if (phase := self._phase(each)) is not None}
-        told = await asyncio.gather(*(self._tell(each, members) for each in heard))
+        told = await asyncio.gather(*(self._tell(each, *members) for each in heard))
         read = {each: details for each, details in zip(heard, told, strict=True) if details is not None}
         self._count(name, up, read)
         place = name, balancers[0].tag
@@ -265,6 +269,9 @@ class Balancers:
         else:
             self._seen.setdefault(place, _Seen(float("-inf"), {}, 0, is_late=False))
         self._looked.add(name)
+
+    def _listed(self, name: HierarchyId, nodes: Iterable[NodeId]) -> str:
+        return " ".join(sorted(member for node in nodes for member in self._names(name, node)))
 
     def _phase(self, balancer: _Balancer) -> Phase | None:
         """Of its hierarchy there; None: that node isn't heard."""
@@ -287,9 +294,9 @@ class Balancers:
                     if each.name in names:
                         counts.take(balancer, each.total, each.begins_ms, now)
 
-    async def _tell(self, balancer: _Balancer, up: str) -> _Details | None:
+    async def _tell(self, balancer: _Balancer, up: str, unknown: str) -> _Details | None:
         """Who gets clients there, and what its members are like then; None: it doesn't answer."""
-        arguments = ("name", up), ("for_s", str(HOLDS_FOR_S))
+        arguments = ("name", up), ("unknown", unknown), ("for_s", str(HOLDS_FOR_S))
         answer = await self._agent.command(
             AskKit(
                 hierarchy=balancer.hierarchy,

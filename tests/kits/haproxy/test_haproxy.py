@@ -17,7 +17,7 @@ from recovery_kits.contract import KitError, Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.mirror.certificates import credentials
 from recovery_kits.testing import KitContract
-from tests.kits.haproxy.asking import Visitor, ask, free_place, order, serving, until
+from tests.kits.haproxy.asking import Visitor, ask, free_place, order, seen, serving, until
 from tests.kits.haproxy.conftest import Member
 
 
@@ -164,3 +164,36 @@ def test_members_are_watched_while_haproxy_refuses_a_change(
         return f"{pool},BACKEND" in order(orders, "show stat")
 
     asyncio.run(serve())
+
+
+def test_a_worker_that_never_answered_is_left_out_until_an_instance_is_said_to_be_there(
+    members: tuple[Member, Member], tools: Tools
+) -> None:
+    at, off, told = free_place(), str(free_place()), list[str]()
+    tools = replace(tools, tell_pool=lambda event, _text: told.append(event))
+    pool = Pool("shop", PoolTable(members=(members[0].at, off)), is_placed=True)
+    kit = HaproxyKit(HaproxyParameters(listen=(at,), pool=pool), tools)
+    both = {"name": f"{members[0].at} {off}", "for_s": "120"}
+
+    def states() -> list[str]:
+        return [each["state"] for each in kit.details()["members"]]
+
+    async def serve() -> None:
+        await kit.restore()
+        await until(kit.attend(), lambda: states() == ["up", "drained"] and seen(tools).members[0].answers)
+        await kit.control("placed", {**both, "unknown": both["name"]})
+        assert (states(), told) == (["up", "drained"], [])
+
+        members[0].shutdown()
+        members[0].server_close()
+        await until(kit.attend(), lambda: told)
+        assert (states(), told) == (["down", "drained"], ["member-down"]), "it did answer"
+
+        await kit.control("placed", both)
+        await until(kit.attend(), lambda: len(told) > 1)
+        assert states() == ["down", "down"]
+
+    try:
+        asyncio.run(serve())
+    finally:
+        asyncio.run(kit.force_remove())

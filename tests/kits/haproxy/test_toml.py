@@ -244,3 +244,8 @@ unit = "shop.service"
 def test_a_mount_of_an_instance_isnt_its_application() -> None:
     (pool,) = read(OF_WORKERS).pools
     assert pool.hierarchy.applications == ("shop-app",)
+
+
+def test_a_balancer_knows_whether_the_cluster_runs_its_pool() -> None:
+    for text, is_placed in ((WEB, False), (OF_WORKERS, True)):
+        assert read(text).resources[Tag("lb-web")].parameters[NodeId("db-01")].pool.is_placed is is_placed
