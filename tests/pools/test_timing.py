@@ -229,6 +229,27 @@ def test_people_are_told_once_of_a_lost_worker_and_when_it_is_back_whoever_plans
     farm.run(story)
 
 
+@pytest.mark.parametrize("away_s", [0, 60])
+def test_a_workers_return_is_told_though_another_node_told_its_loss(
+    away_s: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        farm.kill(WORKERS[0])
+        await asyncio.sleep(60)
+        farm.kill(NodeId("a"))
+        await asyncio.sleep(away_s)
+        farm.start(WORKERS[0])
+        await asyncio.sleep(20)
+        farm.start(NodeId("a"))
+        await asyncio.sleep(60)
+        assert tuple(kind for kind, _, _ in farm.notices if kind in LOSSES) == LOSSES
+
+    farm.run(story)
+
+
 def test_a_node_that_doesnt_plan_calls_no_instance_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

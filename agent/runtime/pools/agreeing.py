@@ -104,14 +104,16 @@ class Agreement:
         self,
         pages: Mapping[HierarchyId, Page],
         above: int = 0,
+        *,
         out: Mapping[HierarchyId, int] | None = None,
+        lost: tuple[str, ...] | None = None,
     ) -> str:
         """Have every node that is heard write these pages down; why they aren't in force, "" if they are.
 
         `above`: the number of a book that workers have followed and nobody has any more. `out`: what was
-        stopped with everything else; None: as it is.
+        stopped with everything else, `lost`: see Book; None: as it is.
         """
-        book = self.book.after(pages, self._agent.me, above, out)
+        book = self.book.after(pages, self._agent.me, above, out=out, lost=lost)
         why = await self._spread(book)
         if not why:
             await self._keep(book)

@@ -168,6 +168,7 @@ class Coordinator:
         if self._ready_at is None or was_away:  # every worker finds out first that this node is to be asked
             self._ready_at = now + 2 * self._dead_after_s
             self._trends.clear()
+            self._losses.forget()
         if now - self._compared_at > COMPARE_S:
             await self._agreement.learn()
             await self._health.look(self._balancers.counted(self._heard.figures()))
@@ -192,7 +193,7 @@ class Coordinator:
         view = self._view(node, pages, at_ms)
         self._trends, self._loads, self._in_service = dict(view.trends), dict(view.loads), view.in_service
         self._shortages.look({name: shortage(spec, pages[name], view) for name, spec in specs.items()})
-        self._losses.look(self._heard.losses())
+        gone = self._losses.look(self._heard.losses(), self._agreement.book.lost)
         self._held_up.look(self._heard.held_up)
         wanted = await self._heard.confirmed(changes(list(specs.values()), pages, view))
         done = list[Change]()
@@ -204,8 +205,10 @@ class Coordinator:
         pages = {name: self._roll(specs[name], page, view) for name, page in pages.items()}
         pages |= self._proposals.ask([each for each in wanted if each not in done], specs, pages, view)
         followed = self._heard.newest_number()
-        is_news = pages != known or followed > self._agreement.book.number
-        if is_news and not await self._agreement.propose(pages, above=followed):
+        is_news = (
+            pages != known or followed > self._agreement.book.number or gone != self._agreement.book.lost
+        )
+        if is_news and not await self._agreement.propose(pages, above=followed, lost=gone):
             for change in done:
                 self._tell(change)
             for name, page in pages.items():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from agent.core.effects import Kind, Severity
 from agent.runtime.agent import Agent
@@ -19,16 +19,21 @@ class Lasting:
     ) -> None:
         self._agent, self._kind, self._severity, self._over = agent, kind, severity, over
         self._since = dict[str, float]()
-        self._told = set[str]()
+        self._told: set[str] | None = None  # None: it hasn't looked yet
 
     def forget(self) -> None:
         """Another node looks from now on."""
         self._since.clear()
-        self._told.clear()
+        self._told = None
 
-    def look(self, troubles: Mapping[str, str]) -> None:
-        """At all that there may be trouble with, as it is now: what is wrong, or an empty text."""
+    def look(self, troubles: Mapping[str, str], told: Iterable[str] = ()) -> tuple[str, ...]:
+        """At all that there may be trouble with, as it is now: what is wrong, or an empty text.
+
+        Returns those that people know of; `told`: the same of whoever looked before this node.
+        """
         now = time.monotonic()
+        if self._told is None:
+            self._told = set(told)
         self._since = {name: self._since.get(name, now) for name, what in troubles.items() if what}
         for name in sorted(self._told - self._since.keys()):
             self._told.remove(name)
@@ -39,3 +44,4 @@ class Lasting:
             if now - since >= LASTING_S and name not in self._told:
                 self._told.add(name)
                 self._agent.tell(self._kind, self._severity, f"{name}: {troubles[name]}")
+        return tuple(sorted(self._told))

@@ -88,6 +88,7 @@ class Book(msgspec.Struct, frozen=True, kw_only=True):
     out: dict[
         HierarchyId, int
     ] = {}  # hierarchies that were stopped with everything else, and their term then
+    lost: tuple[str, ...] = ()  # workers of whose loss people were told, and not yet of their return
 
     def is_newer(self, than: Book) -> bool:
         """Does it hold instead of the other?"""
@@ -98,11 +99,14 @@ class Book(msgspec.Struct, frozen=True, kw_only=True):
         pages: Mapping[HierarchyId, Page],
         by: NodeId,
         above: int = 0,
+        *,
         out: Mapping[HierarchyId, int] | None = None,
+        lost: tuple[str, ...] | None = None,
     ) -> Book:
-        """The next one; `out`: None as it is."""
+        """The next one; `out` and `lost`: None as it is."""
+        lost = self.lost if lost is None else lost
         out = self.out if out is None else dict(out)
-        return Book(number=max(self.number, above) + 1, by=by, pools=dict(pages), out=out)
+        return Book(number=max(self.number, above) + 1, by=by, pools=dict(pages), out=out, lost=lost)
 
 
 class Agreed(msgspec.Struct, frozen=True, kw_only=True):
