@@ -55,13 +55,16 @@ class PolicySubject(NamedTuple):
 
 Restart = Callable[[Policy, PolicySubject], Awaitable[str]]  # begin it anew; why it can't be, or ""
 Spares = Callable[[Policy, PolicySubject], bool]  # is it left alone now, whatever is wrong with it?
+Hinders = Callable[[PolicySubject], str]  # what an operator has to do before it can begin anew; "": nothing
 
 
 class HealthWatch:
     """Holds figures against the file's policies."""
 
-    def __init__(self, agent: Agent, restart: Restart, spares: Spares) -> None:
-        self._agent, self._restart, self._spares = agent, restart, spares
+    def __init__(
+        self, agent: Agent, restart: Restart, spares: Spares, *, hinders: Hinders = lambda _thing: ""
+    ) -> None:
+        self._agent, self._restart, self._spares, self._hinders = agent, restart, spares, hinders
         self._records: dict[tuple[str, PolicySubject], Record] = {}
         self._told: dict[tuple[str, PolicySubject], tuple[str, str]] = {}  # what is wrong, and what follows
         self._asked: dict[int, tuple[HealthSetup, PolicySubject, str]] = {}
@@ -131,6 +134,8 @@ class HealthWatch:
         gives_up = bool(why) and is_hopeless(policy, record) and is_due(policy, record, _now_ms())
         if gives_up:
             then = f"; {record.in_a_row} restarts in a row didn't help, so it is left as it is"
+        elif why and policy.mode is not PolicyMode.MONITOR and (hindrance := self._hinders(thing)):
+            then = f"; it isn't restarted while {hindrance}"
         elif number is not None:
             then = f". Restart it? {answers(number)}"
         known_why, known_then = self._told.get(key, ("", ""))
@@ -143,7 +148,9 @@ class HealthWatch:
         now, policy, record = datetime.now(UTC), setup.policy, self._records[setup.policy.name, thing]
         if any(each.include(now) for each in setup.spared) or self._spares(policy, thing):
             return False
-        return is_due(policy, record, _now_ms()) and not is_hopeless(policy, record)
+        return (
+            is_due(policy, record, _now_ms()) and not is_hopeless(policy, record) and not self._hinders(thing)
+        )
 
     async def _begin_anew(self, setup: HealthSetup, thing: PolicySubject, why: str) -> str:
         """Why it can't be; empty: it begins."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
@@ -149,6 +150,34 @@ def test_an_instance_that_operators_want_left_alone_doesnt_begin_anew(
         assert len(farm.touched) == 2
         await asyncio.sleep(150)
         assert len(farm.touched) > 2
+
+    farm.run(story)
+
+
+@pytest.mark.parametrize("mode", [PolicyMode.AUTOMATIC, PolicyMode.SUPERVISED])
+def test_nothing_is_restarted_while_a_rolling_change_is_halted_and_people_are_told_why(
+    mode: PolicyMode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    policies = (HealthSetup(replace(OLD, mode=mode), ()),)
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, health_policies=policies)
+
+    async def story() -> None:
+        planner = farm.planners[NodeId("a")]
+        await asyncio.sleep(20)
+        free = [each for each in WORKERS if farm.instances[each].phase is not Phase.RUNNING]
+        for order in (
+            *(Order(pool=SHOP, do="stop", node=each) for each in free),
+            Order(pool=SHOP, do="roll"),
+        ):
+            assert (await planner.order(order)).accepted
+        await asyncio.sleep(300)
+        assert farm.told("the rolling change halted")
+        assert len(farm.told("`kage pool end-roll shop` ends it")) == 2, "once for each instance"
+        assert (len(farm.touched), [*planner.open()]) == (2, [])
+        for order in (Order(pool=SHOP, do="start", node=free[0]), Order(pool=SHOP, do="end-roll")):
+            assert (await planner.order(order)).accepted
+        await asyncio.sleep(20)
+        assert farm.told("is restarted" if mode is PolicyMode.AUTOMATIC else "Restart it?")
 
     farm.run(story)
 

@@ -75,7 +75,7 @@ class Coordinator:
         back = Kind.WORKER_BACK, "it is heard again"
         self._losses = Lasting(agent, Kind.WORKER_LOST, Severity.WARNING, over=back)
         self._held_up = Lasting(agent, Kind.CONFIG_REFUSED, Severity.WARNING)
-        self._health = HealthWatch(agent, self._begin_anew, self._spares)
+        self._health = HealthWatch(agent, self._begin_anew, self._spares, hinders=self._hinders)
         self._changing, self._balancers = asyncio.Lock(), Balancers(agent)
         self._everything = Everything(agent, self._agreement)
         self._views = Views(agent, self._agreement, self._heard, self._balancers)
@@ -235,6 +235,12 @@ class Coordinator:
             return True
         page = self._agreement.book.pools.get(thing.name, Page())
         return page.mode_at(spec, _now_ms()) is Mode.MANUAL or self._heard.worker(thing.node).resting
+
+    def _hinders(self, thing: PolicySubject) -> str:
+        """After a change that failed nobody knows whether an instance that works would start again."""
+        roll = self._agreement.book.pools.get(thing.name, Page()).roll
+        is_halted = roll is not None and roll.halted
+        return f"a rolling change is halted: `kage pool end-roll {thing.name}` ends it" if is_halted else ""
 
     async def _begin_anew(self, _policy: Policy, thing: PolicySubject) -> str:
         """One instance, as a rolling change does it: the others go on."""
