@@ -93,7 +93,7 @@ CHECKS = (
         _on_host(host.configuration_file),
     ),
     DoctorCheck(
-        "last-means", "host", "this node can end itself at once, and only itself", _on_host(host.last_means)
+        "last-means", "host", "this node can fence itself at once, and only itself", _on_host(host.last_means)
     ),
     DoctorCheck(
         "watchdog", "host", "the watchdog is there at every boot, and systemd doesn't use it", _watchdog

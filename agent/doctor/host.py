@@ -137,7 +137,7 @@ def last_means(host: Host) -> Iterator[DoctorVerdict]:
             yield ok(f"{path} can be used")
         else:
             yield problem(
-                f"{path} can't be used: this node couldn't end itself",
+                f"{path} can't be used: this node couldn't fence itself",
                 "run this as root; if you are root, find out why the file is missing, or set "
                 "self_fence.command",
             )

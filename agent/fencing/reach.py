@@ -15,7 +15,7 @@ from agent.fencing.myself import SYSRQ
 
 FIRST = 0xEFFFFFFC  # PID_NS_INIT_INO of linux/nsfs.h: the same on every machine since Linux 3.8
 _NAMESPACE = Path("/proc/self/ns/pid")
-_BARE = "in a container without a [self_fence] command, a node that ends itself"
+_BARE = "in a container without a [self_fence] command, a node that fences itself"
 
 
 class ResetScope(Enum):

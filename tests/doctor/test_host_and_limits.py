@@ -63,7 +63,7 @@ def test_a_machine_where_all_is_well() -> None:
         ),
         (
             replace(GOOD, last_means={"/proc/sysrq-trigger": False}),
-            "/proc/sysrq-trigger can't be used: this node couldn't end itself",
+            "/proc/sysrq-trigger can't be used: this node couldn't fence itself",
         ),
         (replace(GOOD, reach=ResetScope.HOST), ResetScope.HOST.value),
         (
