@@ -111,4 +111,4 @@ def _order(config: Config, tag: Tag, action: Action) -> StartAction:
         if each.tag == tag
     )
     limit, most = limit_ms(limits, action), most_ms(limits, action)
-    return StartAction(ActionId(1), hierarchy, tag, action, limit, most)
+    return StartAction(ActionId(1), hierarchy, tag, action, limit_ms=limit, most_ms=most)

@@ -93,7 +93,7 @@ def _bring_in_service(parts: Parts, command: BringInService, at: Instant) -> Com
             return _refuse(why)
         candidacy = parts.machines[name].life.candidacy
         candidacy.vouched_off = (*candidacy.vouched_off, command.owner_is_off)
-        parts.authority.do_without(command.owner_is_off)
+        parts.authority.confirm_off(command.owner_is_off)
     if node is not None and node not in spec.nodes:
         return _refuse(f"{node} isn't one of its nodes: {', '.join(spec.nodes)}")
     if owner == me and node in {None, me} and parts.machines[name].life.leaving is not None:

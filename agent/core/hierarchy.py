@@ -311,7 +311,7 @@ class HierarchyMachine:
         if action in REMOVALS:
             life.activity = Activity.UNKNOWN  # nothing may rest on it any more, whatever the goal becomes
         limit, most = limit_ms(spec.limits, action), most_ms(spec.limits, action)
-        return StartAction(life.running.id, self.spec.name, spec.tag, action, limit, most)
+        return StartAction(life.running.id, self.spec.name, spec.tag, action, limit_ms=limit, most_ms=most)
 
     def notify(
         self,

@@ -107,7 +107,7 @@ def begin_move(
     return [told, *machine.begin(Goal.DOWN, at)]
 
 
-def why_not_anew(parts: Parts, name: HierarchyId, at: Instant) -> str:
+def why_no_restart(parts: Parts, name: HierarchyId, at: Instant) -> str:
     """Why it can't stop and start here now; empty: it can."""
     machine = parts.machines.get(name)
     if machine is None:
@@ -124,7 +124,7 @@ def why_not_anew(parts: Parts, name: HierarchyId, at: Instant) -> str:
 
 def begin_anew(parts: Parts, name: HierarchyId, at: Instant, why: str) -> list[Effect]:
     """Stop what is in service here, and start it again; this node owns it all the while."""
-    return [] if why_not_anew(parts, name, at) else begin_move(parts, name, at, why, to=parts.state.me)
+    return [] if why_no_restart(parts, name, at) else begin_move(parts, name, at, why, to=parts.state.me)
 
 
 def remember(parts: Parts, failure: Failure) -> None:

@@ -26,7 +26,7 @@ def _report_of(parts: Parts, name: HierarchyId, at: Instant) -> HierarchyReport:
     machine = parts.machines[name]
     known = machine.life.copies
     return HierarchyReport(
-        register=parts.authority.told(name),
+        register=parts.authority.reported_register(name),
         stance=parts.authority.stance(name),
         phase=machine.phase,
         probed=machine.probed,

@@ -25,7 +25,7 @@ from agent.core.events import BeginningAnew
 from agent.core.fitness import next_node
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService
-from agent.core.reconcile import why_not_anew
+from agent.core.reconcile import why_no_restart
 from agent.pools.health import (
     Figures,
     Policy,
@@ -217,7 +217,7 @@ class HierarchyHealth:
         node, at = self._agent.node, boottime_ms()
         if node is None:
             return "this agent has just started"
-        if why_not := why_not_anew(node.parts, thing.name, at):
+        if why_not := why_no_restart(node.parts, thing.name, at):
             return why_not
         self._agent.feed(BeginningAnew(at, thing.name, f"by the health policy {policy.name}"))
         return ""

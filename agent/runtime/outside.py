@@ -108,7 +108,11 @@ class Outside:
         if outcome in {ArbiterOutcome.OK, ArbiterOutcome.CONFLICT}:
             holds = record is not None and record.long and record.candidate == self._me
             (self._held_long.add if holds else self._held_long.discard)(question.hierarchy)
-        self._feed(ArbiterAnswered(self._clock_ms(), question.request, outcome, record, version, why))
+        self._feed(
+            ArbiterAnswered(
+                self._clock_ms(), question.request, outcome, record=record, version=version, why=why
+            )
+        )
 
     async def _probe(self, addresses: tuple[HostPort, ...]) -> None:
         answers = await asyncio.gather(*(reaches(each) for each in addresses))

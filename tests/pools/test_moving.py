@@ -14,7 +14,7 @@ from agent.core.effects import Kind
 from agent.core.events import Event
 from agent.core.ids import Instant, NodeId
 from agent.core.messages import Command, Maintain, Maintenance
-from agent.core.reconcile import why_not_anew
+from agent.core.reconcile import why_no_restart
 from agent.pools.health import Policy, PolicyMode, Reaction
 from agent.runtime import health
 from agent.runtime.agent import Agent
@@ -116,4 +116,4 @@ def test_a_hierarchy_of_which_an_operator_stopped_a_part_is_left_alone(
     resource.stopped = True
     leaking.run(4)
     assert leaking.moves == []
-    assert "an operator stopped" in why_not_anew(parts, GROUPWARE, Instant(health.boottime_ms()))
+    assert "an operator stopped" in why_no_restart(parts, GROUPWARE, Instant(health.boottime_ms()))

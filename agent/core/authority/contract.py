@@ -67,8 +67,8 @@ class Authority(ABC):
     def nothing_runs(self, hierarchy: HierarchyId, at: Instant) -> None:  # noqa: B027 (nobody is bound)
         """Nothing of it runs here any more, by whatever authority there was."""
 
-    def do_without(self, voter: NodeId) -> None:  # noqa: B027 (nobody is missing)
-        """An operator's word that a voter that is `unheard_voters` is off for good."""
+    def confirm_off(self, voter: NodeId) -> None:  # noqa: B027 (nobody is missing)
+        """An operator confirms that a voter that is `unheard_voters` is off permanently."""
 
     @abstractmethod
     def record(self) -> Persist:
@@ -84,7 +84,7 @@ class Authority(ABC):
     def register(self, hierarchy: HierarchyId) -> Register:
         """The newest register that this node knows."""
 
-    def told(self, hierarchy: HierarchyId) -> Register:
+    def reported_register(self, hierarchy: HierarchyId) -> Register:
         """The register as peers may hear it."""
         return self.register(hierarchy)
 

@@ -110,7 +110,7 @@ class QuorumBased(Authority):
         """The newest register that this node knows."""
         return self._owned.registers[hierarchy]
 
-    def told(self, hierarchy: HierarchyId) -> Register:
+    def reported_register(self, hierarchy: HierarchyId) -> Register:
         """The newest register that is on disk here."""
         return self._seats[hierarchy].told_register
 
@@ -152,8 +152,8 @@ class QuorumBased(Authority):
         """Voters that a node which lost its memory has to hear first."""
         return learning.missing(self._table, self._seats.values())
 
-    def do_without(self, voter: NodeId) -> None:
-        """An operator's word that one of them is off for good."""
+    def confirm_off(self, voter: NodeId) -> None:
+        """An operator confirms that one of them is off permanently."""
         if self._life.learning is not None:
             self._life.learning.heard.append(voter)
 
