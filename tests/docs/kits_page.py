@@ -25,7 +25,7 @@ Written from the code by `make reference`; a test compares the two.
 
 They stand in the resource's own table, beside
 [the keys that every resource has](toml.md#hierarchynameresourcetag). What each action does and when a check
-fails is described on each kit's own page. The permissions are those of the kit's `example.toml`; `kage iam-policy`
+fails: see each kit's own page. The permissions are those of the kit's `example.toml`; `kage iam-policy`
 prints exactly those of your own configuration. What differs between nodes is written per node:
 `node.db-02.device = "ens6"`.
 """
