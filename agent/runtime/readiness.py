@@ -72,6 +72,7 @@ class _Fact(msgspec.Struct, frozen=True):
     kind: str
     name: str
     value: str
+    stays: bool = False  # it is that machine's own, so it doesn't come with a disk
 
     def same(self) -> Same:
         """What to look for here."""
@@ -167,7 +168,7 @@ class Readiness:
             _differs(fact, value, owner)
             for fact in there
             if (value := here.get(fact.same(), fact.value)) != fact.value
-            and not (value == ABSENT and fact.about in elsewhere)
+            and not (value == ABSENT and fact.about in elsewhere and not fact.stays)
         ]
 
     async def _ask_owner(self, owner: NodeId, name: HierarchyId) -> list[_Fact]:
@@ -189,9 +190,12 @@ class Readiness:
         for tag, its in zip(tags, await asyncio.gather(*(_things(kits[tag]) for tag in tags)), strict=True):
             things += [(tag, each) for each in its]
         values = await self._facts.of(each for _, each in things)
-        return msgspec.json.encode(
-            [_Fact(tag, each.kind, each.name, values[each]) for tag, each in things if each in values]
-        )
+        facts = [
+            _Fact(tag, each.kind, each.name, values[each], await self._facts.stays(each))
+            for tag, each in things
+            if each in values
+        ]
+        return msgspec.json.encode(facts)
 
     async def _answer(self, _body: bytes) -> bytes:
         """An operator asks on another node."""

@@ -39,6 +39,15 @@ class HostFacts:
                 continue
         return found
 
+    async def stays(self, thing: Same) -> bool:
+        """Whether it certainly belongs to this machine, and not to a disk that moves."""
+        if thing.kind in {"user", "group"}:
+            return True
+        try:
+            return await self._blocking.do(lambda: _on_system_disk(thing.name))
+        except OSError:
+            return False
+
     async def _ask(self, thing: Same) -> str:
         look = {"file": _contents, "user": _user, "group": _group}[thing.kind]
         return await self._blocking.do(lambda: look(thing.name))
@@ -56,6 +65,10 @@ class HostFacts:
         except CommandFailed:
             pass
         return contents
+
+
+def _on_system_disk(path: str) -> bool:
+    return Path(path).stat().st_dev in {Path(each).stat().st_dev for each in ("/", "/usr", "/etc")}
 
 
 def _contents(path: str) -> str:

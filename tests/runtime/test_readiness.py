@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -96,6 +96,34 @@ async def test_what_differs_is_told_once_with_its_remedy_and_so_is_its_end(
         assert told(standby, "standby-ready") == []
         assert (await look(standby)).shortfalls == []
         assert len(told(standby, "standby-ready")) == 1
+
+
+@pytest.mark.parametrize(
+    ("needed", "missed"),
+    [
+        (Same("program", "/bin/true"), True),
+        (Same("user", "root"), True),
+        (Same("file", "/proc/version"), False),  # another filesystem, as a protected one is
+    ],
+)
+@on_loop
+async def test_only_what_lies_on_another_disk_may_come_with_a_filesystem_below(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, needed: Same, missed: bool
+) -> None:
+    async def relies_on(_self: object) -> list[Same]:
+        return [needed]
+
+    async def nothing_here(things: Iterable[Same]) -> dict[Same, str]:
+        return dict.fromkeys(things, ABSENT)
+
+    monkeypatch.setattr(GenericKit, "relies_on", relies_on)
+    monkeypatch.setattr(module, "absent", lambda *_: {"files"})
+    async with pair(tmp_path) as (_, standby):
+        monkeypatch.setattr(standby.readiness._facts, "of", nothing_here)
+        found = await look(standby)
+    assert found.compared_with == ME
+    said = [each.problem.partition(";")[0] for each in found.shortfalls]
+    assert said == ([f"the {needed.kind} {needed.name} isn't here"] if missed else [])
 
 
 @on_loop
