@@ -20,11 +20,12 @@ from typing import Annotated, ClassVar, Generic, TypeVar
 from msgspec import Meta
 
 from agent.core.model import Thing
-from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Tools, WorksInPart
+from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Same, Tools, WorksInPart
 from recovery_kits.databases.server import POLL_S, DatabaseServer, as_user
 
 UNSEEN_S = 1.0  # between the command that starts it and its first process
 AGAIN_S = 0.5  # between two questions of a check
+UNITS = Path("/etc/systemd/system")  # `systemctl enable` makes its links there
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +42,10 @@ class DatabaseParameters:
             description="Its configuration file. Without: the one in `data`, else the system's, of which "
             "each node has its own."
         ),
+    ] = None
+    programs: Annotated[
+        Path | None,
+        Meta(description="The folder of the server's program and its client; found by default."),
     ] = None
     user: Annotated[
         str | None, Meta(description="The user that runs it; by default the owner of `data`.", min_length=1)
@@ -82,22 +87,26 @@ class Installation:
         """Of its commands."""
         return {"HOME": self.home}
 
+    def needs(self) -> list[Same]:
+        """What another node must have alike to run the same server."""
+        return [Same("user", self.user)]
 
-P = TypeVar("P", bound=DatabaseParameters)
+
 Installed = TypeVar("Installed", bound=Installation)
 
 
-class DatabaseKit(Kit[P], Generic[P, Installed]):
+class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
     """One server on data that moves."""
 
     brings, looks_at = (), ("files",)
     by_limits = True
+    Parameters = DatabaseParameters
     program: ClassVar[str]  # "PostgreSQL"
     names: ClassVar[tuple[str, ...]]  # of its processes
     title: ClassVar[str] = ""  # what its processes call themselves, but for the first one; "": there is one
     logs: ClassVar[Path]  # where the distribution's own server has its log, if that folder exists
 
-    def __init__(self, parameters: P, tools: Tools) -> None:
+    def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
         logs = self.logs if self.logs.is_dir() else parameters.data
         self.server = DatabaseServer(
@@ -128,8 +137,12 @@ class DatabaseKit(Kit[P], Generic[P, Installed]):
     async def _findings(self, installed: Installed) -> list[Finding]:
         """What would make it lose what it has acknowledged. Raises CommandFailed, OSError."""
 
+    @abstractmethod
+    def _units(self) -> Sequence[str]:
+        """Patterns of the units by which a distribution starts such a server; blocks for milliseconds."""
+
     @classmethod
-    def touches(cls, parameters: P) -> tuple[Thing, ...]:
+    def touches(cls, parameters: DatabaseParameters) -> tuple[Thing, ...]:
         """The data."""
         return (Thing(f"{cls.program} data {parameters.data}", local=True),)
 
@@ -177,7 +190,29 @@ class DatabaseKit(Kit[P], Generic[P, Installed]):
         return Check.failed("it doesn't run")
 
     async def validate(self) -> list[Finding]:
-        """This node can start it, and it keeps what it acknowledges."""
+        """This node can start it, nothing else does, and it keeps what it acknowledges."""
+        return [*await self._validate_data(), *await asyncio.to_thread(self._enabled_units)]
+
+    async def relies_on(self) -> list[Same]:
+        """Its programs, its user, and configuration that doesn't come along with the data."""
+        try:
+            return await asyncio.to_thread(lambda: self._find().needs())
+        except (Missing, OSError) as problem:
+            raise self.error("relies-on", str(problem)) from problem
+
+    def _enabled_units(self) -> list[Finding]:
+        """Notes, for a unit may be that of another server beside this one."""
+        units = {link.name for pattern in self._units() for link in UNITS.glob(f"*.wants/{pattern}")}
+        return [
+            Finding(
+                f"{unit} starts a server at boot, which may take this one's data, port or socket",
+                f"unless it has its own of each: systemctl disable --now {unit}",
+                note=True,
+            )
+            for unit in sorted(units)
+        ]
+
+    async def _validate_data(self) -> list[Finding]:
         if not await asyncio.to_thread(self.parameters.data.exists):
             return []  # it comes with the filesystem
         try:

@@ -129,6 +129,21 @@ def work_done(found: Collection[Process]) -> int:
     return done
 
 
+def has_socket(process: Process, path: str) -> bool:
+    """Whether it has bound a Unix socket to this path; proc(5)."""
+    place = _PROC / str(process.pid)
+    try:
+        rows = [line.split(None, 7) for line in (place / "net/unix").read_text(errors="replace").splitlines()]
+        sockets = {f"socket:[{row[6]}]" for row in rows if row[7:] == [path]}
+        for descriptor in (place / "fd").iterdir() if sockets else ():
+            with suppress(FileNotFoundError):  # it was closed meanwhile
+                if str(descriptor.readlink()) in sockets:
+                    return True
+    except (FileNotFoundError, ProcessLookupError):
+        pass  # it has ended
+    return False
+
+
 def as_user(name: str) -> tuple[str, ...]:
     """What comes before a command that this user shall run; nothing where we are that user."""
     known = pwd.getpwnam(name)

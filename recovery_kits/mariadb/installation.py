@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from recovery_kits.contract import Run
-from recovery_kits.databases.kit import Installation, Missing, owner
+from recovery_kits.contract import Run, Same
+from recovery_kits.databases.kit import DatabaseParameters, Installation, Missing, owner
 from recovery_kits.databases.server import as_user
 
-SERVERS = ("/usr/sbin/mariadbd", "/usr/libexec/mariadbd", "/usr/sbin/mysqld", "/usr/libexec/mysqld")
-CLIENTS = ("/usr/bin/mariadb", "/usr/bin/mysql")
+FOLDERS = (Path("/usr/sbin"), Path("/usr/libexec"), Path("/usr/bin"))
+SERVERS, CLIENTS = ("mariadbd", "mysqld"), ("mariadb", "mysql")
+SYSTEM_CONFIGS = ("my.cnf", "my.cnf.d/*.cnf", "mysql/my.cnf", "mysql/*conf.d/*.cnf")  # below /etc
 
 
 @dataclass(frozen=True)
@@ -20,6 +22,13 @@ class MariadbInstallation(Installation):
 
     command: tuple[str, ...]
     client: str
+    config: Path | None  # None: the system's
+
+    def needs(self) -> list[Same]:
+        """With the server's program, and the files of its configuration."""
+        system = (each for pattern in SYSTEM_CONFIGS for each in sorted(Path("/etc").glob(pattern)))
+        named = [Same("file", str(each)) for each in ([self.config] if self.config else system)]
+        return [*super().needs(), Same("program", self.command[0]), *named]
 
     async def settings(self, run: Run) -> Mapping[str, str]:
         """Its configuration as it reads it itself, names with hyphens. Raises CommandFailed, OSError."""
@@ -28,20 +37,38 @@ class MariadbInstallation(Installation):
         return {pair[0]: pair[1].strip() for pair in pairs if len(pair) == 2}
 
 
-def find(data: Path, config: Path | None, user: str | None, port: int | None) -> MariadbInstallation:
+def find(given: DatabaseParameters) -> MariadbInstallation:
     """Raises Missing, OSError."""
+    data = given.data
     if not (data / "mysql").is_dir():
         raise Missing(f"{data} has no MariaDB data", "correct `data`, or make it: mariadb-install-db")
-    runner = owner(data, user)
-    server, client = _first(SERVERS), _first(CLIENTS)
+    runner = owner(data, given.user)
+    folders = (given.programs,) if given.programs else FOLDERS
+    server, client = _first(SERVERS, folders), _first(CLIENTS, folders)
     if not server or not client:
-        raise Missing("MariaDB isn't installed on this node", "install mariadb-server")
+        raise Missing(
+            f"MariaDB's server and client aren't in {' or '.join(map(str, folders))}",
+            "install mariadb-server, or set `programs`",
+        )
     own = data / "my.cnf"
-    file = config or (own if own.exists() else None)
+    file = given.config or (own if own.exists() else None)
     command = [server, *([f"--defaults-file={file}"] if file else []), f"--datadir={data}"]
-    command += [f"--port={port}"] if port else []
-    return MariadbInstallation(runner.pw_name, runner.pw_dir, tuple(command), client)
+    command += [f"--port={given.port}"] if given.port else []
+    return MariadbInstallation(runner.pw_name, runner.pw_dir, tuple(command), client, file)
 
 
-def _first(places: tuple[str, ...]) -> str:
-    return next((each for each in places if Path(each).exists()), "")
+def series(version: str) -> tuple[int, ...]:
+    """(10, 11) of `10.11.18-MariaDB`; () of what is no version."""
+    found = re.match(r"(\d+)\.(\d+)\.", version)
+    return tuple(map(int, found.groups())) if found else ()
+
+
+def written_by(data: Path) -> str:
+    """The version that has made the data, or has upgraded it last; "" where it doesn't say."""
+    told = (each.read_text(errors="replace").strip("\0\n") for each in data.glob("m*_upgrade_info"))
+    return max(told, key=series, default="")
+
+
+def _first(names: Sequence[str], folders: Sequence[Path]) -> str:
+    places = (folder / name for name in names for folder in folders)
+    return next((str(each) for each in places if each.exists()), "")

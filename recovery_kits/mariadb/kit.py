@@ -2,6 +2,7 @@
 
 Invariants:
 - no pid file is believed, and mysqld_safe isn't used: it starts a server again that was killed;
+- an answer counts only from the server of this data: another one may have the same socket;
 - a server that is to be removed while it recovers is killed: it would heed SIGTERM only at the end.
 """
 
@@ -16,8 +17,9 @@ from pathlib import Path
 
 from recovery_kits.contract import CommandFailed, Finding, Tools
 from recovery_kits.databases.kit import DatabaseKit, DatabaseParameters, Missing
-from recovery_kits.databases.server import make_folder, work_done
-from recovery_kits.mariadb.installation import MariadbInstallation, find
+from recovery_kits.databases.server import has_socket, make_folder, work_done
+from recovery_kits.mariadb.installation import MariadbInstallation, find, series, written_by
+from recovery_kits.processes import Process
 
 LOOK_S = 1.0  # between two looks at what a recovery has done …
 LEAST_DONE = 5  # … by which it counts as going on: hundredths of a second, or bytes. An idle server does less
@@ -25,12 +27,11 @@ ANSWER_S = 2  # for the first word to a connection
 _BY_SERVER = re.compile(r"ERROR 1\d{3}\b")  # errors from 2000 on are the client's own: nobody answered
 
 
-class MariadbKit(DatabaseKit[DatabaseParameters, MariadbInstallation]):
+class MariadbKit(DatabaseKit[MariadbInstallation]):
     """A server such as Debian's mariadb.service, on data that moves."""
 
     kind = "mariadb"
     summary = "a MariaDB server on protected data"
-    Parameters = DatabaseParameters
     program, names = "MariaDB", ("mariadbd", "mysqld")
     logs = Path("/var/log/mysql")  # Debian's
 
@@ -38,13 +39,16 @@ class MariadbKit(DatabaseKit[DatabaseParameters, MariadbInstallation]):
         super().__init__(parameters, tools)
         self._done, self._looked_s = 0, 0.0  # what the server had done by then
         self._socket = ""
+        self._listener: Process | None = None  # who was found to have it
 
     def _find(self) -> MariadbInstallation:
-        given = self.parameters
-        return find(given.data, given.config, given.user, given.port)
+        return find(self.parameters)
+
+    def _units(self) -> Sequence[str]:
+        return "mariadb.service", "mariadb.socket", "mariadb@*.service", "mysql.service", "mysqld.service"
 
     async def _start(self, installed: MariadbInstallation) -> None:
-        sockets = Path(await self._socket_of(installed)).parent
+        sockets = (self.parameters.data / await self._socket_of(installed)).parent
         await asyncio.to_thread(make_folder, sockets, installed.user)
         await self.server.start(self.tools.start, installed.user, installed.command, installed.environment)
 
@@ -58,10 +62,21 @@ class MariadbKit(DatabaseKit[DatabaseParameters, MariadbInstallation]):
         return () if refusal is None else ((signal.SIGTERM, self._clean_stop_s()),)
 
     async def _refusal(self, installed: MariadbInstallation, query: str) -> str | None:
-        where = (f"--socket={await self._socket_of(installed)}", f"--user={installed.user}")
+        socket = await self._socket_of(installed)
+        if not await self._listens(socket):
+            return None
+        where = (f"--socket={self.parameters.data / socket}", f"--user={installed.user}")
         how = ("--skip-ssl", f"--connect-timeout={ANSWER_S}", "--batch", "--execute", query)
         why = await self._ask(installed, installed.client, "--no-defaults", *where, *how)
         return why if not why or _BY_SERVER.search(why) else None
+
+    async def _listens(self, socket: str) -> bool:
+        """Whether the socket is this server's own; looked up once for each of its lives."""
+        seen = self.server.seen
+        if self._listener not in seen:
+            own = (each for each in seen if has_socket(each, socket))
+            self._listener = await asyncio.to_thread(next, own, None)
+        return self._listener is not None
 
     async def _progress(self) -> str:
         """The last line of its log, if it has worked since the last look, at least a second ago."""
@@ -75,17 +90,29 @@ class MariadbKit(DatabaseKit[DatabaseParameters, MariadbInstallation]):
 
     async def _findings(self, installed: MariadbInstallation) -> list[Finding]:
         settings = await installed.settings(self.tools.run)
-        return [
+        unsafe = [
             Finding(
                 f"{name} is {settings[name]}: a crash may lose what was acknowledged", f"set it to {safe}"
             )
             for name, safe in (("innodb-flush-log-at-trx-commit", "1"), ("innodb-doublewrite", "TRUE"))
             if settings.get(name, safe) != safe
         ]
+        theirs = await asyncio.to_thread(written_by, self.parameters.data)
+        return [*unsafe, *_other_version(theirs, settings.get("version", ""))]
 
     async def _socket_of(self, installed: MariadbInstallation) -> str:
-        """Where it listens; asked once, as it takes a while."""
+        """Where it listens, seen from its data; asked once, as it takes a while."""
         if not self._socket:
-            told = (await installed.settings(self.tools.run)).get("socket", "")
-            self._socket = told if told.startswith("/") else str(self.parameters.data / told)
+            self._socket = (await installed.settings(self.tools.run)).get("socket", "")
         return self._socket
+
+
+def _other_version(of_data: str, of_server: str) -> list[Finding]:
+    """A server takes the data of earlier series, and not of later ones."""
+    data, server = series(of_data), series(of_server)
+    if not data or not server or data == server:
+        return []
+    problem = f"the data is of {of_data}, and this node's server is {of_server}"
+    if data > server:
+        return [Finding(problem, "install the data's version")]
+    return [Finding(problem, "install that on every node, then run mariadb-upgrade", note=True)]

@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
+from recovery_kits.contract import Same
 from recovery_kits.databases.kit import Installation, Missing, owner
 
 PROGRAMS = (
@@ -25,6 +26,16 @@ class PostgresqlInstallation(Installation):
     programs: Path
     config: Path
 
+    def needs(self) -> list[Same]:
+        """With the server's program, and the files beside its configuration."""
+        files = [
+            self.config,
+            *self.config.parent.glob("pg_*.conf"),
+            *self.config.parent.glob("conf.d/*.conf"),
+        ]
+        named = [Same("file", str(each)) for each in sorted(files)]
+        return [*super().needs(), Same("program", str(self.programs / "postgres")), *named]
+
 
 def find(data: Path, programs: Path | None, config: Path | None, user: str | None) -> PostgresqlInstallation:
     """By what the data says. Raises Missing."""
@@ -42,6 +53,12 @@ def find(data: Path, programs: Path | None, config: Path | None, user: str | Non
         )
     config = config or _config(data, version)
     return PostgresqlInstallation(runner.pw_name, runner.pw_dir, version, found, config)
+
+
+def units() -> tuple[str, ...]:
+    """Debian's postgresql.service is none of them: it starts only the clusters whose start.conf says so."""
+    own = ("postgresql-[0-9]*.service", "postgresql@*.service")
+    return own if CONFIGS.is_dir() else (*own, "postgresql.service")
 
 
 def _config(data: Path, version: str) -> Path:

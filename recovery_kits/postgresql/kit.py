@@ -11,28 +11,16 @@ import signal
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
-
-from msgspec import Meta
 
 from recovery_kits.contract import Finding, Tools
 from recovery_kits.databases.kit import DatabaseKit, DatabaseParameters
 from recovery_kits.databases.server import as_user, make_folder, work_done
-from recovery_kits.postgresql.installation import PostgresqlInstallation, find
+from recovery_kits.postgresql.installation import PostgresqlInstallation, find, units
 from recovery_kits.postgresql.validation import findings
 from recovery_kits.processes import Process
 
 IMMEDIATE_S = 5.0  # for a server to end without a checkpoint
 TITLE = "postgres: "
-
-
-@dataclass(frozen=True, kw_only=True)
-class PostgresqlParameters(DatabaseParameters):
-    """The `postgresql` kit's parameters."""
-
-    programs: Annotated[
-        Path | None, Meta(description="The folder of `postgres` and `psql`; found by the data's version.")
-    ] = None
 
 
 @dataclass(frozen=True)
@@ -44,22 +32,24 @@ class Running:
     status: str  # "starting" | "stopping" | "ready" | "standby"
 
 
-class PostgresqlKit(DatabaseKit[PostgresqlParameters, PostgresqlInstallation]):
+class PostgresqlKit(DatabaseKit[PostgresqlInstallation]):
     """A server such as Debian's postgresql@15-main, on data that moves."""
 
     kind = "postgresql"
     summary = "a PostgreSQL server on protected data"
-    Parameters = PostgresqlParameters
     program, names, title = "PostgreSQL", ("postgres",), TITLE
     logs = Path("/var/log/postgresql")  # Debian's, which it also rotates
 
-    def __init__(self, parameters: PostgresqlParameters, tools: Tools) -> None:
+    def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
         self._done = 0  # what the recovering processes had done when it was looked at last
 
     def _find(self) -> PostgresqlInstallation:
         given = self.parameters
         return find(given.data, given.programs, given.config, given.user)
+
+    def _units(self) -> Sequence[str]:
+        return units()
 
     async def _start(self, installed: PostgresqlInstallation) -> None:
         await self._kill("restore")  # those whose parent was killed still use the data

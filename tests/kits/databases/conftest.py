@@ -49,6 +49,7 @@ def make_database(
         monkeypatch.setattr(kind.kit_type, "logs", Path("/nonexistent"))
         folder = Path(tempfile.mkdtemp(prefix="kage-database-", dir=MEMORY))
         folder.chmod(0o755)
+        monkeypatch.setattr("recovery_kits.databases.kit.UNITS", folder / "units")
         subprocess.run(["cp", "-a", template(kind), folder / "data"], check=True, timeout=60)
         made.append(kind(folder, real_run))
         return made[-1]

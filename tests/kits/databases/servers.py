@@ -32,7 +32,7 @@ def user(name: str) -> str:
 class Database(ABC):
     """A server's data, and what is done with it."""
 
-    kit_type: ClassVar[type[DatabaseKit[Any, Any]]]
+    kit_type: ClassVar[type[DatabaseKit[Any]]]
     user: ClassVar[str]
     config: ClassVar[str]  # the file's name in the data
     settings: ClassVar[str]
@@ -66,7 +66,7 @@ class Database(ABC):
         with (self.data / self.config).open("a") as config:
             config.write(f"\n{text}\n")
 
-    def kit(self, limits: Limits | None = None, **parameters: object) -> DatabaseKit[Any, Any]:
+    def kit(self, limits: Limits | None = None, **parameters: object) -> DatabaseKit[Any]:
         """The kit, as after an agent's restart."""
         tools = Tools(
             tag="db",

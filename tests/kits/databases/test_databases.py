@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from agent.core.enums import Health
-from recovery_kits.contract import KitError, WorksInPart
+from recovery_kits.contract import KitError, Same, WorksInPart
 from tests.kits.databases.conftest import Make
 from tests.kits.databases.servers import Database
 from tests.runtime.waiting import wait_until
@@ -89,3 +89,28 @@ def test_on_a_standby_without_the_data_there_is_nothing_to_do(database: Database
     database.remove()
     with pytest.raises(KitError, match=r"has no (PostgreSQL|MariaDB) data"):
         database.restore()
+
+
+def test_a_unit_that_starts_such_a_server_at_boot_is_noted_also_on_a_standby(database: Database) -> None:
+    database.data.rename(database.folder / "away")
+    wanted = database.folder / "units/multi-user.target.wants"
+    wanted.mkdir(parents=True)
+    for unit in ("mariadb.service", "postgresql-15.service", "cron.service"):
+        (wanted / unit).symlink_to("/dev/null")
+    (found,) = asyncio.run(database.kit().validate())
+    assert found.note
+    assert f"systemctl disable --now {database.kit_type.kind}" in found.remedy
+
+
+def test_a_standby_is_compared_by_its_program_its_user_and_its_configuration(database: Database) -> None:
+    config = (database.data / database.config).rename(database.folder / database.config)
+    needed = asyncio.run(database.kit(config=config).relies_on())
+    (program,) = (Path(each.name) for each in needed if each.kind == "program")
+    assert program.name in database.kit_type.names
+    assert {Same("user", database.user), Same("file", str(config))} < set(needed)
+
+
+def test_programs_that_are_not_where_the_file_says_are_found_missing(database: Database) -> None:
+    (found,) = asyncio.run(database.kit(programs=database.folder).validate())
+    assert found.problem.endswith(f"in {database.folder}")
+    assert "`programs`" in found.remedy

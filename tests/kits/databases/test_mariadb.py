@@ -8,8 +8,11 @@ import time
 
 import pytest
 
+from agent.core.enums import Health
 from agent.core.model import Limits
-from tests.kits.databases.servers import Database
+from recovery_kits.contract import KitError, WorksInPart
+from tests.kits.databases.conftest import Make
+from tests.kits.databases.servers import Database, Mariadb
 from tests.runtime.waiting import until
 
 
@@ -51,3 +54,30 @@ def test_validate_finds_what_would_lose_data(mariadb: Database) -> None:
     mariadb.configure("innodb-flush-log-at-trx-commit = 2")
     (found,) = asyncio.run(mariadb.kit().validate())
     assert found.problem.startswith("innodb-flush-log-at-trx-commit is 2")
+
+
+@pytest.mark.parametrize(("version", "only_a_note"), [("99.1.2-MariaDB", False), ("10.3.39-MariaDB", True)])
+def test_validate_finds_data_of_another_series(mariadb: Database, version: str, only_a_note: bool) -> None:
+    (told,) = mariadb.data.glob("*_upgrade_info")
+    told.write_text(version)
+    (found,) = asyncio.run(mariadb.kit().validate())
+    assert found.problem.startswith(f"the data is of {version}, and this node's server is 1")
+    assert found.note is only_a_note
+
+
+def test_another_server_on_its_socket_does_not_answer_for_it(mariadb: Database, make_database: Make) -> None:
+    """Such as the distribution's own, which a boot has started on the standby."""
+    other = make_database(Mariadb)
+    other.restore()
+    mariadb.configure(f"socket = {other.folder}/run/db.sock")
+    (mariadb.data / "ibdata1").write_bytes(b"broken")
+    with pytest.raises(KitError) as refused:
+        mariadb.restore()
+    assert not isinstance(refused.value, WorksInPart)
+    assert other.query("SELECT 7") == "7"
+
+
+def test_its_socket_may_be_named_from_its_data(mariadb: Database) -> None:
+    mariadb.configure("socket = db.sock")
+    mariadb.restore()
+    assert mariadb.check().health is Health.OK
