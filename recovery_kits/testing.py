@@ -14,9 +14,11 @@ A fixture `run` of your own takes the place of real commands.
 from __future__ import annotations
 
 import asyncio
+import errno
 import inspect
 import re
 import resource
+import socket
 import time
 import tomllib
 from collections import ChainMap
@@ -28,6 +30,7 @@ from typing import Any, ClassVar, TypeVar
 
 import pytest
 
+from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.model import Config
 from agent.core.enums import Health
@@ -48,6 +51,8 @@ FAULTS = {  # of a command, and whether it has done its work before
     "cut-short": (asyncio.CancelledError(), False),
     "cut-short-late": (asyncio.CancelledError(), True),
 }
+STATE = Path("/var/lib/kagemusha/state.db")  # of an agent
+_LOOPBACK = r"localhost|::1|127(\.\d+){3}"
 _CLUSTER = """
 [cluster]
 name = "example"
@@ -92,11 +97,11 @@ def tools(run: Run, log: Callable[[str], None] = lambda _line: None) -> Tools:
     return Tools(tag="res", node="db-01", run=run, aws=NoAws(), log=log)  # type: ignore[arg-type]
 
 
-def read_example(kit: type[Kit[Any]]) -> Config:
-    """A cluster with the example.toml that lies beside the kit; raises ConfigError."""
-    file = Path(inspect.getfile(kit)).with_name("example.toml")
+def read_example(kit: type[Kit[Any]], file: Path | None = None) -> Config:
+    """A cluster with these resources, or those of the example.toml beside the kit; raises ConfigError."""
+    file = file or Path(inspect.getfile(kit)).with_name("example.toml")
     text = re.sub(r"(?m)^depends_on = .*$", "", file.read_text())  # what it rests on may be left out
-    told = tomllib.loads(text)["hierarchy"]
+    told = tomllib.loads(text).get("hierarchy", {})
     lacking = [name for name, hierarchy in told.items() if "nodes" not in hierarchy]
     heads = "".join(f'[hierarchy.{name}]\nnodes = ["db-01", "db-02"]\n' for name in lacking)
     return parse(f"{_CLUSTER}{heads}{text}", file, ChainMap({kit.kind: kit}, kits()))  # type: ignore[arg-type]
@@ -112,6 +117,14 @@ class Subject:
         """Run an action, or `quick_check`, to its end."""
         kit = self._kit(self._parameters, replace(self._tools, run=run or self._tools.run))
         return self._loop.run(getattr(kit, action)())
+
+    def act_cut_off(self, action: str) -> None:
+        """The same without AWS, and without a connection to anything but loopback."""
+        kit = self._kit(self._parameters, replace(self._tools, aws=NoAws()))  # type: ignore[arg-type]
+        with pytest.MonkeyPatch.context() as patch:
+            for method in ("connect", "connect_ex"):
+                patch.setattr(socket.socket, method, _to_loopback_only(getattr(socket.socket, method)))
+            self._loop.run(getattr(kit, action)())
 
     def holds_the_loop_s(self, action: str) -> float:
         """For how long nothing else got its turn meanwhile."""
@@ -136,6 +149,7 @@ class KitContract:
     """Name a subclass Test…, and give it `kit` and the fixture `parameters`."""
 
     kit: ClassVar[type[Kit[Any]]]
+    example: ClassVar[Path | None] = None  # None: example.toml beside the kit
 
     @pytest.fixture
     def parameters(self) -> Any:
@@ -162,7 +176,7 @@ class KitContract:
 
     def test_its_example_is_a_right_configuration(self) -> None:
         """As `kage check` would have it."""
-        assert self.kit.kind in {each.kit for each in read_example(self.kit).resources.values()}
+        assert self.kit.kind in {each.kit for each in read_example(self.kit, self.example).resources.values()}
 
     def test_each_action_may_run_twice(self, subject: Subject) -> None:
         """Also a remove of what never ran."""
@@ -199,6 +213,13 @@ class KitContract:
             check: Check = subject.act("quick_check", faulty)
             assert check.health is not Health.OK or faulty.count == 0, f"OK, though its command said {fault}"
 
+    def test_remove_needs_no_network(self, subject: Subject) -> None:
+        """A node that is cut off must still give way. What the kit's commands reach isn't seen."""
+        for action in ("remove", "force_remove"):
+            subject.act("restore")
+            subject.act_cut_off(action)
+            subject.require(Health.FAILED, f"{action} without a network")
+
     def test_heartbeats_go_on_beside_it(self, subject: Subject) -> None:
         """Nothing holds the event loop: what waits belongs into `asyncio.to_thread`."""
         for action in ("restore", "quick_check", "remove"):
@@ -207,6 +228,38 @@ class KitContract:
                 subject.act("remove" if action == "restore" else "restore")
                 held_s.append(subject.holds_the_loop_s(action))
             assert min(held_s) <= HELD_MOST_S, f"{action} holds the event loop for {min(held_s):.3f} s"
+
+
+def contract_of(kit: object, example: Path | None) -> type[KitContract]:
+    """The tests of a kit, with the first resource of its kind in the example. Raises ValueError."""
+    if not (isinstance(kit, type) and issubclass(kit, Kit)):
+        raise ValueError("that is no subclass of recovery_kits.contract.Kit")  # noqa: TRY004 (a user's word)
+    if STATE.exists():
+        raise ValueError("this machine is a node of a cluster, and another one may run the same thing")
+    try:
+        found = [each for each in read_example(kit, example).resources.values() if each.kit == kit.kind]
+    except (ConfigError, OSError) as problem:
+        raise ValueError(str(problem)) from problem
+    if not found:
+        raise ValueError(f'its example has no resource with kit = "{kit.kind}"')
+    given = next(iter(found[0].parameters.values()))
+
+    class Given(KitContract):
+        @pytest.fixture
+        def parameters(self) -> Any:
+            return given
+
+    Given.kit, Given.example = kit, example
+    return Given
+
+
+def _to_loopback_only(connect: Callable[[socket.socket, Any], T]) -> Callable[[socket.socket, Any], T]:
+    def guarded(self: socket.socket, address: Any) -> T:
+        if self.family in {socket.AF_INET, socket.AF_INET6} and not re.fullmatch(_LOOPBACK, address[0]):
+            raise OSError(errno.ENETUNREACH, f"the network is cut off, and {address[0]} with it")
+        return connect(self, address)
+
+    return guarded
 
 
 async def _longest_hold(action: Coroutine[Any, Any, Any]) -> float:

@@ -14,6 +14,7 @@ from agent.config.values import show
 from recovery_kits.registry import kits
 
 TEMPLATES = Path(__file__).with_name("kit_template")
+AGENTS_PYTHON = "/opt/kagemusha/bin/python"  # as the packages install it
 FILES = {  # by template; {} is the module's name
     "kit.py": "{}/__init__.py",
     "example.toml": "{}/example.toml",
@@ -45,7 +46,10 @@ def make_kit(options: Namespace) -> int:
         file = folder / name.format(module)
         file.parent.mkdir(exist_ok=True)
         file.write_text(Template((TEMPLATES / f"{template}.in").read_text()).substitute(words))
-    text = f"{folder.absolute()}: a kit with its tests; begin with {module}/__init__.py and README.md"
+    text = (
+        f"{folder.absolute()}: a kit with its tests; begin with {module}/__init__.py and README.md\n"
+        f"On every node, install it: pip --python {AGENTS_PYTHON} install --no-deps {folder.absolute()}"
+    )
     if options.json:
         print_json(AnswerReport(accepted=True, text=text))
     else:

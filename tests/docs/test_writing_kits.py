@@ -45,8 +45,10 @@ def test_the_kit_of_the_page_is_made_keeps_its_contract_and_runs_action_by_actio
     def attempt(action: str) -> tuple[int, str]:
         return kage("try", "cluster.toml", "current", action)
 
-    assert kage("new", "symlink")[0] == 0
     made = tmp_path / "symlink"
+    code, said = kage("new", "symlink")
+    assert code == 0
+    assert said.endswith(f"pip --python /opt/kagemusha/bin/python install --no-deps {made}\n")
     assert re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL) == [
         (made / "symlink_kit/__init__.py").read_text()
     ]

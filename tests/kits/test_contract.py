@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import socket
+import subprocess
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -11,8 +15,9 @@ from pathlib import Path
 import pytest
 
 from recovery_kits.contract import Check, CommandFailed, Kit
-from recovery_kits.testing import KitContract, Subject, tools
+from recovery_kits.testing import STATE, KitContract, Subject, contract_of, tools
 from tests.kits.fakes import Table
+from tests.machines.machine import PROJECT
 
 
 @dataclass(frozen=True)
@@ -63,6 +68,13 @@ class Blocking(FlagKit):
         await super().remove()
 
 
+class Calling(FlagKit):
+    async def remove(self) -> None:
+        with socket.create_server(("127.0.0.1", 0)) as own:  # by an address that isn't loopback's
+            socket.create_connection(("0.0.0.0", own.getsockname()[1]), 5).close()
+        await super().remove()
+
+
 CONTRACT = KitContract()
 PROMISES: dict[type[FlagKit], Callable[[Subject, Table], None]] = {
     OnlyOnce: lambda subject, _run: CONTRACT.test_each_action_may_run_twice(subject),
@@ -70,6 +82,7 @@ PROMISES: dict[type[FlagKit], Callable[[Subject, Table], None]] = {
         subject, run, "fails"
     ),
     Credulous: CONTRACT.test_a_check_whose_command_fails_answers_and_does_not_say_ok,
+    Calling: lambda subject, _run: CONTRACT.test_remove_needs_no_network(subject),
     Blocking: lambda subject, _run: CONTRACT.test_heartbeats_go_on_beside_it(subject),
 }
 
@@ -82,3 +95,44 @@ def test_each_broken_promise_is_found(broken: type[FlagKit], table: Table, tmp_p
         keep(Subject(FlagKit, FlagParameters(tmp_path / "good"), tools(table), loop), table)
         with pytest.raises((AssertionError, OSError, CommandFailed)):
             keep(Subject(broken, FlagParameters(tmp_path / "bad"), tools(table), loop), table)
+
+
+def by_the_plugin(folder: Path, kit: str, example: str) -> tuple[int, str]:
+    """What pytest says in a folder without tests."""
+    (folder / "flag.toml").write_text(f"[hierarchy.app.resource.flag]\n{example}")
+    argv = (sys.executable, "-m", "pytest", "-q", "--kage-kit", kit, "--kage-example", "flag.toml")
+    environment = {**os.environ, "PYTHONPATH": str(PROJECT)}
+    done = subprocess.run(
+        argv, cwd=folder, env=environment, capture_output=True, text=True, timeout=120, check=False
+    )
+    return done.returncode, done.stdout + done.stderr
+
+
+@pytest.mark.skipif(STATE.exists(), reason="nothing is tried on a node")
+def test_pytest_tries_a_kit_that_has_only_an_example(tmp_path: Path) -> None:
+    example = f'kit = "flag"\npath = "{tmp_path}/flag"'
+    code, said = by_the_plugin(tmp_path, "tests.kits.test_contract:FlagKit", example)
+    assert code == pytest.ExitCode.OK, said
+    code, said = by_the_plugin(tmp_path, "tests.kits.test_contract:OnlyOnce", example)
+    assert code == pytest.ExitCode.TESTS_FAILED, said
+    assert "OnlyOnce::TestContract::test_each_action_may_run_twice" in said
+    code, said = by_the_plugin(tmp_path, "tests.kits.test_contract:Flag", example)
+    assert code == pytest.ExitCode.USAGE_ERROR, said
+
+
+@pytest.mark.parametrize(
+    ("kit", "example", "on_a_node", "said"),
+    [
+        (FlagParameters, "", False, "no subclass of"),
+        (FlagKit, 'kit = "flag"\npath = "flag"', False, r"flag\.toml.*absolute"),
+        (FlagKit, 'kit = "systemd"\nunit = "a.service"', False, 'no resource with kit = "flag"'),
+        (FlagKit, 'kit = "flag"\npath = "/flag"', True, "is a node of a cluster"),
+    ],
+)
+def test_what_cannot_be_tried_is_said(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kit: type, example: str, on_a_node: bool, said: str
+) -> None:
+    monkeypatch.setattr("recovery_kits.testing.STATE", tmp_path if on_a_node else tmp_path / "none")
+    (tmp_path / "flag.toml").write_text(f"[hierarchy.app.resource.flag]\n{example}")
+    with pytest.raises(ValueError, match=f"(?s){said}"):
+        contract_of(kit, tmp_path / "flag.toml")
