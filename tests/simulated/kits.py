@@ -39,8 +39,9 @@ class Kits:
             machine.working.discard(start.tag)
         turn = world.script.turn(machine, start)
         takes_ms, outcome, detail, fault = turn.takes_ms, turn.outcome, turn.detail, turn.fault
-        if turn.hangs or takes_ms > start.limit_ms:
-            takes_ms, outcome = start.limit_ms, Outcome.TIMED_OUT
+        limit_ms = max(start.limit_ms, start.most_ms) if turn.progress else start.limit_ms
+        if turn.hangs or takes_ms > limit_ms:
+            takes_ms, outcome = limit_ms, Outcome.TIMED_OUT
             detail = detail or f"out of time after {takes_ms} ms"
         end = start.id, outcome, detail, fault
         world.deliver_to(machine, agent, takes_ms, self._end, machine, agent, *end)

@@ -24,6 +24,7 @@ class Turn:
     detail: str = ""
     hangs: bool = False  # until its time limit, or a cancel
     fault: Fault = Fault.HERE
+    progress: bool = False  # its kit reports some, all the while
 
 
 WORKS = Turn()
