@@ -21,7 +21,7 @@ from msgspec import Meta
 
 from agent.core.model import Thing
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Same, Tools, WorksInPart
-from recovery_kits.databases.server import POLL_S, DatabaseServer, as_user
+from recovery_kits.databases.server import DatabaseServer, as_user
 
 UNSEEN_S = 1.0  # between the command that starts it and its first process
 AGAIN_S = 0.5  # between two questions of a check
@@ -253,7 +253,7 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
                 raise WorksInPart(self.tools.tag, "restore", _in_part(refusal))
             if progress := await self._progress():
                 self.tools.progress(progress)
-            await asyncio.sleep(POLL_S)
+            await self.server.pause()
 
 
 def owner(data: Path, user: str | None) -> pwd.struct_passwd:

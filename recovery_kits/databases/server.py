@@ -28,6 +28,7 @@ from recovery_kits.processes import Process
 
 KILL_LIMIT_S = 10.0  # for the kernel to end what was killed
 POLL_S = 0.1
+LOOKING_SHARE = 0.2  # of a processor, at most: a server that recovers needs the rest
 _PROC = Path("/proc")
 _LAUNCHER = "setsid"
 _IN_BACKGROUND = f'exec {_LAUNCHER} --fork "$@" </dev/null >>"$0" 2>&1'  # by &, it would ignore SIGINT
@@ -48,6 +49,7 @@ class DatabaseServer:
     title: str = ""  # what the processes call themselves that the first one starts
     seen: list[Process] = field(default_factory=list)  # when they were looked for last
     begin: int = 0  # of the part of the log that it has written since it was started here
+    _look_s = 0.0  # the processor time that the last look took: it reads a file of each process there is
 
     async def start(self, run: Run, user: str, argv: Sequence[str], env: Mapping[str, str]) -> None:
         """Start it in the background. Raises CommandFailed, OSError."""
@@ -56,8 +58,12 @@ class DatabaseServer:
 
     async def processes(self) -> list[Process]:
         """Those there are now."""
-        self.seen = await asyncio.to_thread(lambda: [each for _, each in self._found()])
+        self.seen, self._look_s = await asyncio.to_thread(self._look)
         return self.seen
+
+    async def pause(self) -> None:
+        """Between two looks."""
+        await asyncio.sleep(max(POLL_S, self._look_s / LOOKING_SHARE))
 
     async def runs(self) -> bool:
         """Whether the first process is there, and not just some that have outlived it."""
@@ -73,7 +79,7 @@ class DatabaseServer:
         while await self.processes():
             if time.monotonic() >= until:
                 return False
-            await asyncio.sleep(POLL_S)
+            await self.pause()
         return True
 
     async def kill(self) -> None:
@@ -85,6 +91,10 @@ class DatabaseServer:
     async def last_words(self) -> str:
         """What it printed last."""
         return await asyncio.to_thread(last_lines, self.log, self.begin) or f"it has ended; see {self.log}"
+
+    def _look(self) -> tuple[list[Process], float]:
+        began_s = time.thread_time()
+        return [each for _, each in self._found()], time.thread_time() - began_s
 
     def _found(self) -> list[tuple[str, Process]]:
         names, users = (_LAUNCHER, *self.names), self._users()

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import re
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
 
 from agent.core.enums import Health
 from recovery_kits.contract import KitError, Same, WorksInPart
+from recovery_kits.databases.server import DatabaseServer
+from recovery_kits.processes import Process
 from tests.kits.databases.conftest import Make
 from tests.kits.databases.servers import Database
 from tests.runtime.waiting import wait_until
@@ -114,3 +117,19 @@ def test_programs_that_are_not_where_the_file_says_are_found_missing(database: D
     (found,) = asyncio.run(database.kit(programs=database.folder).validate())
     assert found.problem.endswith(f"in {database.folder}")
     assert "`programs`" in found.remedy
+
+
+def test_where_a_look_for_it_costs_much_the_server_keeps_most_of_the_processor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    looks = list[float]()
+
+    def among_thousands(*_: object) -> list[Process]:
+        looks.append(time.thread_time())
+        while time.thread_time() < looks[-1] + 0.1:
+            pass
+        return [Process(1, ("postgres",))]
+
+    monkeypatch.setattr("recovery_kits.processes.running", among_thousands)
+    assert not asyncio.run(DatabaseServer((), tmp_path, tmp_path / "log").gone_within(1.0))
+    assert len(looks) <= 3
