@@ -10,6 +10,7 @@ Importing this costs 0.2 s and making an EC2 client 25 MB: agent.aws.session doe
 from __future__ import annotations
 
 import contextlib
+import functools
 import threading
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -39,6 +40,7 @@ class Client:
             session.register_component("credential_provider", credentials)
             self._client = session.create_client(service, region, config=limits.config())
         self._client.meta.events.register("before-send", self._before_send)
+        _read_certificates_once(self._client)
 
     @property
     def endpoint(self) -> str:
@@ -82,3 +84,22 @@ class Client:
             assert isinstance(sent, bytes | bytearray), "what changes something has parameters"
             body = GuardedBody(bytes(sent), guard)
             request.body = body  # type: ignore[assignment]  # urllib3 takes whatever can be iterated over
+
+
+def _read_certificates_once(client: Any) -> None:
+    """Else botocore reads all trusted certificates again for each connection: 50 ms of processor time.
+
+    A failover opens one for each route table. No setting changes that, so this uses botocore's private names;
+    with a version that has other ones, connections are only slower.
+    """
+    with contextlib.suppress(AttributeError, KeyError):
+        connections = client._endpoint.http_session  # noqa: SLF001
+        context = connections._manager.connection_pool_kw["ssl_context"]  # noqa: SLF001
+        read, reading = functools.cache(context.load_verify_locations), threading.Lock()
+
+        def read_once(*places: str | None, **named: str | None) -> None:
+            with reading:
+                read(*places, **named)
+
+        context.load_verify_locations = read_once
+        connections._get_ssl_context = lambda: context  # noqa: SLF001 (for those by a proxy)
