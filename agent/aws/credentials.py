@@ -3,6 +3,8 @@
 Its invariants:
 - a call takes what is kept, at once, for as long as that lasts: botocore itself would ask for new
   credentials in the middle of a call from 15 minutes before their end, and fail it in the last 10;
+- the node's own are read again every few minutes: they stop working long before their end when the instance
+  gets another role and the old one is deleted, or when the role's sessions are revoked;
 - credentials that can't be renewed are used until they end;
 - once they have ended, or where there are none, a call waits for new ones and fails without.
 """
@@ -11,6 +13,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -28,6 +31,7 @@ from agent.aws.setup import CallLimits, new_session
 from agent.aws.words import in_our_words
 
 RENEW_BEFORE_S = 900  # before their end: IMDS has new ones by then, and may be away for a while
+READ_AGAIN_S = 300  # the node's own
 ROLE_LIFE_S = 3_600  # the longest that AWS grants to who has a role already, as an instance has
 METADATA_TIMEOUT_S = 1.0
 ASSUME = "AssumeRole"
@@ -41,23 +45,24 @@ class KeptCredentials(Credentials):
         self.role = role  # an ARN; None: the node's own
         self._load = load
         self._kept: tuple[Credentials, ReadOnlyCredentials] | None = None
+        self._loaded_s = 0.0
         self._loading = threading.Lock()
 
     @property
     def due(self) -> bool:
-        """Whether they end soon."""
-        return self._kept is not None and _ends(self._kept[0], RENEW_BEFORE_S)
+        """Whether they end soon, or there may be other ones."""
+        old = self.role is None and time.monotonic() - self._loaded_s >= READ_AGAIN_S
+        return self._kept is not None and (old or _ends(self._kept[0], RENEW_BEFORE_S))
 
     def get_frozen_credentials(self) -> ReadOnlyCredentials:
         """Called by botocore for each call; raises AwsError."""
         kept = self._kept
-        return kept[1] if kept and not _ends(kept[0], 0) else self.renew(0)
+        return kept[1] if kept and not _ends(kept[0], 0) else self.renew(early=False)
 
-    def renew(self, before_s: int | None = None) -> ReadOnlyCredentials:
-        """Load new ones unless those kept last longer (None: a while longer); blocks, raises AwsError."""
-        before_s = RENEW_BEFORE_S if before_s is None else before_s
+    def renew(self, *, early: bool = True) -> ReadOnlyCredentials:
+        """Load new ones if those kept have ended, or `early` if they are due; blocks, raises AwsError."""
         with self._loading:
-            if self._kept and not _ends(self._kept[0], before_s):
+            if self._kept and not (self.due if early else _ends(self._kept[0], 0)):
                 return self._kept[1]  # another thread was quicker
             with in_our_words("sts", ASSUME if self.role else "credentials", self.role):
                 loaded = self._load()
@@ -67,7 +72,7 @@ class KeptCredentials(Credentials):
                 raise AwsError(
                     AwsFault.AUTH, "credentials", "NoCredentialsError", text=text, step=CREDENTIALS_STEP
                 )
-            self._kept = loaded, frozen
+            self._loaded_s, self._kept = time.monotonic(), (loaded, frozen)
             return frozen
 
     def load_credentials(self) -> Credentials:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
 from botocore.credentials import Credentials, RefreshableCredentials
@@ -123,7 +124,29 @@ def test_new_ones_that_have_ended_already_fail_the_call_alone(issuer: Issuer) ->
     assert caught.value.unanswered
 
 
-def test_credentials_without_an_end_are_never_due() -> None:
+@pytest.mark.parametrize(
+    ("role", "then"), [(None, "AKIA2"), ("arn:aws:iam::123456789012:role/other", "AKIA1")]
+)
+def test_those_of_an_instances_new_role_are_taken_within_minutes(
+    issuer: Issuer, monkeypatch: pytest.MonkeyPatch, role: str | None, then: str
+) -> None:
+    """Those of a deleted role have hours left, and are refused. An assumed role is another matter."""
+
+    def now_s() -> float:
+        return issuer.now.timestamp()
+
+    monkeypatch.setattr("agent.aws.credentials.time", SimpleNamespace(monotonic=now_s))
+    kept = KeptCredentials(issuer.load, role)
+    key(kept)
+    issuer.wait(299)
+    assert not due(kept)
+    issuer.wait(1)
+    assert key(kept) == "AKIA1", "no call waits for it"
+    kept.renew()
+    assert (key(kept), due(kept)) == (then, False)
+
+
+def test_credentials_without_an_end_do_not_end_soon() -> None:
     kept = KeptCredentials(lambda: Credentials("AKIA", "hush"))
     assert key(kept) == "AKIA"
     assert not due(kept)
