@@ -21,7 +21,9 @@ class AwsFault(Enum):
 
 
 UNANSWERED = frozenset({AwsFault.THROTTLED, AwsFault.NETWORK, AwsFault.SERVER, AwsFault.NO_AUTHORITY})
-UNAUTHORIZED_CODES = frozenset({"AccessDenied", "AccessDeniedException", "UnauthorizedOperation"})
+UNAUTHORIZED_CODES = frozenset(
+    {"AccessDenied", "AccessDeniedException", "AuthorizationError", "UnauthorizedOperation"}
+)
 CREDENTIAL_CODES = frozenset(
     {
         "AuthFailure",
@@ -39,6 +41,7 @@ CREDENTIAL_CODES = frozenset(
         "UnrecognizedClientException",
     }
 )
+TOO_MANY_REQUESTS = 429  # an HTTP status
 THROTTLE_CODES = frozenset(
     {
         "EC2ThrottledException",
@@ -110,7 +113,7 @@ def answered(
 def _meaning(
     service: str, operation: str, code: str, *, status: int, role: str | None
 ) -> tuple[AwsFault, str]:
-    if code in THROTTLE_CODES:
+    if code in THROTTLE_CODES or status == TOO_MANY_REQUESTS:
         return AwsFault.THROTTLED, ""
     if code in UNAUTHORIZED_CODES:
         return AwsFault.AUTH, _grant(service, operation, role)

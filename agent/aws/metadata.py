@@ -16,12 +16,13 @@ from urllib.parse import urlsplit
 
 import psutil
 
-from agent.aws.errors import AwsError, AwsFault
+from agent.aws.errors import TOO_MANY_REQUESTS, AwsError, AwsFault
 
 T = TypeVar("T")
 
 ENDPOINT_VARIABLE = "AWS_EC2_METADATA_SERVICE_ENDPOINT"  # botocore honours the same one
-DEFAULT_ENDPOINT = "http://169.254.169.254"
+MODE_VARIABLE = f"{ENDPOINT_VARIABLE}_MODE"  # and this one: "IPv6" on an instance without IPv4
+DEFAULT_ENDPOINT, IPV6_ENDPOINT = "http://169.254.169.254", "http://[fd00:ec2::254]"
 OPERATION = "instance metadata"
 TOKEN_LIFE_S = 60
 MISSING = "404"  # the code of a page that isn't there
@@ -153,7 +154,8 @@ def _connected(timeout_s: float, read: Callable[[http.client.HTTPConnection], T]
 
 
 def _url() -> str:
-    return os.environ.get(ENDPOINT_VARIABLE) or DEFAULT_ENDPOINT
+    by_ipv6 = os.environ.get(MODE_VARIABLE, "").lower() == "ipv6"
+    return os.environ.get(ENDPOINT_VARIABLE) or (IPV6_ENDPOINT if by_ipv6 else DEFAULT_ENDPOINT)
 
 
 def _read_account(connection: http.client.HTTPConnection) -> tuple[str, str]:
@@ -203,4 +205,6 @@ def _ask(connection: http.client.HTTPConnection, method: str, path: str, headers
     unsure = reply.status >= 500 or reply.status == 200  # an empty page is no answer either
     kind = AwsFault.SERVER if unsure else AwsFault.REFUSED
     text = f"{method} {path} was answered with {reply.status}{'' if body else ' and nothing more'}"
+    if reply.status == TOO_MANY_REQUESTS:  # of all processes of this machine together
+        raise AwsError(AwsFault.THROTTLED, OPERATION, str(reply.status), text=text)
     raise AwsError(kind, OPERATION, str(reply.status), text=text, step=UNREACHABLE_STEP)

@@ -11,8 +11,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import urlsplit
 
 import pytest
+from botocore.utils import IMDSFetcher
 
-from agent.aws import AwsError, AwsFault, AwsSession
+from agent.aws import AwsError, AwsFault, AwsSession, metadata
 from recovery_kits.contract import ALWAYS, Service
 from tests.aws_server import REGION, AwsServer, World
 
@@ -154,3 +155,14 @@ def test_fips_and_dual_stack_endpoints_are_taken_where_asked_for(
     monkeypatch.setenv(variable, "true")
     with closing(AwsSession(region)) as session:
         assert endpoint(runner, session, "ec2") == host
+
+
+@pytest.mark.parametrize("mode", ["IPv4", "IPv6", "ipv6"])
+def test_identity_and_credentials_come_from_the_same_metadata_service(
+    monkeypatch: pytest.MonkeyPatch, mode: str
+) -> None:
+    """Only its address is compared: nothing is asked."""
+    monkeypatch.delenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", raising=False)
+    monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT_MODE", mode)
+    botocores = IMDSFetcher(config={"ec2_metadata_service_endpoint_mode": mode.lower()}).get_base_url()
+    assert metadata._url() == botocores.rstrip("/")

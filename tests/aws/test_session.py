@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from agent.aws import AwsError, AwsFault, AwsSession
+from agent.aws import AwsError, AwsFault, AwsSession, metadata
 from agent.aws.client import Client
 from agent.aws.pages import whole
 from agent.aws.session import Caller
@@ -93,6 +93,8 @@ def test_an_outside_address_is_refused_by_the_fixtures(only_loopback: None) -> N
     [
         (Rule(fault="error"), AwsFault.THROTTLED, True, "RequestLimitExceeded"),
         (Rule(fault="error", status=400, code="Throttling"), AwsFault.THROTTLED, True, "Throttling"),
+        (Rule(fault="error", status=429, code="Throttled"), AwsFault.THROTTLED, True, "Throttled"),
+        (Rule(fault="error", status=403, code="AuthorizationError"), AwsFault.AUTH, False, "give the node's"),
         (Rule(fault="error", status=500, code="InternalError"), AwsFault.SERVER, True, "InternalError"),
         (Rule(fault="error", status=502, code="Whatever"), AwsFault.SERVER, True, "Whatever"),
         (Rule(fault="drop-before"), AwsFault.NETWORK, True, "ConnectionClosed"),
@@ -313,6 +315,16 @@ def test_a_strange_metadata_service_is_no_answer(
         with pytest.raises(AwsError) as caught:
             runner.run(session.identity())
     assert caught.value.unanswered
+
+
+def test_a_metadata_service_that_is_asked_too_often_refuses_nothing(
+    only_loopback: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with Dripping(b"HTTP/1.1 429 Too Many Requests\r\nContent-Length: 0\r\n\r\n", every_s=0.0) as server:
+        monkeypatch.setenv(IMDS_VARIABLE, server.url)
+        with pytest.raises(AwsError) as caught:
+            metadata.read_machine(timeout_s=30.0)
+    assert caught.value.kind is AwsFault.THROTTLED
 
 
 def test_no_secret_is_in_an_error(
