@@ -18,7 +18,7 @@ from agent.notify.words import NOTHING, WORDS, left_to_do
 
 VERSION = 1  # of the JSON; keys may be added without another
 LONGEST_TEXT = 2_000  # characters of a notice's own text: a script may have printed any amount
-LONGEST_SUBJECT = 100  # characters; SNS takes no more
+LONGEST_SUBJECT = 99  # characters; SNS takes less than 100
 _UNPRINTABLE = dict.fromkeys((*range(32), *range(127, 160), 0x2028, 0x2029), " ")
 
 

@@ -26,13 +26,11 @@ def _of(setup: NotifySetup, cluster: str) -> Iterator[Permission]:
             yield Permission(why=f"Notify{name}", actions=("sns:Publish",), resources=(sns.topic,))
         case SesParameters() as ses:
             where = f"arn:{{partition}}:ses:{ses.region or '{region}'}:{{account}}:"
-            identity = f"{where}identity/"
             yield Permission(
                 why=f"Notify{name}",
                 actions=("ses:SendEmail",),
                 resources=(
-                    identity + ses.sender,
-                    identity + ses.sender.partition("@")[2],
+                    *(f"{where}identity/{each}" for each in _identities(ses)),
                     f"{where}configuration-set/*",  # an identity may have one by default
                 ),
                 conditions={"StringEquals": {"ses:FromAddress": ses.sender}},
@@ -50,3 +48,12 @@ def _of(setup: NotifySetup, cluster: str) -> Iterator[Permission]:
                     actions=("cloudwatch:PutMetricAlarm",),
                     resources=(f"{where}{alarm_prefix(cluster)}*",),
                 )
+
+
+def _identities(ses: SesParameters) -> list[str]:
+    """What SES may ask IAM about: each address, also a recipient's, or a verified domain above it."""
+    found = {ses.sender, *ses.to}
+    for address in (ses.sender, *ses.to):
+        labels = address.partition("@")[2].split(".")
+        found |= {".".join(labels[first:]) for first in range(len(labels) - 1)}
+    return sorted(found)

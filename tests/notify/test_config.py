@@ -129,16 +129,18 @@ def permissions(more: str) -> list[tuple[str, tuple[str, ...], tuple[str, ...]]]
     ]
 
 
+def test_ses_may_ask_about_the_recipients_and_about_domains_above_an_address() -> None:
+    ((_, _, arns),) = permissions('\n[notify.m]\nkind = "ses"\nsender = "a@mail.b.jp"\nto = ["c@d.org"]\n')
+    named = {arn.partition(":identity/")[2] for arn in arns if ":identity/" in arn}
+    assert named == {"a@mail.b.jp", "mail.b.jp", "b.jp", "c@d.org", "d.org"}
+
+
 def test_permissions_are_for_exactly_what_is_called() -> None:
     own = "arn:{partition}:ses:eu-west-1:{account}:"
-    where = f"{own}identity/"
+    identities = [f"{own}identity/{each}" for each in ("example.com", "kage@example.com", "ops@example.com")]
     assert permissions(ALL) == [
         ("NotifyTopic", ("sns:Publish",), (TOPIC,)),
-        (
-            "NotifyMail1",
-            ("ses:SendEmail",),
-            (f"{where}kage@example.com", f"{where}example.com", f"{own}configuration-set/*"),
-        ),
+        ("NotifyMail1", ("ses:SendEmail",), (*identities, f"{own}configuration-set/*")),
         ("NotifyFigures", ("cloudwatch:PutMetricData",), ("*",)),
         (
             "NotifyFiguresAlarms",

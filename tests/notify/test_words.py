@@ -7,7 +7,7 @@ import json
 import pytest
 
 from agent.core.effects import Kind, Severity
-from agent.notify.message import LONGEST_SUBJECT, dropped_message, message_of, sample_message
+from agent.notify.message import dropped_message, message_of, sample_message
 from agent.notify.words import NOTHING, WORDS, left_to_do
 from agent.runtime.noticelog import LoggedNotice
 from tests.notify.messages import ME, message, notice
@@ -72,4 +72,4 @@ def test_no_text_breaks_out_of_its_line(text: str) -> None:
 def test_a_long_subject_is_cut() -> None:
     long = notice(hierarchy="h" * 63, tag="t" * 63)
     told = message_of(LoggedNotice(1, 0.0, ME, long), "c" * 63)
-    assert len(told.subject) <= LONGEST_SUBJECT
+    assert len(told.subject) == 99
