@@ -36,6 +36,7 @@ OLD_LOOKS = 3  # so many may be answered from before a change
 LEAVING = frozenset({"detaching", "detached", "busy"})  # busy: it was asked to, and the machine holds it
 STOPPED = frozenset({"stopped", "terminated"})
 STOPPING = frozenset({"stopping", "shutting-down"})  # soon it can be taken by force
+PLACE_TAKEN = "InvalidParameterValue"  # EC2's code for a device index or device name that is in use
 LOOK_AGAIN = frozenset(  # it is elsewhere by now, or not yet where the last reading had it
     {
         "IncorrectState",
@@ -106,7 +107,7 @@ class Move(Generic[T]):
 
     def __init__(self, thing: Movable, instance: str, tools: Tools, find: Callable[[], T | None]) -> None:
         self._thing, self._instance, self._tools, self._find = thing, instance, tools, find
-        self._accepted = self._forced = self._was_elsewhere = False
+        self._accepted = self._maybe_accepted = self._forced = self._was_elsewhere = False
         self._machines: defaultdict[str, SwitchedOff] = defaultdict(SwitchedOff)
 
     async def finish(self, until_s: float) -> T | None:
@@ -145,8 +146,14 @@ class Move(Generic[T]):
         return await self._take(now)
 
     async def _attach(self) -> None:
-        await self._thing.attach(self._instance)
-        self._accepted = True
+        try:
+            await self._thing.attach(self._instance)
+        except AwsError as error:
+            if self._maybe_accepted and error.code == PLACE_TAKEN:
+                return  # by the earlier try, which doesn't show yet
+            self._maybe_accepted |= error.maybe_applied
+            raise
+        self._accepted = self._maybe_accepted = True
 
     async def _take(self, held: Attachment) -> AwsError | None:
         self._was_elsewhere = True

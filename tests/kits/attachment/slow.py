@@ -30,6 +30,7 @@ class SlowThing:
         self.elsewhere: set[str] = set()
         self.lost, self.shows, self.now_s = 0, True, 0.0
         self.refuses: AwsError | None = None
+        self.in_use = "VolumeInUse"  # the code of its refusal to attach what is attached
         self._left = 0
 
     def attach_now(self, instance: str, state: str = "attached") -> None:
@@ -55,7 +56,7 @@ class SlowThing:
         """As AttachVolume."""
         await self._begin(f"attach {instance}")
         if self.at is not None:
-            raise AwsError(AwsFault.REFUSED, "AttachVolume", "VolumeInUse", text=str(self.at))
+            raise AwsError(AwsFault.REFUSED, "AttachVolume", self.in_use, text=str(self.at))
         self.at, self._left = Attachment(instance, "attaching", "attach-2"), LOOKS
         await self._end()
 

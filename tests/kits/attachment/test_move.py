@@ -201,6 +201,29 @@ def test_a_change_whose_answer_was_lost_counts_if_it_shows(thing: SlowThing, los
     assert thing.at.instance == "i-3"
 
 
+@pytest.mark.parametrize("lost", [0, 1])
+def test_a_place_that_this_nodes_own_earlier_try_has_taken_is_no_failure(
+    thing: SlowThing, monkeypatch: pytest.MonkeyPatch, lost: int
+) -> None:
+    """The description is old, or the answer was lost: EC2 is asked again."""
+    look, old = thing.look, iter([None] * 2)
+
+    async def late_look() -> Attachment | None:
+        now = await look()
+        return next(old, now)
+
+    monkeypatch.setattr(thing, "look", late_look)
+    thing.lost, thing.in_use = lost, "InvalidParameterValue"
+    assert asyncio.run(move(thing)) == Attachment("i-3", "attached", "attach-1")
+    assert len(thing.changes) > 1
+
+
+def test_a_place_that_something_else_has_is_a_failure(thing: SlowThing) -> None:
+    thing.refuses = AwsError(AwsFault.REFUSED, "AttachVolume", "InvalidParameterValue", text="is in use")
+    with pytest.raises(AwsError, match="is in use"):
+        asyncio.run(move(thing))
+
+
 def test_a_change_that_nobody_answers_and_that_does_not_show_is_given_up(thing: SlowThing) -> None:
     thing.refuses = THROTTLED
     with pytest.raises(AwsError) as caught:
