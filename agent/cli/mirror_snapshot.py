@@ -20,7 +20,7 @@ from agent.api.client import AgentClient
 from agent.api.copies import PRESENT
 from agent.api.errors import ApiError
 from agent.api.mirrors import MirrorReport, ResyncDetails
-from agent.aws import AwsError, AwsSession
+from agent.aws import AwsError, AwsFault, AwsSession
 from agent.cli import exits
 from agent.cli.loading import load_file, unread
 from agent.cli.output import complain, print_json, say
@@ -30,6 +30,7 @@ from agent.core.ids import NodeId, Tag
 from recovery_kits.contract import ALWAYS, Permission
 
 ANSWER_WITHIN_MS = 30_000  # nobody waits for it
+UNKNOWN_WAITS_S = (0.5, 1.0, 2.0, 4.0, 8.0)  # between tries, until EC2 knows a new snapshot
 CLUSTER, MIRROR, NODE = "kagemusha:cluster", "kagemusha:mirror", "kagemusha:node"  # tags of a snapshot
 WHOLE = "kagemusha:whole"  # "yes": it can be restored
 _VOLUME = re.compile(r"/nvme-Amazon_Elastic_Block_Store_vol-?([0-9a-f]+)(-part\d+)?$")
@@ -125,14 +126,27 @@ async def _make(client: AgentClient, config: Config, tag: str, keep: int | None)
         )
         snapshot: str = made["SnapshotId"]
         if not await asyncio.to_thread(_stayed, client, before, node):
-            await aws.ec2("delete_snapshot", authority=ALWAYS, SnapshotId=snapshot)
+            await _change_new(aws, "delete_snapshot", SnapshotId=snapshot)
             raise _Unfit(
                 f"the copy of {node} changed its state meanwhile, so {snapshot} is deleted", "try again"
             )
         whole = [{"Key": WHOLE, "Value": "yes"}]
-        await aws.ec2("create_tags", authority=ALWAYS, Resources=[snapshot], Tags=whole)
+        await _change_new(aws, "create_tags", Resources=[snapshot], Tags=whole)
         deleted = [] if keep is None else await _delete_old(aws, tags, keep)
     return SnapshotReport(snapshot=snapshot, volume=volume, node=node, deleted=deleted)
+
+
+async def _change_new(aws: AwsSession, operation: str, **parameters: Any) -> None:
+    """Change a snapshot that was just made: EC2 may not know it yet, or not the tag that permits this."""
+    for wait_s in (*UNKNOWN_WAITS_S, None):
+        try:
+            await aws.ec2(operation, authority=ALWAYS, **parameters)
+        except AwsError as error:
+            if wait_s is None or error.kind is AwsFault.REFUSED:
+                raise
+            await asyncio.sleep(wait_s)
+        else:
+            return
 
 
 def _best_copy(mirror: MirrorReport) -> str:

@@ -15,7 +15,7 @@ from agent.cli.main import main
 from agent.cli.mirror_snapshot import beyond
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirrored import IN_SYNC, TAG, mirrored, source, target
-from tests.aws_server import REGION, AwsServer
+from tests.aws_server import REGION, AwsServer, Rule
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback
 from tests.cli.conftest import Kage
 
@@ -77,6 +77,25 @@ def test_the_copy_of_a_standby_is_kept_or_the_owners_where_no_other_counts(
     agent.then = [seen]
     assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 0
     assert list(volumes.kept().values()) == [volumes.ids[whose]]
+
+
+@pytest.mark.parametrize(("times", "kept"), [(2, 1), (None, 0)])
+def test_a_snapshot_that_ec2_does_not_know_yet_is_marked_when_it_does(
+    volumes: Volumes,
+    agent: FakeAgent,
+    kage: Kage,
+    aws_server: AwsServer,
+    monkeypatch: pytest.MonkeyPatch,
+    times: int | None,
+    kept: int,
+) -> None:
+    monkeypatch.setattr("agent.cli.mirror_snapshot.UNKNOWN_WAITS_S", (0.0, 0.0))
+    agent.then, unknown = [BOTH], "InvalidSnapshot.NotFound"
+    aws_server.control.set_faults(
+        Rule(operation="ec2:CreateTags", fault="error", status=400, code=unknown, left=times)
+    )
+    assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 1 - kept
+    assert len(volumes.kept()) == kept
 
 
 def test_older_ones_are_deleted_once_there_are_enough(
