@@ -70,6 +70,8 @@ class GroupAdvice:
         except AwsError as error:
             if error.kind is not AwsFault.NOT_FOUND:
                 raise
+            answer = {"Reservations": []}
+        if not answer["Reservations"]:  # which is EC2's own answer for one that was terminated long ago
             return [Finding(f"{instance} doesn't exist in this region", "correct instances")]
         vpc = answer["Reservations"][0]["Instances"][0].get("VpcId", "")
         if strange := sorted(vpcs - {vpc}):

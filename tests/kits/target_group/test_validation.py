@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import closing
 from ipaddress import ip_address
+from types import SimpleNamespace
+from typing import Any
 
+from recovery_kits.target_group.advice import GroupAdvice
 from tests.aws_server import AwsServer, Rule, World
 from tests.kits.target_group.harness import ELB, PORT, Node
 from tests.kits.target_group.test_actions import NO_GROUP
@@ -34,6 +38,17 @@ def test_a_missing_group_and_a_missing_instance_are_found(db_01: Node) -> None:
         f"target group {NO_GROUP} doesn't exist",
         f"{missing} doesn't exist in this region",
     ]
+
+
+def test_an_instance_that_was_terminated_long_ago_is_found() -> None:
+    """EC2 answers with an empty list for it, not with an error."""
+
+    async def ec2(_operation: str, **_parameters: Any) -> dict[str, Any]:
+        return {"Reservations": []}
+
+    aws: Any = SimpleNamespace(ec2=ec2)
+    (finding,) = asyncio.run(GroupAdvice(aws, "ap-northeast-1a").findings((), ("i-0a",)))
+    assert finding.problem == "i-0a doesn't exist in this region"
 
 
 def test_a_group_that_no_load_balancer_uses_is_found(
