@@ -19,7 +19,9 @@ from agent.core.model import Thing
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, KitError, Same
 
 _SEE = "; journalctl -u {} shows why"
-_STATES = ("LoadState", "ActiveState", "SubState", "Result", "UnitFileState")
+_STATES = ("LoadState", "ActiveState", "SubState", "Result", "UnitFileState", "TriggeredBy")
+_RESTARTING = frozenset({"auto-restart", "auto-restart-queued"})  # the latter: systemd 254 and later
+_ENABLED = frozenset({"enabled", "enabled-runtime"})
 _RELIES_ON = "FragmentPath,DropInPaths,ExecStart,User,Group"
 
 
@@ -46,6 +48,7 @@ class Unit:
     sub: str
     result: str
     file: str  # "enabled", "disabled", "static", …
+    triggers: str  # the names of the sockets, timers and paths that start it
 
     @property
     def stopped(self) -> bool:
@@ -122,9 +125,13 @@ class SystemdKit(Kit[SystemdParameters]):
             return [Finding(f"{name} is masked", f"systemctl unmask {name}")]
         if unit.load != "loaded":
             return [Finding(f"{name} can't be loaded: {unit.load}", f"systemctl status {name}")]
-        if unit.file in {"enabled", "enabled-runtime"}:
+        if unit.file in _ENABLED:
             return [Finding(f"{name} starts automatically at boot", f"systemctl disable {name}")]
-        return []
+        return [
+            Finding(f"{each} can start {name} on every node", f"systemctl disable --now {each}")
+            for each in unit.triggers.split()
+            if (await self._unit("validate", each)).file in _ENABLED
+        ]
 
     async def relies_on(self) -> list[Same]:
         """The unit's files, its program, and whom it runs as."""
@@ -171,22 +178,24 @@ class SystemdKit(Kit[SystemdParameters]):
         except (CommandFailed, OSError) as problem:
             raise self.error(action, f"systemctl {verb}: {problem}") from problem
 
-    async def _unit(self, action: str) -> Unit:
+    async def _unit(self, action: str, other: str | None = None) -> Unit:
         try:
-            return await self._show()
+            return await self._show(other)
         except (CommandFailed, OSError, ValueError) as problem:
             raise self.error(action, f"systemd doesn't answer: {problem}") from problem
 
-    async def _show(self) -> Unit:
-        """Raises CommandFailed, OSError, or ValueError for an answer that isn't systemctl's."""
+    async def _show(self, other: str | None = None) -> Unit:
+        """This unit or another; raises CommandFailed, OSError, or ValueError for a strange answer."""
+        name = other or self.parameters.unit
         shown = await self.tools.run(
-            "systemctl", "show", f"--property={','.join(_STATES)},MainPID", "--", self.parameters.unit
+            "systemctl", "show", f"--property={','.join(_STATES)},MainPID", "--", name
         )
         said = dict(line.partition("=")[::2] for line in shown.splitlines())
         if not said.get("LoadState") or not said.get("ActiveState"):
             raise ValueError(f"an answer without states: {shown.strip()!r}")
-        self._main = int(said.get("MainPID") or 0)
-        return Unit(*(said.get(name, "") for name in _STATES))
+        if other is None:
+            self._main = int(said.get("MainPID") or 0)
+        return Unit(*(said.get(each, "") for each in _STATES))
 
 
 def _judge(name: str, unit: Unit) -> Check:
@@ -194,7 +203,7 @@ def _judge(name: str, unit: Unit) -> Check:
         return Check.failed(f"there is no unit {name}")
     if unit.active in {"active", "reloading", "refreshing"}:  # it serves while it reloads
         return Check.ok()
-    if unit.sub == "auto-restart":  # a crash loop must not look like a start for ever
+    if unit.sub in _RESTARTING:  # a crash loop must not look like a start for ever
         return Check.failed(f"{name} has ended, and systemd is about to restart it{_SEE.format(name)}")
     if unit.active == "activating":
         return Check.unknown(f"{name} is {unit}")

@@ -94,6 +94,7 @@ def test_a_unit_that_runs_is_not_started_again() -> None:
         ("reloading", "reload", Health.OK),
         ("activating", "start", Health.UNKNOWN),
         ("activating", "auto-restart", Health.FAILED),
+        ("activating", "auto-restart-queued", Health.FAILED),
         ("deactivating", "stop-sigterm", Health.FAILED),
         ("inactive", "dead", Health.FAILED),
         ("failed", "failed", Health.FAILED),
@@ -170,6 +171,20 @@ def test_validate_says_what_to_do(systemd: Systemd, remedy: str) -> None:
     (finding,) = asyncio.run(kit(systemd).validate())
     assert remedy in finding.remedy
     assert systemd.verbs == []
+
+
+def test_an_enabled_socket_that_would_start_the_unit_on_a_standby_is_found() -> None:
+    files = {
+        UNIT: "disabled\nTriggeredBy=web.socket web.timer",
+        "web.socket": "enabled",
+        "web.timer": "static",
+    }
+
+    async def show(*argv: str, **_: object) -> str:
+        return f"LoadState=loaded\nActiveState=inactive\nUnitFileState={files[argv[-1]]}\n"
+
+    (finding,) = asyncio.run(SystemdKit(SystemdParameters(unit=UNIT), tools(show)).validate())
+    assert finding.remedy == "systemctl disable --now web.socket"
 
 
 def test_a_fit_unit_has_no_findings() -> None:
