@@ -214,6 +214,7 @@ def test_applications_and_jobs_outlive_their_agent_and_leave_a_machine_that_stop
     killed(node, "KILL")
     cluster.wait_runs_on("db-01", "db-01")
     node.run("systemctl", "restart", "kagemusha")
+    node.run("systemctl", "reload", "kagemusha")
     cluster.wait_runs_on("db-01", "db-01")
     assert cluster.till("db-01") == till
     assert cluster.done("db-01") == ["restore"]
