@@ -67,11 +67,11 @@ class SignedIn(msgspec.Struct):
 
 
 def address_of(settings: ConsoleReport, node: str) -> str:
-    """What browsers write for a node's console."""
+    """What browsers write for a node's console, to the letter: their Origin is compared with it."""
     if settings.web is None:
         return f"http://{HOST}:{port_of(settings.nodes, node)}"
     host = f"{node}.{settings.web.domain}" if settings.web.domain else node
-    return f"https://{host}:{settings.web.port}"
+    return f"https://{host.lower()}:{settings.web.port}".removesuffix(":443")
 
 
 class _Right(msgspec.Struct):

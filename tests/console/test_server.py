@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from agent.api.reports import ConsoleReport, ConsoleWeb
 from agent.console import places, server, tokens, upstream
 from agent.console.server import process_began
 from agent.core.ids import HierarchyId, NodeId
@@ -251,6 +252,15 @@ def test_only_the_clusters_own_consoles_may_ask_from_another_address(node: Node)
     for origin, allowed in ((second, second), ("http://example.com", None)):
         answer = ask(node, "OPTIONS", "/v1/stream", Origin=origin, **asked)
         assert answer.headers["access-control-allow-origin"] == allowed
+
+
+@pytest.mark.parametrize(
+    ("port", "origin"), [(443, "https://db-01.example.com"), (4443, "https://db-01.example.com:4443")]
+)
+def test_an_address_is_written_as_browsers_name_their_origin(port: int, origin: str) -> None:
+    web = ConsoleWeb(certificate="", certificate_key="", domain="Example.com", port=port, users=[])
+    settings = ConsoleReport(cluster="shop", node="DB-01", nodes=["DB-01"], secrets=[], web=web)
+    assert server.address_of(settings, "DB-01") == origin
 
 
 def test_the_library_is_the_one_that_was_published() -> None:
