@@ -37,7 +37,8 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation]):
 
     kind = "postgresql"
     summary = "a PostgreSQL server on protected data"
-    program, names, title = "PostgreSQL", ("postgres",), TITLE
+    program, title = "PostgreSQL", TITLE
+    names = ("postgres", "postmaster")  # up to 15 the units of RPMs start it by the latter
     logs = Path("/var/log/postgresql")  # Debian's, which it also rotates
 
     def __init__(self, parameters: DatabaseParameters, tools: Tools) -> None:

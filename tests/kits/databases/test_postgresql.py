@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import subprocess
 import time
 
 import pytest
 
 from agent.core.model import Limits
 from recovery_kits.contract import KitError
+from recovery_kits.databases.server import as_user, make_folder
 from tests.kits.databases.servers import Postgresql
-from tests.runtime.waiting import until
+from tests.runtime.waiting import until, wait_until
 
 SOON = Limits(remove_ms=20_000)
 
@@ -106,3 +108,19 @@ def test_what_follows_another_server_is_not_started(postgresql: Postgresql) -> N
     (postgresql.data / "standby.signal").touch()
     with pytest.raises(KitError, match=r"delete standby.signal"):
         postgresql.restore()
+
+
+def test_a_server_that_was_started_as_postmaster_is_known_and_stopped(postgresql: Postgresql) -> None:
+    """As by RHEL's unit. Else it would go on after a remove, and lose its lock to a restore."""
+    (postgresql.folder / "postmaster").symlink_to(postgresql.programs / "postgres")
+    make_folder(postgresql.folder / "run", postgresql.user)
+    command = (*as_user(postgresql.user), postgresql.folder / "postmaster", "-D", postgresql.data)
+    with subprocess.Popen(command, cwd="/") as server:
+        try:
+            wait_until(lambda: postgresql.query("SELECT 1") == "1")
+            postgresql.restore()
+            assert server.pid in postgresql.processes()
+            postgresql.remove()
+            assert server.wait(10) == 0
+        finally:
+            server.send_signal(signal.SIGQUIT)
