@@ -10,7 +10,12 @@ from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.databases.server import as_user
 from recovery_kits.postgresql.installation import PostgresqlInstallation, debians_config
 
-SAFE = ("fsync", "full_page_writes")
+_BROKEN = "the data may be broken"
+SAFE = {  # what may be after a power cut where it is off
+    "fsync": _BROKEN,
+    "full_page_writes": _BROKEN,
+    "synchronous_commit": "the last commits may be lost",
+}
 
 
 async def findings(run: Run, data: Path, installed: PostgresqlInstallation) -> list[Finding]:
@@ -20,9 +25,9 @@ async def findings(run: Run, data: Path, installed: PostgresqlInstallation) -> l
         settings = {name: await _setting(run, data, installed, name) for name in (*SAFE, "archive_command")}
     except (CommandFailed, OSError) as failed:
         return [*found, Finding(f"{installed.config} can't be used: {failed}", "correct it")]
-    for name in SAFE:
+    for name, harm in SAFE.items():
         if settings[name] == "off":
-            loss = f"{name} is off: after a power cut the data may be broken"
+            loss = f"{name} is off: after a power cut {harm}"
             found.append(Finding(loss, f"delete it in {installed.config}"))
     if settings["archive_command"] not in {"", "(disabled)"}:
         slow = "archive_command is set, and a clean stop waits for it"

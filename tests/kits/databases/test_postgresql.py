@@ -94,12 +94,13 @@ def test_a_server_that_ends_while_it_starts_gives_its_last_words(postgresql: Pos
 
 def test_validate_finds_what_would_lose_data_and_what_starts_it_twice(postgresql: Postgresql) -> None:
     assert asyncio.run(postgresql.kit().validate()) == []
-    postgresql.configure("fsync = off\narchive_mode = on\narchive_command = 'true'")
+    postgresql.configure("fsync = off\nsynchronous_commit = no\narchive_mode = on\narchive_command = 'true'")
     postgresql.data.chmod(0o755)
     found = asyncio.run(postgresql.kit().validate())
     assert [(each.problem.partition(" ")[0], each.note) for each in found] == [
         ("others", False),
         ("fsync", False),
+        ("synchronous_commit", False),
         ("archive_command", True),
     ]
 
