@@ -24,7 +24,7 @@ from recovery_kits.processes import Process
 LOOK_S = 1.0  # between two looks at what a recovery has done …
 LEAST_DONE = 5  # … by which it counts as going on: hundredths of a second, or bytes. An idle server does less
 ANSWER_S = 2  # for the first word to a connection
-_BY_SERVER = re.compile(r"ERROR 1\d{3}\b")  # errors from 2000 on are the client's own: nobody answered
+_BY_SERVER = re.compile(r"ERROR [134]\d{3}\b")  # the 2000s and 5000s are the client's own: nobody answered
 
 
 class MariadbKit(DatabaseKit[MariadbInstallation]):

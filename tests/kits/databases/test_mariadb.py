@@ -49,6 +49,16 @@ def test_it_is_removed_within_its_limit_whatever_it_is_doing(mariadb: Database, 
     client.communicate(timeout=10)
 
 
+def test_a_server_that_refuses_a_locked_account_works_and_is_stopped_cleanly(mariadb: Database) -> None:
+    mariadb.restore()
+    mariadb.query("ALTER USER current_user() ACCOUNT LOCK")
+    check = mariadb.check()
+    assert check.health is Health.UNKNOWN
+    assert check.why.startswith("it takes connections, but not this one: ERROR 4151")
+    mariadb.remove()
+    assert "Shutdown complete" in mariadb.kit().server.log.read_text()
+
+
 def test_validate_finds_what_would_lose_data(mariadb: Database) -> None:
     assert asyncio.run(mariadb.kit().validate()) == []
     mariadb.configure("innodb-flush-log-at-trx-commit = 2")
