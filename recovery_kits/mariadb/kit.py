@@ -19,6 +19,7 @@ from recovery_kits.contract import CommandFailed, Finding, Tools
 from recovery_kits.databases.kit import DatabaseKit, DatabaseParameters, Missing
 from recovery_kits.databases.server import has_socket, make_folder, work_done
 from recovery_kits.mariadb.installation import MariadbInstallation, find, series, written_by
+from recovery_kits.mariadb.validation import findings
 from recovery_kits.processes import Process
 
 LOOK_S = 1.0  # between two looks at what a recovery has done …
@@ -90,13 +91,7 @@ class MariadbKit(DatabaseKit[MariadbInstallation]):
 
     async def _findings(self, installed: MariadbInstallation) -> list[Finding]:
         settings = await installed.settings(self.tools.run)
-        unsafe = [
-            Finding(
-                f"{name} is {settings[name]}: a crash may lose what was acknowledged", f"set it to {safe}"
-            )
-            for name, safe in (("innodb-flush-log-at-trx-commit", "1"), ("innodb-doublewrite", "TRUE"))
-            if settings.get(name, safe) != safe
-        ]
+        unsafe = await asyncio.to_thread(lambda: list(findings(self.parameters.data, settings)))
         theirs = await asyncio.to_thread(written_by, self.parameters.data)
         return [*unsafe, *_other_version(theirs, settings.get("version", ""))]
 

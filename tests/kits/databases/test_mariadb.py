@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import signal
 import time
+from pathlib import Path
 
 import pytest
 
 from agent.core.enums import Health
 from agent.core.model import Limits
 from recovery_kits.contract import KitError, WorksInPart
+from recovery_kits.mariadb.validation import findings
 from tests.kits.databases.conftest import Make
 from tests.kits.databases.servers import Database, Mariadb
 from tests.runtime.waiting import until
@@ -91,3 +93,34 @@ def test_its_socket_may_be_named_from_its_data(mariadb: Database) -> None:
     mariadb.configure("socket = db.sock")
     mariadb.restore()
     assert mariadb.check().health is Health.OK
+
+
+def test_validate_finds_a_binary_log_that_another_node_would_lack(mariadb: Database) -> None:
+    mariadb.configure("log-bin")
+    unsynced, named = asyncio.run(mariadb.kit().validate())
+    assert unsynced.remedy == "set sync-binlog to 1"
+    assert "is named after this machine" in named.problem
+    mariadb.configure("log-bin = binlog\nsync-binlog = 1")
+    assert asyncio.run(mariadb.kit().validate()) == []
+
+
+@pytest.mark.parametrize(("folder", "note"), [("/", False), ("/sys", True)])
+def test_a_binary_log_on_another_filesystem_may_move_unless_that_is_the_root(folder: str, note: bool) -> None:
+    (found,) = findings(Path("/proc"), {"log-bin": f"{folder}/binlog", "sync-binlog": "1"})
+    assert "isn't on the filesystem of the data" in found.problem
+    assert found.note is note
+
+
+@pytest.mark.parametrize(
+    ("settings", "safe"),
+    [
+        ({"innodb-doublewrite": "ON"}, True),  # as 11.8 says it
+        ({"innodb-doublewrite": "OFF"}, False),
+        ({"innodb-doublewrite": "FALSE"}, False),
+        ({"innodb-flush-log-at-trx-commit": "3", "log-bin": "binlog", "sync-binlog": "0"}, True),
+    ],
+)
+def test_settings_are_understood_in_each_versions_words(
+    tmp_path: Path, settings: dict[str, str], safe: bool
+) -> None:
+    assert (not list(findings(tmp_path, settings))) is safe
