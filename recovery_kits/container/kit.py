@@ -24,6 +24,8 @@ from recovery_kits.contract import Check, CommandFailed, Finding, Kit, KitError
 
 POLL_S = 0.5
 OURS = ("--name", "--restart", "--rm", "--pull", "--detach", "-d")  # of `run`
+# After a power cut Podman's storage may keep the name of a container that Podman doesn't list.
+_BESIDES = {"podman": ("--replace",), "docker": ()}
 _LAST_LINES = "3"
 
 
@@ -105,7 +107,13 @@ class ContainerKit(Kit[ContainerParameters]):
         if state is None or state.trouble:
             if state is not None:
                 await self._delete("restore")
-            how = ("--detach", "--restart=no", "--pull=never", f"--name={given.name}")
+            how = (
+                "--detach",
+                "--restart=no",
+                "--pull=never",
+                f"--name={given.name}",
+                *_BESIDES[given.engine],
+            )
             await self._engine("restore", "run", *given.options, *how, given.image, *given.command)
         said = ""
         while why := await self._not_working("restore"):

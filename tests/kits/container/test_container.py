@@ -92,7 +92,7 @@ def test_it_is_made_from_an_image_that_is_there_and_started_by_nobody_else() -> 
     shop = kit(engine, options=("--network=host",), command=("serve", "--all"))
     for _ in range(2):
         asyncio.run(shop.restore())
-    own = ("--detach", "--restart=no", "--pull=never", "--name=shop")
+    own = ("--detach", "--restart=no", "--pull=never", "--name=shop", "--replace")
     assert engine.ran == [("podman", "run", "--network=host", *own, SHOP.image, "serve", "--all")]
 
 

@@ -125,3 +125,17 @@ def test_a_container_is_started_repaired_and_gone_afterwards(podman: Podman) -> 
         asyncio.run(kit("echo no such table; exit 3").restore())
     asyncio.run(kit().force_remove())
     assert pid() == 0
+
+
+def test_a_name_that_only_the_storage_remembers_does_not_keep_it_from_starting(
+    podman: Podman, tmp_path: Path
+) -> None:
+    """As after a power cut between the two places in which Podman notes a container."""
+    asyncio.run(podman("podman", "create", "--name=shop", "localhost/shop:7.1", "sh"))
+    (listed,) = (*tmp_path.glob("images/libpod/bolt_state.db"), *tmp_path.glob("images/db.sql"))
+    listed.unlink()
+    parameters = ContainerParameters(name="shop", image="localhost/shop:7.1", command=("sh", "-c", SERVES))
+    kit = ContainerKit(parameters, tools(podman))
+    assert asyncio.run(kit.quick_check()).why == "there is no container shop"
+    asyncio.run(kit.restore())
+    assert asyncio.run(kit.quick_check()).health is Health.OK
