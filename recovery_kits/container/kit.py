@@ -136,22 +136,17 @@ class ContainerKit(Kit[ContainerParameters]):
 
     async def quick_check(self) -> Check:
         """Look whether it runs, and ask its check."""
-        given = self.parameters
-        try:
-            state = await self._state()
-        except (CommandFailed, OSError, ValueError) as problem:
-            return Check.unknown(f"{given.engine} doesn't answer: {problem}")
-        if state is None:
-            return Check.failed(f"there is no container {given.name}")
-        if state.trouble:
-            return Check.failed(f"{given.name}: {state.trouble}")
-        if not given.check:
-            return Check.ok()
+        given, seen = self.parameters, await self._runs()
+        if seen.why or not given.check:
+            return seen
         try:
             await self.tools.run(given.engine, "exec", given.name, *given.check)
         except CommandFailed as problem:
             why = f"{' '.join(given.check)} exited with {problem.code}: {problem.output.strip()}"
-            return Check.unknown(why) if problem.code == NO_ANSWER else Check.failed(why)
+            if problem.code == NO_ANSWER:
+                return Check.unknown(why)
+            seen = await self._runs()  # Docker exits with 1 also where its service has gone meanwhile
+            return seen if seen.why else Check.failed(why)
         except OSError as problem:
             return Check.unknown(f"{given.engine} can't be run: {problem}")
         return Check.ok()
@@ -178,6 +173,17 @@ class ContainerKit(Kit[ContainerParameters]):
         except (CommandFailed, OSError):
             return [Finding(f"this node doesn't have the image {image}", f"{engine} pull {image}")]
         return []
+
+    async def _runs(self) -> Check:
+        """As far as the engine knows."""
+        given = self.parameters
+        try:
+            state = await self._state()
+        except (CommandFailed, OSError, ValueError) as problem:
+            return Check.unknown(f"{given.engine} doesn't answer: {problem}")
+        if state is None:
+            return Check.failed(f"there is no container {given.name}")
+        return Check.failed(f"{given.name}: {state.trouble}") if state.trouble else Check.ok()
 
     async def _not_working(self, action: str) -> str:
         """Why it doesn't yet; "" when it does. Raises KitError when it won't."""

@@ -140,6 +140,20 @@ def test_only_the_checks_own_failure_is_one(code: int, health: Health) -> None:
     assert asyncio.run(kit(engine).quick_check()).health is health
 
 
+def test_a_check_that_failed_because_docker_went_away_is_no_failure(table: Table) -> None:
+    table.answer("docker", by=failed("docker", code=1, output="Cannot connect to the Docker daemon"))
+    engine = Engine()
+    engine.change("shop", Running=True, Pid=os.getpid())
+    answers = iter([engine])
+
+    async def run(*argv: str, **_how: object) -> str:
+        return await next(answers, table)(*argv)
+
+    check = asyncio.run(ContainerKit(replace(SHOP, engine="docker"), tools(run)).quick_check())
+    assert table.calls[0] == ("docker", "exec", "shop", "works")
+    assert check.health is Health.UNKNOWN
+
+
 @pytest.mark.parametrize(
     "problem", [failed("docker", code=1), FileNotFoundError(2, "No such file", "docker")]
 )
