@@ -19,6 +19,7 @@ from msgspec import Meta
 
 from agent.core.model import Thing
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit
+from recovery_kits.shortage import entries, is_shortage
 
 BLOCK = Path("/sys/block")
 _EVERY_DEVICE = ("--devicesfile", "")
@@ -61,16 +62,20 @@ class LvmKit(Kit[LvmParameters]):
 
     async def remove(self) -> None:
         """Deactivate them; refused by LVM while one is open, such as by a mount."""
-        if self._active():
-            await self._activate("remove", "n")
-        if names := self._active():
+        try:
+            if self._active():
+                await self._activate("remove", "n")
+            names = self._active()
+        except OSError as problem:
+            raise self.error("remove", f"the kernel doesn't tell: {problem}") from problem
+        if names:
             raise self.error("remove", f"still active: {', '.join(names)}")
 
     async def quick_check(self) -> Check:
         """Look whether each volume is active."""
-        if not self._active():
-            return Check.failed(f"volume group {self.parameters.group} isn't active")
         try:
+            if not self._active():
+                return Check.failed(f"volume group {self.parameters.group} isn't active")
             volumes = await self._tell("lvs", _COLUMNS)
         except (CommandFailed, OSError, ValueError) as problem:
             return Check.unknown(f"LVM doesn't answer: {problem}")
@@ -94,10 +99,9 @@ class LvmKit(Kit[LvmParameters]):
         return []
 
     def _active(self) -> list[str]:
-        """The group's volumes that the kernel has, as it names them: a hyphen in a name is doubled."""
+        """The group's volumes that the kernel has, by its names, with hyphens doubled. Raises OSError."""
         ours = re.compile(rf"{re.escape(self.parameters.group.replace('-', '--'))}-(?!-)")
-        names = (file.read_text().strip() for file in BLOCK.glob("dm-*/dm/name"))
-        return sorted(name for name in names if ours.match(name))
+        return sorted(name for name in map(_name, entries(BLOCK, "dm-*")) if ours.match(name))
 
     async def _activate(self, action: str, how: str) -> None:
         argv = ("vgchange", *_EVERY_DEVICE, "--activate", how, self.parameters.group)
@@ -115,3 +119,13 @@ class LvmKit(Kit[LvmParameters]):
         except (KeyError, TypeError, AttributeError) as problem:
             raise ValueError(f"an answer without a report: {told}") from problem
         return list(rows)
+
+
+def _name(device: Path) -> str:
+    """Of a device of the mapper; "" for one that goes meanwhile, such as a backup's snapshot."""
+    try:
+        return (device / "dm/name").read_text().strip()
+    except OSError as problem:
+        if is_shortage(problem):
+            raise
+        return ""

@@ -6,7 +6,9 @@ What the commands print was recorded from LVM 2.03.16. tests/lab/test_lvm.py has
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
+import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
@@ -106,6 +108,23 @@ def test_a_group_that_lvm_does_not_find_though_it_is_active_says_nothing_of_its_
     asyncio.run(kit.restore())
     lvm.found = False
     assert asyncio.run(kit.quick_check()).health is Health.UNKNOWN
+
+
+@pytest.mark.parametrize(("number", "health"), [(errno.EIO, Health.OK), (errno.EMFILE, Health.UNKNOWN)])
+def test_a_device_whose_name_cannot_be_read_is_no_failure(
+    lvm: Lvm, monkeypatch: pytest.MonkeyPatch, number: int, health: Health
+) -> None:
+    """It is being removed, or the agent has no descriptor left."""
+    lvm.has("my--data-db", "my--data-logs", "going")
+    read = Path.read_text
+
+    def read_text(file: Path) -> str:
+        if "dm-going" in file.parts:
+            raise OSError(number, os.strerror(number))
+        return read(file)
+
+    monkeypatch.setattr(Path, "read_text", read_text)
+    assert asyncio.run(LvmKit(GROUP, tools(lvm)).quick_check()).health is health
 
 
 def test_a_group_that_a_boot_would_activate_is_found(lvm: Lvm, monkeypatch: pytest.MonkeyPatch) -> None:
