@@ -24,6 +24,7 @@ from recovery_kits.mirror.job import Jobs, Tell
 from recovery_kits.mirror.keeper import Keeper
 from recovery_kits.mirror.legs import Member
 from recovery_kits.mirror.md.array import Array
+from recovery_kits.mirror.md.sysfs import FROZEN
 from recovery_kits.mirror.operator_settings import OperatorSettings
 from recovery_kits.mirror.own import OwnCopy
 from recovery_kits.mirror.parameters import MirrorParameters
@@ -203,7 +204,7 @@ class Controls:
                 if state.sync_done_bytes is not None and state.sync_total_bytes:
                     tell(100 * state.sync_done_bytes / state.sync_total_bytes)
                 await asyncio.sleep(_LOOK_S)
-            if state is None or state.last_sync_action != "check":
+            if state is None or state.last_sync_action != "check" or state.sync_action == FROZEN:
                 raise self._refusal("verify", "it was interrupted; ask again")
             if (
                 before is None or state.degraded > before.degraded

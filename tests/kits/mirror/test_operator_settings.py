@@ -185,7 +185,7 @@ async def test_a_copy_that_went_away_while_it_was_compared_is_not_called_differe
     assert told in said
 
 
-async def compared(world: World, monkeypatch: pytest.MonkeyPatch, **found: int) -> str:
+async def compared(world: World, monkeypatch: pytest.MonkeyPatch, **found: int | str) -> str:
     """What `verify` says, if md finds this."""
 
     async def verify() -> None:
@@ -206,6 +206,14 @@ async def compared(world: World, monkeypatch: pytest.MonkeyPatch, **found: int) 
     await until(lambda: not jobs.running)
     text: str = (jobs.details() or {})["text"]
     return text
+
+
+@on_loop
+async def test_a_comparison_that_a_returning_copy_has_stopped_proves_nothing(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Md names the last action when it begins, whether it ends or not."""
+    assert "it was interrupted" in await compared(world, monkeypatch, sync_action="frozen")
 
 
 @on_loop
