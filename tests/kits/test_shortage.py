@@ -17,7 +17,7 @@ from recovery_kits.mirror.md import sysfs
 @pytest.mark.parametrize(
     "find",
     [
-        lambda root: sysfs.find(UUID(int=1), root / "sys/class/net"),
+        lambda root: sysfs.find(UUID(int=1), "vda", root / "sys/class/net"),
         lambda root: find_link(root, "0a:1b:2c:3d:4e:5f"),
     ],
     ids=["mirror", "eni"],

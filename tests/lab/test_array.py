@@ -101,6 +101,14 @@ def test_legs_that_were_written_apart_are_equal_after_the_union_was_copied(node:
     assert after == []
 
 
+def test_an_array_that_was_begun_and_not_started_does_not_keep_the_leg(node: Node) -> None:
+    """As udev leaves it, and an mdadm that was killed: md hasn't read its uuid yet."""
+    begin = "MDADM_NO_UDEV=1 mdadm --incremental --config=none /dev/loop1; grep inactive /proc/mdstat"
+    node.last(*PAIR, "stop", ("shell", begin))
+    begun, _, started = node.do("state", "assemble", "state")
+    assert (begun["state"], started["degraded"]) == ("inactive", 1)
+
+
 def test_md_alone_would_keep_what_only_the_old_source_wrote(node: Node) -> None:
     node.last(*APART, ("shell", f"mdadm --manage {ARRAY} --re-add /dev/loop1"), "idle")
     assert node.last(("on", "/dev/loop2"), "stop", differing("loop1", "loop2")) == list(range(10, 20))

@@ -295,7 +295,7 @@ class Array:
             await self.thaw()
 
     def _read(self) -> ArrayState | None:
-        block = find(self.uuid, self._sys_block)
+        block = find(self.uuid, _name(self.disk), self._sys_block)
         return None if block is None else read_state(block)
 
     def _running(self) -> ArrayState:
@@ -304,7 +304,7 @@ class Array:
         return state
 
     def _folder(self) -> Path:
-        if (block := find(self.uuid, self._sys_block)) is None:
+        if (block := find(self.uuid, _name(self.disk), self._sys_block)) is None:
             raise self._refusal("it doesn't run")
         return block / "md"
 

@@ -17,6 +17,7 @@ SYS_BLOCK = Path("/sys/block")
 WRITE_LIMIT = 4096  # bytes; one write to an attribute must be shorter
 CHECK = "check"
 FROZEN, IDLE = "frozen", "idle"  # of `sync_action`
+_NOT_READ = UUID(int=0)
 
 
 @dataclass(frozen=True)
@@ -94,7 +95,7 @@ def read_state(block: Path) -> ArrayState:
         name=block.name,
         uuid=UUID(_word(md / "uuid")),
         state=_word(md / "array_state"),
-        raid_disks=int(_word(md / "raid_disks").split()[0]),
+        raid_disks=int(_word(md / "raid_disks").partition(" ")[0] or 0),  # empty until it is started
         degraded=int(_word(md / "degraded", "0")),
         sync_action=_word(md / "sync_action", IDLE),
         sync_done_bytes=done,
@@ -108,11 +109,15 @@ def read_state(block: Path) -> ArrayState:
     )
 
 
-def find(uuid: UUID, sys_block: Path = SYS_BLOCK) -> Path | None:
-    """Where the array with that uuid is, such as /sys/block/md127. Raises OSError."""
+def find(uuid: UUID, leg: str, sys_block: Path = SYS_BLOCK) -> Path | None:
+    """Where the array with that uuid is, such as /sys/block/md127. Raises OSError.
+
+    md reads the uuid when it starts an array. One that was only begun is known by holding `leg`: "vda".
+    """
     for block in entries(sys_block, "md*"):
         try:
-            if UUID(_word(block / "md/uuid")) == uuid:
+            told = UUID(_word(block / "md/uuid"))
+            if told == uuid or (told == _NOT_READ and (block / f"md/dev-{leg}").exists()):
                 return block
         except (OSError, ValueError) as error:  # gone meanwhile, or a device without an array
             if is_shortage(error):

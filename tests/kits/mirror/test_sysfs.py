@@ -67,21 +67,28 @@ def test_a_running_array_tells_its_legs_and_its_progress(tmp_path: Path) -> None
     assert copied_to.in_flight == InFlight(0, 3)
 
 
-def test_an_array_that_is_not_started_can_be_told_all_the_same(tmp_path: Path) -> None:
-    block = add_array(tmp_path, "md127", OURS, {"array_state": "inactive", "raid_disks": "2"})
-    add_member(block, "vda", "spare", "none")
-    state = read_state(block)
-    assert not state.is_started
-    assert (state.part, state.sync_action) == (0.0, "idle")
+def test_an_array_that_was_only_begun_is_known_by_our_disk_and_stopped(tmp_path: Path) -> None:
+    """As Linux 6.1 tells of it: without a uuid, and without a number of legs."""
+    for name, disk in (("md126", "vdb"), ("md127", "vda")):
+        block = add_array(tmp_path, name, UUID(int=0), {"array_state": "inactive", "raid_disks": ""})
+        add_member(block, disk, "spare", "none")
+    run = Table()
+    run.answer("mdadm")
+    array = array_in(tmp_path, run)
+    state = asyncio.run(array.state())
+    assert state is not None
+    assert (state.is_started, state.part, state.sync_action) == (False, 0.0, "idle")
+    asyncio.run(array.stop())
+    assert run.calls == [("mdadm", "--stop", "/dev/md127")]
 
 
-def test_an_array_is_found_by_its_uuid_alone(tmp_path: Path) -> None:
-    add_array(tmp_path, "md126", UUID(int=1), STARTED)
+def test_a_running_array_is_found_by_its_uuid_alone(tmp_path: Path) -> None:
+    add_member(add_array(tmp_path, "md126", UUID(int=1), STARTED), "vda", "in_sync", "0")
     write(tmp_path / "md125/md", {"uuid": "", "array_state": "clear"})
-    assert find(OURS, tmp_path) is None
+    assert find(OURS, "vda", tmp_path) is None
     assert asyncio.run(array_in(tmp_path, Table()).state()) is None
     block = add_array(tmp_path, "md127", OURS, STARTED)
-    assert find(OURS, tmp_path) == block
+    assert find(OURS, "vda", tmp_path) == block
 
 
 def test_bits_that_could_not_be_read_back_keep_a_leg_out_and_md_goes_on(tmp_path: Path) -> None:
