@@ -22,6 +22,7 @@ _STATES: dict[str, MemberState] = {  # the first word of its status
     "DRAIN": "draining",
     "MAINT": "drained",
 }
+_SECTIONS = {"FRONTEND", "BACKEND"}  # rows of their own; a resource may be called as its pool is
 _ANSWERED = {"L4OK", "L6OK", "L7OK", "L7OKC"}
 
 
@@ -56,7 +57,7 @@ class SeenPool:
 def read(pool: str, told: str, drains: Mapping[str, MemberState]) -> SeenPool:
     """From the answer to `show stat`. A member that is to be drained may be stopped: it isn't down."""
     rows = [row for row in csv.DictReader(told.lstrip("# ").splitlines()) if row["pxname"] == pool]
-    members = tuple(_member(row, drains) for row in rows if row["svname"] != "BACKEND")
+    members = tuple(_member(row, drains) for row in rows if row["svname"] not in _SECTIONS)
     return SeenPool(members, next((_number(row["qcur"]) for row in rows if row["svname"] == "BACKEND"), 0))
 
 

@@ -32,6 +32,11 @@ def told(*steps: SeenPool) -> list[str]:
     ]
 
 
+def test_a_resource_that_is_called_as_its_pool_is_no_member_of_it() -> None:
+    rows = ("shop,FRONTEND,,0,9,OPEN,,,,,,,,", "shop,a,,0,5,UP,1,,,7,6,,,1,L4OK", "shop,BACKEND,4,0,9,UP,3")
+    assert [each.name for each in read("shop", "\n".join([f"# {COLUMNS}", *rows]), {}).members] == ["a"]
+
+
 def test_each_change_is_told_once_and_the_pools_after_its_members() -> None:
     for down in permutations(ABC):
         for up in permutations(ABC):
