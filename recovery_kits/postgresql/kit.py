@@ -21,6 +21,8 @@ from recovery_kits.processes import Process
 
 IMMEDIATE_S = 5.0  # for a server to end without a checkpoint
 TITLE = "postgres: "
+# Debian has it below /run. Without it a server starts all the same, counts nothing, and so vacuums nothing.
+_WITH_STATISTICS_FOLDER = ("12", "13", "14")
 
 
 @dataclass(frozen=True)
@@ -61,11 +63,14 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation]):
         command = [str(installed.programs / "postgres"), "-D", str(data)]
         command += ["-c", f"config_file={installed.config}", "-c", f"data_directory={data}"]
         command += ["-p", str(self.parameters.port)] if self.parameters.port else []
-        ask = (*as_user(installed.user), *command, "-C", "unix_socket_directories")
-        folders = await self.tools.run(*ask, env=installed.environment)
+        ask = (*as_user(installed.user), *command, "-C")
+        folders = await self.tools.run(*ask, "unix_socket_directories", env=installed.environment)
         for folder in folders.split(","):
             if folder.strip().startswith("/"):
                 await asyncio.to_thread(_make_ready, Path(folder.strip()), data, installed.user)
+        if installed.version in _WITH_STATISTICS_FOLDER:
+            folder = await self.tools.run(*ask, "stats_temp_directory", env=installed.environment)
+            await asyncio.to_thread(make_folder, data / folder.strip(), installed.user)
         await self.server.start(self.tools.start, installed.user, command, installed.environment)
 
     async def _ways_to_stop(self) -> Sequence[tuple[signal.Signals, float]]:

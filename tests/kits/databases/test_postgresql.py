@@ -125,3 +125,14 @@ def test_a_server_that_was_started_as_postmaster_is_known_and_stopped(postgresql
             assert server.wait(10) == 0
         finally:
             server.send_signal(signal.SIGQUIT)
+
+
+def test_an_earlier_version_gets_the_folder_for_its_statistics(postgresql: Postgresql) -> None:
+    """A script stands for PostgreSQL 14, which this machine doesn't have."""
+    wanted, program = postgresql.folder / "run/14-main.pg_stat_tmp", postgresql.folder / "postgres"
+    program.write_text(f'#!/bin/sh\ncase "$*" in *"-C stats_temp_directory") echo {wanted} ;; esac\n')
+    program.chmod(0o755)
+    (postgresql.data / "PG_VERSION").write_text("14\n")
+    with pytest.raises(KitError, match="it has ended"):
+        asyncio.run(postgresql.kit(programs=postgresql.folder).restore())
+    assert wanted.owner() == postgresql.user
