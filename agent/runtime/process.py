@@ -7,11 +7,8 @@ Invariants:
 - a process that sits in an uninterruptible sleep can't be killed: it is left behind, said so, reaped
   whenever it ends, and the same command isn't started again until then;
 - a command that ends by itself may leave a daemon behind (output.py: it may even keep the output);
-- a command doesn't outlive an agent that was killed: its work would go on behind the next one's back;
-- nothing blocks the event loop. The loop never waits for the disk that holds a program: setpriv(1), which is
-  in the page cache, is what the agent executes, and setpriv executes the program;
-- a command, and what it leaves behind, isn't protected as the agent is: not from the OOM killer, and not in
-  the agent's control group (apart.py).
+- what it leaves behind isn't in the agent's control group (apart.py);
+- nothing blocks the event loop, nor does its start (launch.py).
 """
 
 from __future__ import annotations
@@ -20,9 +17,7 @@ import asyncio
 import errno
 import logging
 import os
-import shutil
 import signal
-import subprocess
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -33,15 +28,11 @@ import psutil
 
 from agent.child import ENVIRONMENT, Child, to_its_end
 from agent.runtime.apart import Apart
+from agent.runtime.launch import CANT_EXECUTE, Launcher
 from agent.runtime.output import Output
 from agent.runtime.spool import Spool
 from recovery_kits.contract import CommandFailed
 
-_SETPRIV = shutil.which("setpriv", path=ENVIRONMENT["PATH"]) or "setpriv"  # so that no start looks for it
-_LAUNCHER = (_SETPRIV, "--pdeathsig", "KILL", "--")
-_CANT_EXECUTE = "setpriv: failed to execute "
-_ENTER = '{ [ -d "$0" ] || mkdir "$0"; echo 0 >"$0/cgroup.procs"; } 2>/dev/null; exec "$@"'
-_UNPROTECTED = "echo 0 >/proc/$$/oom_score_adj; "  # before an application is begun, not a moment later
 _POLL_S = 0.1  # how often a running command's output is looked at
 _KILL_POLL_S = 0.01
 _LAST_LINES = 3  # of a command that is ended
@@ -60,8 +51,7 @@ class Runner:
     def __init__(
         self, directory: Path, *, grace_ms: int = 500, abandon_ms: int = 2_000, apart: Apart | None = None
     ) -> None:
-        self._spool, self._apart = Spool(directory), apart
-        self._protected = int(Path("/proc/self/oom_score_adj").read_text()) < 0  # and so its children are
+        self._spool, self._launcher, self._apart = Spool(directory), Launcher(), apart
         self._grace_s, self._abandon_s = grace_ms / 1000, abandon_ms / 1000
         self._environment = {**ENVIRONMENT, "HOME": os.environ.get("HOME", "/")}
         self._scanner = ThreadPoolExecutor(1, "processes")  # its own: others may be full of slow calls
@@ -85,9 +75,7 @@ class Runner:
             del self._abandoned[argv]
         output = Output(self._spool, argv[0].rpartition("/")[2], log)
         try:
-            script = _UNPROTECTED * self._protected + _ENTER
-            enter = ("sh", "-c", script, str(group)) if group is not None else ()
-            child = self._start((*enter, *_LAUNCHER, *argv), {**self._environment, **(env or {})}, output)
+            child = self._launcher.start(argv, {**self._environment, **(env or {})}, output, group=group)
             code = await self._follow(child, argv, output)
             output.end()
             if code != 0:
@@ -98,21 +86,13 @@ class Runner:
             if self._apart is not None:
                 self._apart.sweep_soon()
 
-    def _start(self, argv: tuple[str, ...], env: Mapping[str, str], output: Output) -> Child:
-        out, err = output.out.file, output.err.file
-        child = Child(argv, env, stdin=subprocess.DEVNULL, stdout=out, stderr=err)
-        if self._protected:
-            with suppress(OSError):  # it has ended
-                # Mostly before setpriv(1) has begun the program; choom(1) would cost as much as setpriv.
-                Path(f"/proc/{child.pid}/oom_score_adj").write_text("0")
-        return child
-
     async def _follow(self, child: Child, argv: tuple[str, ...], output: Output) -> int:
         """Log what it prints until it ends; the exit code, negative for a signal."""
         try:
             while not child.exited.done():
                 await asyncio.wait([child.exited], timeout=_POLL_S)
-                output.poll()
+                if not child.exited.done():  # else its caller reads the rest
+                    output.poll()
         except BaseException as error:  # cancelled, mostly
             try:
                 await to_its_end(self._kill(child, argv))
@@ -155,9 +135,9 @@ def _last_lines(text: str) -> str:
 def _failure(argv: tuple[str, ...], code: int, output: Output) -> Exception:
     """What a code other than 0 means; the launcher says 127 when there is no such program."""
     tail = output.tail()
-    if code == 127 and tail.startswith(_CANT_EXECUTE):
+    if code == 127 and tail.startswith(CANT_EXECUTE):
         return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), argv[0])
-    return CommandFailed(argv, code, tail.removeprefix(_CANT_EXECUTE) if code == 126 else tail)
+    return CommandFailed(argv, code, tail.removeprefix(CANT_EXECUTE) if code == 126 else tail)
 
 
 def _family_of(leader: int) -> set[psutil.Process]:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -152,20 +150,6 @@ def test_what_cannot_be_killed_is_left_behind_and_not_started_again(
     asyncio.run(body())
 
 
-def test_a_command_does_not_outlive_an_agent_that_was_killed(folder: Path, tmp_path: Path) -> None:
-    started, late = tmp_path / "started", tmp_path / "late"
-    command = script(tmp_path, f"echo $$ > {started}; sleep 20; touch {late}")
-    program = (
-        "import asyncio, pathlib, sys; from agent.runtime.process import Runner; "
-        "asyncio.run(Runner(pathlib.Path(sys.argv[1]))(sys.argv[2]))"
-    )
-    with subprocess.Popen([sys.executable, "-c", program, str(folder), command]) as agent:
-        asyncio.run(until(lambda: bool(pids_in(started, 1))))
-        agent.kill()
-    asyncio.run(until(lambda: not lives(pids_in(started, 1)[0])))
-    assert not late.exists()
-
-
 def test_the_loop_goes_on_while_commands_run(run: Runner, tmp_path: Path) -> None:
     async def body() -> None:
         command = asyncio.create_task(run("sh", "-c", f"until test -e {tmp_path}/end; do sleep 0.01; done"))
@@ -176,20 +160,3 @@ def test_the_loop_goes_on_while_commands_run(run: Runner, tmp_path: Path) -> Non
         await command
 
     asyncio.run(body())
-
-
-def test_a_command_has_not_its_agents_place_before_the_out_of_memory_killer(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    run, own = Runner(folder), Path("/proc/self/oom_score_adj")
-    before = own.read_text()
-    monkeypatch.setattr(run, "_protected", True)
-    own.write_text("100")  # only root may go below 0, and not everywhere
-    try:
-        # Its agent says so once it has started it.
-        command = run("sh", "-c", "until grep -qx 0 /proc/$$/oom_score_adj; do :; done")
-        asyncio.run(asyncio.wait_for(command, 20))
-        application = run("cat", "/proc/self/oom_score_adj", group=folder / "group")
-        assert asyncio.run(application) == "0\n", "from its first moment on"
-    finally:
-        own.write_text(before)
