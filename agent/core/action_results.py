@@ -32,6 +32,7 @@ def finish(machine: HierarchyMachine, tag: Tag, end: ActionFinished) -> list[Eff
     ended = life.running
     assert ended is not None, tag
     life.running = None
+    del machine.acting[ended.id]
     if end.fault is Fault.MISSING:
         life.started = ended.started_before  # nothing was begun now; an earlier agent may have started it
     effects = _tell_end(machine, tag, ended, end)

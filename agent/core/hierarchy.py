@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Collection, Iterator
+from itertools import chain
 
 from agent.core.deadlines import Deadlines
 from agent.core.effects import CancelAction, Effect, Kind, Notify, Severity, StartAction, notify
@@ -44,6 +45,8 @@ class HierarchyMachine:
         self._specs = {each.tag: each for each in spec.resources}
         self._each = tuple((each, life.resources[each.tag]) for each in spec.resources)
         self._probed = False
+        # The resource of each action in progress.
+        self.acting = {life.running.id: each.tag for each, life in self._each if life.running is not None}
         self._reports = ResourceReports(self._each)
         self._parents: dict[Tag, list[Tag]] = {each.tag: [] for each in spec.resources}
         self._below: dict[Tag, frozenset[Tag]] = {}
@@ -116,7 +119,7 @@ class HierarchyMachine:
         """Is it a regular check of a resource in order, in a hierarchy that is in service?"""
         if self.life.goal is not Goal.UP or not self.life.arrived or self.life.trouble is not None:
             return False
-        checked = next((life for _, life in self._each if life.running and life.running.id == action), None)
+        checked = self.life.resources[self.acting[action]] if action in self.acting else None
         return (
             checked is not None
             and checked.running is not None
@@ -307,6 +310,7 @@ class HierarchyMachine:
         life = self.life.resources[spec.tag]
         assert life.running is None, (spec.tag, life.running)
         life.running = RunningAction(self._new_action(), action, since=at, started_before=life.started)
+        self.acting[life.running.id] = spec.tag
         life.started = life.started if action in {Action.CHECK, *REMOVALS} else True
         if action in REMOVALS:
             life.activity = Activity.UNKNOWN  # nothing may rest on it any more, whatever the goal becomes
@@ -340,7 +344,8 @@ class HierarchyMachine:
 
     def _children_up(self, spec: Resource) -> bool:
         """Is everything below in service? A child may be, e.g. a route, while its own children aren't."""
-        below = [self.life.resources[tag] for tag in self.below(spec.tag)]
+        # Its own children first: where they aren't, which is mostly so, the many below them aren't asked.
+        below = (self.life.resources[tag] for tag in chain(spec.depends_on, self.below(spec.tag)))
         return all(
             each.activity is Activity.ACTIVE and not each.failed_why and each.doubted_at is None
             for each in below

@@ -148,13 +148,12 @@ def _persisted(parts: Parts, event: Persisted) -> list[Effect]:
 
 def _finish(parts: Parts, event: ActionFinished) -> list[Effect]:
     for machine in parts.machines.values():
-        for tag, life in machine.life.resources.items():
-            if life.running is not None and life.running.id == event.action:
-                past = machine.life.past
-                known, effects = (life.added, life.stopped, past.untried), finish(machine, tag, event)
-                past.untried = past.untried and not machine.all_active
-                is_news = known != (life.added, life.stopped, past.untried)
-                return [*effects, parts.authority.record()] if is_news else effects
+        if (tag := machine.acting.get(event.action)) is not None:
+            life, past = machine.life.resources[tag], machine.life.past
+            known, effects = (life.added, life.stopped, past.untried), finish(machine, tag, event)
+            past.untried = past.untried and not machine.all_active
+            is_news = known != (life.added, life.stopped, past.untried)
+            return [*effects, parts.authority.record()] if is_news else effects
     return []  # of a resource that a reload took away
 
 
