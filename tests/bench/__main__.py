@@ -61,7 +61,7 @@ def _parts(*, quick: bool) -> dict[str, Callable[[], Iterator[Figure]]]:
         "memory": cost.memory_without_aws,
         "status": lambda: cost.status(times),
         "crowd": lambda: crowd.figures(30 if quick else 120),
-        "growth": lambda: growth.growth(10 if quick else 60),
+        "growth": lambda: growth.growth(quick=quick),
         "console": lambda: console.heartbeats(15 if quick else 60),
         "route-flip": lambda: route_flip.figures(times),
         "mirror": lambda: mirror.figures(3 if quick else 7, 1 if quick else 2),

@@ -56,10 +56,11 @@ def status(times: int) -> Iterator[Figure]:
     with ClusterLab() as lab:
         _settle(lab)
         socket = lab.machines["db-01"].path(f"{RUNTIME}/agent.sock")
-        yield Figure("kage status", "ms", tuple(_status_ms(socket) for _ in range(times)), 150)
+        yield Figure("kage status", "ms", tuple(status_ms(socket) for _ in range(times)), 150)
 
 
-def _status_ms(socket: Path) -> float:
+def status_ms(socket: Path) -> float:
+    """`kage status` of that agent, from its start to its end."""
     begun = time.perf_counter()
     kage = Path(sys.executable).with_name("kage")
     subprocess.run([kage, "--socket", socket, "status"], check=True, capture_output=True, timeout=30)

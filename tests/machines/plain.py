@@ -1,0 +1,110 @@
+"""A cluster of any number of machines on two networks, without AWS and without clients."""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+import tempfile
+from abc import abstractmethod
+from pathlib import Path
+
+from agent.api.client import AgentClient
+from tests.harmless import PROGRAM
+from tests.machines.lifetime import Lifetime
+from tests.machines.machine import CUT_MY_POWER, Machine, wait_until
+from tests.machines.reference import CONFIG, RUNTIME, agent_argv
+from tests.machines.settings import Settings, overlay
+from tests.machines.supervisor import Supervised
+
+NETWORKS = {"eth0": "10.0.1", "eth1": "10.0.2"}
+START_S = 300  # on a machine that has much else to do
+ENVIRONMENT = {  # in each machine nobody answers there: at once
+    "AWS_EC2_METADATA_SERVICE_ENDPOINT": "http://127.0.0.1:9",
+    "AWS_CONFIG_FILE": "/dev/null",
+    "AWS_SHARED_CREDENTIALS_FILE": "/dev/null",
+}
+
+
+class PlainCluster(Lifetime):
+    """Use it as a context manager, then `start`. A subclass says what runs."""
+
+    def __init__(self, nodes: tuple[str, ...]) -> None:
+        self.nodes = nodes
+        self.directory = Path(tempfile.mkdtemp(prefix="kage-crowd-"))
+        self.logs = self.directory / "logs"
+        self.vpc = Machine("vpc", self.logs)
+        self.machines = {
+            name: Machine(name, self.logs, self.vpc, self.directory / name) for name in self.nodes
+        }
+        self.agents = {
+            name: Supervised(each, agent_argv(name), ENVIRONMENT, (*PROGRAM, CONFIG))
+            for name, each in self.machines.items()
+        }
+
+    def _build(self) -> None:
+        self.vpc.boot()
+        lines = [f"link add {device} type bridge\nlink set {device} up\n" for device in NETWORKS]
+        self.vpc.run("ip", "-batch", "-", stdin="".join(lines))
+        key, config = secrets.token_hex(32) + "\n", overlay("", {**self._basics(), **self._settings()})
+        for name, machine in self.machines.items():
+            disk = self.directory / name
+            for each in ("etc", "state"):
+                (disk / each).mkdir(parents=True)
+            (disk / "etc/cluster.toml").write_text(config)
+            (disk / "etc/cluster.key").write_text(key)
+            (disk / "etc/cluster.key").chmod(0o400)
+            machine.boot()
+            self._plug_in(name)
+
+    def _address(self, device: str, name: str) -> str:
+        return f"{NETWORKS[device]}.{10 + self.nodes.index(name)}"
+
+    def _plug_in(self, name: str) -> None:
+        machine = self.machines[name]
+        for device in NETWORKS:
+            port, pid = f"{name}.{device[-1]}", machine.pid_in_outer()
+            self.vpc.run(*f"ip link add {port} type veth peer name {device} netns {pid}".split())
+            self.vpc.run(*f"ip link set {port} master {device} up".split())
+            machine.run(*f"ip address add {self._address(device, name)}/24 dev {device}".split())
+            machine.run("ip", "link", "set", device, "up")
+
+    def _basics(self) -> Settings:
+        return {
+            "cluster.name": "crowd",
+            "cluster.key_file": "/mnt/disk/etc/cluster.key",
+            "cluster.quorum": "majority",
+            "self_fence.command": CUT_MY_POWER,
+            **{
+                f"comm_path.{device}.{key}": value
+                for number, device in enumerate(NETWORKS, 1)
+                for key, value in {
+                    "priority": number,
+                    **{name: self._address(device, name) for name in self.nodes},
+                }.items()
+            },
+        }
+
+    @abstractmethod
+    def _settings(self) -> Settings:
+        """The rest of its configuration."""
+
+    @abstractmethod
+    def _is_in_service(self) -> bool:
+        """Does all of it run?"""
+
+    def start(self) -> None:
+        """All agents; returns once everything is in service."""
+        for each in self.agents.values():
+            each.start()
+        wait_until(self._is_in_service, START_S, f"everything is in service; see {self.logs}", every_s=1)
+
+    def api(self, node: str) -> AgentClient:
+        """Of a node's agent."""
+        return AgentClient(self.machines[node].path(f"{RUNTIME}/agent.sock"), timeout_s=5.0)
+
+    def close(self) -> None:
+        """Cut all power and forget everything."""
+        for each in self.machines.values():
+            each.power_off()
+        self.vpc.power_off()
+        shutil.rmtree(self.directory, ignore_errors=True)
