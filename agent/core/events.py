@@ -62,6 +62,7 @@ class ActionFinished:
     outcome: Outcome
     detail: str = ""  # of a failure: the reason and the tail of the output
     fault: Fault = Fault.HERE
+    more: bool = False  # another one's end is told next, and no deadline has passed: decide after the last
 
 
 @dataclass(frozen=True)

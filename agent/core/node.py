@@ -88,6 +88,9 @@ class Node:
             and deadlines.is_quiet(event.at, heard=isinstance(event, HeartbeatHeard))
         ):
             return []
+        if isinstance(event, ActionFinished) and event.more:  # else hundreds of ends make as many reports
+            deadlines.unsettle()
+            return in_order(self._say(effects))
         deadlines.begin()
         decided = self._pass_time(event.at)
         decided += self._reconcile(event.at)

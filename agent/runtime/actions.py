@@ -25,6 +25,7 @@ from recovery_kits.contract import Check, Kit, KitError, Unanswered, WorksInPart
 from recovery_kits.shortage import is_shortage
 
 GIVE_UP_S = 10.0  # for a kit to end after it was cancelled: kill grace included
+MANY_ENDS = 8  # where so many more wait to be told, the core decides after them
 MOST_DETAIL, MOST_HEAD = 2_000, 200  # characters, and how many of them of the beginning
 
 # Where what can't be known moves nothing: of a remove nothing else would follow.
@@ -93,6 +94,7 @@ class Actions:
         self._in_progress: dict[ActionId, _Doing] = {}
         self._followers: set[asyncio.Task[None]] = set()
         self._turn = asyncio.Lock()
+        self._ended_untold = 0  # actions that wait for their turn to tell their end
         self.checked_ms: dict[Tag, int] = {}  # how long the last check of each took
 
     def use(self, kits: Mapping[Tag, Kit[Any]]) -> None:
@@ -163,7 +165,9 @@ class Actions:
                 await asyncio.wait([task], timeout=GIVE_UP_S)
         finally:
             task.cancel()  # when the agent itself ends in the middle
+        self._ended_untold += 1
         await self._take_turn()
+        self._ended_untold -= 1
         self._ended(order.tag)
         if not task.done():
             self._tell(
@@ -180,7 +184,8 @@ class Actions:
 
     def _tell(self, order: StartAction, outcome: Outcome, detail: str, fault: Fault = Fault.HERE) -> None:
         del self._in_progress[order.id]
-        self._finished(ActionFinished(self._clock_ms(), order.id, outcome, _short(detail), fault))
+        more = self._ended_untold >= MANY_ENDS
+        self._finished(ActionFinished(self._clock_ms(), order.id, outcome, _short(detail), fault, more))
 
 
 async def _until_over(doing: _Doing, *ends: asyncio.Future[Any]) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from agent.core.effects import Effect
-from agent.core.events import Event, Tick
+from agent.core.events import ActionFinished, Event, Tick
 from agent.core.ids import NEVER, later
 from agent.core.node import Node
 from agent.core.parts import Parts
@@ -66,6 +66,8 @@ class Steps:
     def _step(self, node: Node, event: Event) -> None:
         if event.at < node.state.stepped_at:  # stamped before an event that was queued earlier
             event = replace(event, at=node.state.stepped_at)
+        if isinstance(event, ActionFinished) and event.more and event.at >= node.parts.deadlines.next_at:
+            event = replace(event, more=False)  # what is due waits for no other action's end
         self._journal.before(node.state)
         effects = node.step(event)
         self._journal.after(event, effects)
