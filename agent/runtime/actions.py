@@ -92,6 +92,7 @@ class Actions:
         self._pretences = pretences or Pretences()
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._in_progress: dict[ActionId, _Doing] = {}
+        self._latest: dict[Tag, _Doing] = {}  # of these, the one begun last for each resource
         self._followers: set[asyncio.Task[None]] = set()
         self._turn = asyncio.Lock()
         self._ended_untold = 0  # actions that wait for their turn to tell their end
@@ -103,7 +104,7 @@ class Actions:
 
     def start(self, order: StartAction) -> None:
         """Begin it; its end is told to `finished`."""
-        self._in_progress[order.id] = doing = _Doing(order)
+        self._in_progress[order.id] = self._latest[order.tag] = doing = _Doing(order)
         name = f"{order.action.value} {order.tag}"
         task = self._group.create_task(self._follow(doing), name=name)
         self._followers.add(task)
@@ -117,12 +118,12 @@ class Actions:
 
     def progressed(self, tag: Tag, text: str) -> None:
         """Its kit says that the action in progress for a resource goes on well."""
-        for doing in self._of(tag):
+        if (doing := self._latest.get(tag)) is not None:
             doing.progressed(text, asyncio.get_running_loop().time())
 
     def progress_of(self, tag: Tag) -> str:
         """What the kit said last of the action in progress; "" if nothing."""
-        return next((doing.progress for doing in self._of(tag)), "")
+        return self._latest[tag].progress if tag in self._latest else ""
 
     async def idle(self) -> None:
         """Return when no action is in progress."""
@@ -133,9 +134,6 @@ class Actions:
         """The agent ends: wait for nothing any more."""
         for follower in self._followers:
             follower.cancel()
-
-    def _of(self, tag: Tag) -> list[_Doing]:
-        return [doing for doing in self._in_progress.values() if doing.order.tag == tag]
 
     async def _take_turn(self) -> None:
         async with self._turn:
@@ -183,7 +181,8 @@ class Actions:
             self._tell(order, *_ending(task, order, cancelled=cancelled.done()))
 
     def _tell(self, order: StartAction, outcome: Outcome, detail: str, fault: Fault = Fault.HERE) -> None:
-        del self._in_progress[order.id]
+        if self._in_progress.pop(order.id) is self._latest.get(order.tag):
+            del self._latest[order.tag]
         more = self._ended_untold >= MANY_ENDS
         self._finished(ActionFinished(self._clock_ms(), order.id, outcome, _short(detail), fault, more))
 

@@ -94,6 +94,7 @@ async def world(behave: Behaviour) -> AsyncIterator[World]:
         await made.actions.idle()
     assert not made.told, "told more than the test looked at"
     assert not made.actions._in_progress
+    assert not made.actions._latest
     assert not made.actions._followers
 
 
