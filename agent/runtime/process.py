@@ -8,6 +8,7 @@ Invariants:
   whenever it ends, and the same command isn't started again until then;
 - a command that ends by itself may leave a daemon behind (output.py: it may even keep the output);
 - what it leaves behind isn't in the agent's control group (apart.py);
+- at most MOST_AT_ONCE run, and others wait: a remove mustn't fail for lack of descriptors;
 - nothing blocks the event loop, nor does its start (launch.py).
 """
 
@@ -19,7 +20,7 @@ import logging
 import os
 import signal
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -29,10 +30,11 @@ import psutil
 from agent.child import ENVIRONMENT, Child, to_its_end
 from agent.runtime.apart import Apart
 from agent.runtime.launch import CANT_EXECUTE, Launcher
-from agent.runtime.output import Output
+from agent.runtime.output import Log, Output
 from agent.runtime.spool import Spool
 from recovery_kits.contract import CommandFailed
 
+MOST_AT_ONCE = 256  # each takes three descriptors, of the 1,024 that a service has
 _POLL_S = 0.1  # how often a running command's output is looked at
 _KILL_POLL_S = 0.01
 _LAST_LINES = 3  # of a command that is ended
@@ -56,18 +58,25 @@ class Runner:
         self._environment = {**ENVIRONMENT, "HOME": os.environ.get("HOME", "/")}
         self._scanner = ThreadPoolExecutor(1, "processes")  # its own: others may be full of slow calls
         self._abandoned: dict[tuple[str, ...], Child] = {}
+        self._slots = asyncio.Semaphore(MOST_AT_ONCE)
 
     async def __call__(
         self,
         *argv: str,
         env: Mapping[str, str] | None = None,
-        log: Callable[[str], None] | None = None,
+        log: Log | None = None,
         group: Path | None = None,
     ) -> str:
         """Run `argv` to its end; see `recovery_kits.contract.Run`. Returns at most 1 MiB of stdout.
 
         `group`: the folder of the control group that it runs in, made if need be (group.py).
         """
+        async with self._slots:
+            return await self._run(argv, {**self._environment, **(env or {})}, log=log, group=group)
+
+    async def _run(
+        self, argv: tuple[str, ...], env: Mapping[str, str], *, log: Log | None, group: Path | None
+    ) -> str:
         self._spool.tidy_sometimes()
         if (child := self._abandoned.get(argv)) is not None:
             if not child.exited.done():
@@ -75,7 +84,7 @@ class Runner:
             del self._abandoned[argv]
         output = Output(self._spool, argv[0].rpartition("/")[2], log)
         try:
-            child = self._launcher.start(argv, {**self._environment, **(env or {})}, output, group=group)
+            child = self._launcher.start(argv, env, output, group=group)
             code = await self._follow(child, argv, output)
             output.end()
             if code != 0:

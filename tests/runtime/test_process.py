@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import resource
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -10,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from agent.runtime.process import Runner
+from agent.runtime.process import MOST_AT_ONCE, Runner
 from recovery_kits.contract import CommandFailed
 from tests.runtime.commands import lives, pids_in, script
 from tests.runtime.waiting import until
@@ -160,3 +162,25 @@ def test_the_loop_goes_on_while_commands_run(run: Runner, tmp_path: Path) -> Non
         await command
 
     asyncio.run(body())
+
+
+def test_more_commands_than_there_are_descriptors_for_wait_and_do_not_fail(
+    run: Runner, tmp_path: Path
+) -> None:
+    begun, count = tmp_path / "begun", 400  # three descriptors each would be 1,200
+    os.mkfifo(tmp_path / "gate")
+    command = ("/bin/sh", "-c", f"exec <{tmp_path}/gate; echo $$ >>{begun}; read _")
+
+    async def body() -> None:
+        with (tmp_path / "gate").open("r+b", buffering=0) as gate:
+            commands = asyncio.gather(*(run(*command) for _ in range(count)))
+            await until(lambda: commands.done() or len(pids_in(begun, MOST_AT_ONCE)) > 0)
+            gate.write(b"\n" * count)
+            await commands
+
+    usual, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1_024, most))
+    try:
+        asyncio.run(body())
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (usual, most))
