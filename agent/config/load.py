@@ -35,7 +35,7 @@ from agent.text import decoded
 T = TypeVar("T")
 
 MAX_BYTES = 1 << 20  # a thousand resources fit in a tenth of it
-MOST_RESOURCES = 1_000  # of a cluster, as docs/benchmarks.md measures it
+MOST_RESOURCES, MOST_HIERARCHIES, MOST_VOTING = 1_000, 100, 32  # as docs/benchmarks.md measures them
 _TOP_KEYS = (
     *("cluster", "comm_path", "hierarchy", "arbiter", "fencing", "watchdog", "aws", "self_fence"),
     *("notify", "console", "pool", "rule", "class", "health"),
@@ -154,12 +154,13 @@ def _refuse_too_many(document: Table, source: Path) -> None:
     hierarchies = document.get("hierarchy")
     tables = hierarchies.values() if isinstance(hierarchies, dict) else ()
     resources = [each.get("resource") for each in tables if isinstance(each, dict)]
-    if (count := sum(len(each) for each in resources if isinstance(each, dict))) > MOST_RESOURCES:
-        what = (
-            f"there are {count:,} resources, and an agent supports at most {MOST_RESOURCES:,}: "
-            "split them into two clusters"
-        )
-        raise ConfigError(source, [Problem(0, "hierarchy", what)])
+    for count, what, most in (
+        (sum(len(each) for each in resources if isinstance(each, dict)), "resources", MOST_RESOURCES),
+        (len(resources), "hierarchies", MOST_HIERARCHIES),
+    ):
+        if count > most:
+            text = f"there are {count:,} {what}, and an agent supports at most {most:,}"
+            raise ConfigError(source, [Problem(0, "hierarchy", f"{text}: split them into two clusters")])
 
 
 def digest_of(text: str) -> str:
@@ -198,6 +199,9 @@ def _read_all(document: Table, kits: Kits, problems: Problems) -> _Draft:
     everybody = comm_paths.nodes_of(paths)
     working = workers.read_workers(document, everybody, problems)
     nodes = [node for node in everybody if node not in working]
+    if len(nodes) > MOST_VOTING:
+        text = f"there are {len(nodes)} nodes that vote, and a cluster supports at most {MOST_VOTING}"
+        problems.add(("comm_path",), f"{text}: split them into two clusters, or name some in cluster.workers")
     voting = authority.read_authority(document, nodes, problems)
     drafts = hierarchies.read_hierarchies(
         instances.for_balancers(document, paths),

@@ -11,6 +11,7 @@ from agent.config.durations import format_duration
 from agent.config.fencing import ClusterLabsTarget, Ec2Target, FencingTable, LevelTable
 from agent.config.health import HealthTable
 from agent.config.instances import InstancesTable
+from agent.config.load import MOST_HIERARCHIES, MOST_RESOURCES, MOST_VOTING
 from agent.config.model import AwsSetup, SelfFenceTable
 from agent.config.notify import KINDS as DESTINATIONS
 from agent.config.notify import NotifyTable
@@ -29,7 +30,7 @@ from agent.config.tables import (
 from agent.config.values import Duration, expected, show, unwrap
 from agent.config.watchdogs import WatchdogSetup
 
-_INTRODUCTION = """\
+_INTRODUCTION = f"""\
 # cluster.toml
 
 Written from the code by `make reference`; a test compares the two.
@@ -37,6 +38,8 @@ Written from the code by `make reference`; a test compares the two.
 One file describes the cluster; it is the same on every node. `kage check FILE` names everything that is
 wrong with it, each with line and key. Durations are strings of a whole number and a unit: `ms`, `s`,
 `min` or `h`. Names have at most 63 letters, digits, `-`, `_` and `.`. Paths are absolute.
+A cluster has at most {MOST_VOTING} nodes that vote, {MOST_HIERARCHIES} hierarchies and \
+{MOST_RESOURCES:,} resources.
 """
 
 _PATH_NOTE = """\

@@ -56,13 +56,17 @@ QUICK = (
     Size("50 hierarchies", hierarchies=50, resources=50),
     Size("8 nodes", nodes=8),
 )
-BETWEEN = (Size("10 hierarchies", hierarchies=10, resources=10), Size("4 nodes", nodes=4))
+MORE = (
+    Size("10 hierarchies", hierarchies=10, resources=10),
+    Size("100 hierarchies", hierarchies=100, resources=100),
+    Size("4 nodes", nodes=4),
+)
 SIMULATED = (8, 16, 32)  # nodes
 
 
 def growth(*, quick: bool) -> Iterator[Figure]:
     """All of it."""
-    for size in QUICK if quick else (*QUICK, *BETWEEN):
+    for size in QUICK if quick else (*QUICK, *MORE):
         with Grown(size) as cluster:
             cluster.start()
             yield from _idle(cluster, INTERVAL_S * (1 if quick else 6))
@@ -128,7 +132,7 @@ def _idle(cluster: Grown, seconds: float) -> Iterator[Figure]:
     yield Figure(f"{name}: CPU with the scripts", "% of a core", (own + scripts,), cluster.size.budget, parts)
     yield Figure(f"{name}: sent", "kB a second", ((_sent_bytes(read) - sent) / took_s / 1e3,))
     yield Figure(
-        f"{name}: memory (RSS)", "MB", (int(read("statm").split()[1]) * os.sysconf("SC_PAGE_SIZE") / 1e6,)
+        f"{name}: memory (RSS)", "MB", (int(read("statm").split()[1]) * os.sysconf("SC_PAGE_SIZE") / 2**20,)
     )
     yield Figure(f"{name}: slowest answer", "ms", (max(answers_ms),), HELD_MS)
     socket = cluster.machines[cluster.active].path(f"{RUNTIME}/agent.sock")
@@ -216,5 +220,5 @@ def _refusal(size: Size) -> Figure:
         begun = time.monotonic()
         done = subprocess.run(argv, check=False, capture_output=True, text=True, timeout=60)
         took_s = time.monotonic() - begun
-    assert "make two clusters of it" in done.stdout + done.stderr, done
+    assert "supports at most" in done.stdout + done.stderr, done
     return Figure(f"{size.name}: refused by kage check", "s", (took_s,), 1.0)

@@ -50,6 +50,19 @@ def test_more_resources_than_an_agent_bears_are_refused_at_once() -> None:
     )
 
 
+def test_so_are_more_hierarchies() -> None:
+    with pytest.raises(ConfigError, match="there are 101 hierarchies, and an agent supports at most 100: "):
+        parse("".join(f"[hierarchy.h{number}]\n" for number in range(101)), SOURCE, KITS)
+
+
+@pytest.mark.parametrize(("workers", "refused"), [("", True), ('workers = ["n32"]', False)])
+def test_at_most_32_nodes_vote(workers: str, refused: bool) -> None:
+    nodes = "".join(f'n{number} = "10.0.0.{number + 1}"\n' for number in range(33))
+    with pytest.raises(ConfigError) as found:  # it lacks other things
+        parse(f"[cluster]\n{workers}\n[comm_path.lan]\n{nodes}", SOURCE, KITS)
+    assert ("nodes that vote, and a cluster supports at most 32" in str(found.value)) is refused
+
+
 def test_a_file_that_is_too_large(tmp_path: Path) -> None:
     (tmp_path / "a.toml").write_text(GOOD + "#" * (1 << 20))
     assert refusal(tmp_path / "a.toml") == "a.toml: is larger than 1 MiB; a configuration is a few kilobytes"
