@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import gzip
 import os
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any, get_args
 
@@ -41,7 +43,7 @@ def new_session() -> Session:
     session.set_config_variable("ec2_metadata_v1_disabled", True)
     more: str = session.get_config_variable("data_path") or ""
     folders = [str(Path(each).expanduser()) for each in more.split(os.pathsep) if each]
-    session.register_component("data_loader", Models(folders, ModelFiles()))
+    session.register_component("data_loader", Models(folders, LeanModelFiles()))
     return session
 
 
@@ -51,18 +53,7 @@ _ENDPOINTS = frozenset(_AS_ENDPOINT.get(each, each) for each in get_args(Service
 
 
 class Models(Loader):
-    """Finds botocore's models, and does without those of AWS's 400 other services.
-
-    Nor does it look into their folders, twice a client, or keep their endpoints, which take 4 MB.
-    """
-
-    def load_data_with_path(self, name: str) -> tuple[Any, str]:
-        """A file's content, and where it was found."""
-        content, path = super().load_data_with_path(name)
-        for partition in content["partitions"] if name == "endpoints" else ():
-            services = partition["services"]
-            partition["services"] = {each: known for each, known in services.items() if each in _ENDPOINTS}
-        return content, path
+    """Finds botocore's models, without a look into the folders of AWS's 400 other services."""
 
     def list_available_services(self, type_name: str) -> list[str]:  # noqa: ARG002
         """Those that an agent calls; one whose model isn't there is botocore's DataNotFoundError."""
@@ -70,15 +61,83 @@ class Models(Loader):
 
 
 class ModelFiles(JSONFileLoader):
-    """Reads botocore's models in a quarter of the time, and keeps them in less memory.
-
-    EC2's has 4 MB, and while such a file is decoded no other thread runs: not even the heartbeats'.
-    """
+    """Reads botocore's models in a quarter of the time, and keeps them in less memory."""
 
     def load_file(self, file_path: str) -> Any:
         """The decoded file, whose ending isn't given; None if there is none."""
-        for ending, unpack in ((".json", bytes), (".json.gz", gzip.decompress)):
-            path = Path(file_path + ending)
-            if path.is_file():
-                return msgspec.json.decode(unpack(path.read_bytes()))
+        return msgspec.json.decode(text) if (text := _read(file_path)) is not None else None
+
+
+class LeanModelFiles(ModelFiles):
+    """The same, without what an agent never uses of the two largest: that would take 8 MB.
+
+    They are decoded piece by piece: while one is, no other thread runs, not even the heartbeats'.
+    """
+
+    def load_file(self, file_path: str) -> Any:
+        """See `ModelFiles`."""
+        if Path(file_path).match("ec2/*/service-2"):
+            return _ec2(file_path)
+        if Path(file_path).name == "endpoints":
+            return _endpoints(file_path)
+        return super().load_file(file_path)
+
+
+class _Shapes(Mapping[str, Any]):
+    """Each is decoded when it is asked for: of thousands a few dozen are."""
+
+    def __init__(self, shapes: Mapping[str, msgspec.Raw]) -> None:
+        self._encoded = {name: msgspec.json.encode(_lean(each)) for name, each in shapes.items()}
+
+    def __getitem__(self, name: str) -> Any:
+        return msgspec.json.decode(self._encoded[name])
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._encoded)
+
+    def __len__(self) -> int:
+        return len(self._encoded)
+
+
+@cache  # one for the clients of all roles
+def _ec2(file_path: str) -> dict[str, Any] | None:
+    if (text := _read(file_path)) is None:
         return None
+    model = _pieces(text)
+    operations = {name: _lean(each) for name, each in _pieces(model.pop("operations")).items()}
+    shapes = _Shapes(_pieces(model.pop("shapes")))
+    return {**_decoded(model), "operations": operations, "shapes": shapes}
+
+
+def _endpoints(file_path: str) -> dict[str, Any] | None:
+    if (text := _read(file_path)) is None:
+        return None
+    content, partitions = _pieces(text), []
+    for partition in msgspec.json.decode(content.pop("partitions"), type=list[dict[str, msgspec.Raw]]):
+        ours = {name: each for name, each in _pieces(partition.pop("services")).items() if name in _ENDPOINTS}
+        partitions.append({**_decoded(partition), "services": _decoded(ours)})
+    return {**_decoded(content), "partitions": partitions}
+
+
+def _pieces(text: bytes | msgspec.Raw) -> dict[str, msgspec.Raw]:
+    return msgspec.json.decode(text, type=dict[str, msgspec.Raw])
+
+
+def _decoded(pieces: Mapping[str, msgspec.Raw]) -> dict[str, Any]:
+    return {name: msgspec.json.decode(each) for name, each in pieces.items()}
+
+
+def _lean(piece: msgspec.Raw) -> dict[str, Any]:
+    """An operation or a shape, without its texts for people."""
+    found: dict[str, Any] = msgspec.json.decode(piece)
+    for each in (found, *found.get("members", {}).values()):
+        each.pop("documentation", None)
+    return found
+
+
+def _read(file_path: str) -> bytes | None:
+    for ending, unpack in ((".json", bytes), (".json.gz", gzip.decompress)):
+        path = Path(file_path + ending)
+        if path.is_file():
+            return unpack(path.read_bytes())
+    return None

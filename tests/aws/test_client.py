@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import get_args
 
@@ -21,6 +22,21 @@ DATA = Path(botocore.__file__).parent / "data"
 def test_models_are_read_as_botocore_reads_them(name: str) -> None:
     path = str(DATA / name)
     assert ModelFiles().load_file(path) == JSONFileLoader().load_file(path)
+
+
+def test_ec2s_model_is_botocores_but_for_texts_for_people() -> None:
+    ours, full = (
+        each.get_component("data_loader").load_service_model("ec2", "service-2")
+        for each in (new_session(), Session())
+    )
+    assert _without_texts(ours) == _without_texts(full)
+    assert "documentation" not in ours["shapes"]["Route"]["members"]["State"]
+
+
+def _without_texts(model: object) -> object:
+    if not isinstance(model, Mapping):
+        return model
+    return {key: _without_texts(each) for key, each in model.items() if key != "documentation"}
 
 
 def test_each_service_has_the_endpoints_that_botocore_knows() -> None:
