@@ -13,9 +13,7 @@ COST, BLOCKS = 2**14, 8  # 16 MiB and some 50 ms for each try (RFC 7914)
 def written(password: str) -> str:
     """For `password = "…"` of a [console.user.NAME]."""
     salt = secrets.token_bytes(16)
-    return ":".join(
-        ["scrypt", *(b64encode(part).decode().rstrip("=") for part in (salt, _made(password, salt)))]
-    )
+    return _text(salt, _made(password, salt))
 
 
 def fits(password: str, known: str) -> bool:
@@ -24,8 +22,13 @@ def fits(password: str, known: str) -> bool:
     return hmac.compare_digest(_made(password, b64decode(salt + "==")), b64decode(made + "="))
 
 
+def _text(salt: bytes, made: bytes) -> str:
+    return ":".join(["scrypt", *(b64encode(part).decode().rstrip("=") for part in (salt, made))])
+
+
 def _made(password: str, salt: bytes) -> bytes:
     return hashlib.scrypt(password.encode(errors="surrogatepass"), salt=salt, n=COST, r=BLOCKS, p=1, dklen=32)
 
 
-NOBODYS = written(secrets.token_hex())  # for names that there aren't
+# For names that there aren't. No password fits it, and none was hashed for it, which would delay every start.
+NOBODYS = _text(secrets.token_bytes(16), secrets.token_bytes(32))
