@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 import tomllib
 from argparse import Namespace
@@ -16,8 +17,11 @@ from agent.text import one_line
 
 def run_agent(options: Namespace) -> int:
     """Run this node's agent until it is told to end."""
+    gc.disable()  # what modules make stays: no collection need look at it, now or while heartbeats wait
     from agent.cli.daemon import run  # noqa: PLC0415 (only this verb needs the runtime)
 
+    gc.freeze()
+    gc.enable()
     return run(options.config, options.node, options.state_dir, options.runtime_dir)
 
 
