@@ -11,7 +11,7 @@ Keeps:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
@@ -150,24 +150,23 @@ def meet(spec: PoolSpec, page: Page, workers: Mapping[NodeId, Worker]) -> Page:
 
 
 def still_needed(
-    spec: PoolSpec, page: Page, workers: Mapping[NodeId, Worker], served: Mapping[NodeId, Worker]
+    spec: PoolSpec, page: Page, workers: Mapping[NodeId, Worker], as_served: Callable[[Worker], Worker]
 ) -> list[NodeId]:
     """Where one is up that has been replaced, and goes on until enough others have clients.
 
-    Its agent may only have been away for a moment, or be new. `served`: the workers, with what has no clients
-    yet as starting.
+    Its agent may only have been away for a moment, or be new. `as_served`: a worker, with what has no
+    clients yet as starting.
     """
-    if page.stopped:
-        return []
-    up = [node for node in page.runs if node in served and _is_up(spec, served[node])]
     ends = {*page.runs, *page.not_on, page.roll.now if page.roll is not None else None}
-    return [
+    others = [
         node
         for node in spec.nodes
-        if node not in ends
-        and workers[node].instances.get(spec.name) is InstanceState.UP
-        and (len(up) < spec.least or node not in page.met)
+        if node not in ends and workers[node].instances.get(spec.name) is InstanceState.UP
     ]
+    if page.stopped or not others:
+        return []
+    up = [node for node in page.runs if node in workers and _is_up(spec, as_served(workers[node]))]
+    return [node for node in others if len(up) < spec.least or node not in page.met]
 
 
 def _is_up(spec: PoolSpec, worker: Worker) -> bool:

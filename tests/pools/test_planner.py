@@ -180,5 +180,7 @@ def test_what_ran_before_it_was_a_pool_goes_on() -> None:
     given_up = replace(page, runs=(ONE, TWO))
     assert meet(SPEC, given_up, workers) == given_up
     assert meet(SPEC, Page(stopped=True), workers).runs == ()
-    assert still_needed(SPEC, Page(runs=(ONE, TWO)), workers, workers) == [THREE], "until it is on the page"
-    assert still_needed(SPEC, given_up, workers, workers) == []
+    assert still_needed(SPEC, Page(runs=(ONE, TWO)), workers, lambda each: each) == [THREE], (
+        "until it is on the page"
+    )
+    assert still_needed(SPEC, given_up, workers, lambda each: each) == []

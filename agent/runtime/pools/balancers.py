@@ -183,19 +183,17 @@ class Balancers:
 
     def as_served(self, worker: Worker) -> Worker:
         """With what is up there, and gets no clients yet, as starting."""
-        instances = {
+        kept = {
             name: InstanceState.STARTING
-            if state is InstanceState.UP and self._is_kept_from_clients(name, worker.node)
-            else state
             for name, state in worker.instances.items()
+            if state is InstanceState.UP and self._is_kept_from_clients(name, worker.node)
         }
-        return replace(worker, instances=instances)
+        return replace(worker, instances={**worker.instances, **kept}) if kept else worker
 
     def _is_kept_from_clients(self, name: HierarchyId, node: NodeId) -> bool:
         """By other things than the hours that the file names: then it works, and waits for nobody."""
-        rest = self._resting(name)
         return any(
-            member.state in _WITHOUT_CLIENTS and member.name not in rest
+            member.state in _WITHOUT_CLIENTS and member.name not in self._resting(name)
             for seen in self._seen_of(name)
             for member in self._members_on(name, node, seen)
         )
@@ -226,8 +224,7 @@ class Balancers:
         return [seen for (pool, _), seen in self._seen.items() if pool == name]
 
     def _members_on(self, name: HierarchyId, node: NodeId, seen: _Seen) -> list[_Member]:
-        names = self._names(name, node)
-        return [member for member in seen.members.values() if member.name in names]
+        return [seen.members[each] for each in self._names(name, node) if each in seen.members]
 
     def _names(self, name: HierarchyId, node: NodeId) -> set[str]:
         """What balancers call the member on that node; found once for each configuration."""

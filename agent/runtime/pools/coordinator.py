@@ -309,8 +309,7 @@ class Coordinator:
 
     def _still_needed(self, spec: PoolSpec) -> list[NodeId]:
         workers, page = self._heard.workers(), self._agreement.book.pools.get(spec.name, Page())
-        served = {node: self._balancers.as_served(each) for node, each in workers.items()}
-        return still_needed(spec, page, workers, served)
+        return still_needed(spec, page, workers, self._balancers.as_served)
 
     def _errand(self, spec: PoolSpec, node: NodeId) -> Errand | None:
         """The program of a rolling change, where it is that node's turn."""

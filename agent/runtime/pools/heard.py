@@ -126,6 +126,8 @@ class Heard:
         An instance may begin anew for it, so all others of its pool are up then.
         """
         digest, behind, self.held_up = self._agent.config.digest, list[NodeId](), {}
+        if all(said.report.digest == digest for said in self._reports.values()):
+            return None  # as a rule; this is asked for each report
         reports = [each for node in self._agent.config.guests if (each := self.report(node)) is not None]
         for report in reports:
             node = NodeId(report.node)
