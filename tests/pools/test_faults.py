@@ -1,4 +1,4 @@
-"""Whoever plans is killed or cut off at any moment: instances go on, and an operator's answer counts once."""
+"""Whoever plans is killed, cut off or frozen at any moment: instances go on, and an answer counts once."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.pools.virtual import VOTERS, Farm
 
 
 async def trouble(farm: Farm) -> None:
-    """One or two of the nodes that vote are killed or cut off for a while, and come back."""
+    """One or two of the nodes that vote are killed, cut off or frozen for a while, and come back."""
     for node in farm.random.sample(VOTERS, farm.random.choice((1, 1, 2))):
         if node not in farm.silent:
             asyncio.create_task(_away(farm, node))  # noqa: RUF006 (it ends long before the farm does)
@@ -22,7 +22,10 @@ async def trouble(farm: Farm) -> None:
 
 
 async def _away(farm: Farm, node: NodeId) -> None:
-    if farm.random.random() < 0.5:
+    how = farm.random.choice(("killed", "cut off", "frozen"))
+    if how == "frozen":
+        await farm.freeze(node, farm.random.uniform(0, 12))
+    elif how == "killed":
         farm.kill(node)
         await asyncio.sleep(farm.random.uniform(0, 12))
         farm.start(node)

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import selectors
-from collections.abc import Awaitable, Callable
+import types
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from datetime import datetime, tzinfo
 from pathlib import Path
 from random import Random
@@ -101,6 +102,7 @@ class Farm:
         self.broken = ""  # a configuration with which no instance works
         self.instances: dict[NodeId, Instance] = {}
         self.tellers: dict[NodeId, dict[str, Teller]] = {each: {} for each in (*VOTERS, *WORKERS)}
+        self._thawed: dict[NodeId, asyncio.Event] = {}  # of those that are frozen
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
         spec = Hierarchy(name=SHOP, resources=(), nodes=WORKERS)
         heartbeat = SimpleNamespace(dead_after_ms=round(dead_s * 1_000))
@@ -163,7 +165,32 @@ class Farm:
         if node in WORKERS and not runs_on:
             self.instances[node] = Instance()
         made = self._worker(node) if node in WORKERS else self._planner(node)
-        self._tasks[node] = asyncio.create_task(made.run())
+        self._tasks[node] = asyncio.create_task(self._unless_frozen(node, made.run))
+
+    async def freeze(self, node: NodeId, for_s: float) -> None:
+        """Its agent stands still wherever it is, and then goes on with what it knew."""
+        self.silent[node], self._thawed[node] = self.now_s(), asyncio.Event()
+        await asyncio.sleep(for_s)
+        del self.silent[node]
+        self._thawed.pop(node).set()
+
+    async def _unless_frozen(self, node: NodeId, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        work = run()
+
+        @types.coroutine
+        def steps() -> Generator[Any, None, None]:
+            awaited = work.send(None)
+            while True:
+                try:
+                    yield awaited
+                    if node in self._thawed:
+                        yield from self._thawed[node].wait().__await__()
+                except asyncio.CancelledError as cancelled:
+                    awaited = work.throw(cancelled)
+                else:
+                    awaited = work.send(None)
+
+        await steps()
 
     def kill(self, node: NodeId) -> None:
         """Its agent."""
