@@ -77,6 +77,8 @@ test-long: lab setup-test ## What is too long for each change: 50 power cuts, Po
 	$(PYTHON) -m tests.cluster.servers
 	KAGE_EDITS=all KAGE_CHANGES=50 KAGE_SERVERS=all $(PYTEST) $(PATIENT) \
 		$(patsubst %,tests/cluster/test_%.py,edits many_changes servers)
+	KAGE_BALANCER=all $(PYTEST) $(patsubst %,tests/kits/haproxy/test_%.py,affinity haproxy requests)
+	KAGE_CROWD=all $(PYTEST) tests/cluster/test_crowd.py
 	KAGE_REQUESTS_S=150 $(PYTEST) tests/console/test_any_request.py
 	KAGE_PAGES=all $(PYTEST) $(SHARED) worksteal tests/console/test_pages.py -k every
 	KAGE_KILLS=50 KAGE_TARGET_KILLS=20 $(PYTEST) -s $(PARTS) $(LONG) $(call lab-tests,mirror quickstart replicated)

@@ -13,6 +13,7 @@ from tests.machines.settings import Settings
 
 VOTERS = ("db-01", "db-02", "lb-01", "lb-02")
 PORT = 8080
+ADDRESS, CLIENT = "10.0.1.200", "10.0.1.1"  # of the load balancers; of the VPC beside them
 SCRIPT = """#!/bin/sh
 pid=$(cat /run/app.pid 2>/dev/null)
 case $KAGE_ACTION in
@@ -29,12 +30,15 @@ esac
 class Crowd(PlainCluster):
     """Use it as a context manager, then `start`."""
 
-    def __init__(self, workers: int) -> None:
+    def __init__(self, workers: int, spare: int = 0) -> None:
+        """So many workers, of which all but `spare` run an instance."""
+        self._least = workers - spare
         self.workers = tuple(f"app-{number:02}" for number in range(1, workers + 1))
         super().__init__((*VOTERS, *self.workers))
 
     def _build(self) -> None:
         super()._build()
+        self.vpc.run("ip", "address", "replace", f"{CLIENT}/24", "dev", "eth0")
         for name in self.nodes:
             script = self.directory / name / "app"
             script.write_text(SCRIPT.format(program=self._program(name)))
@@ -57,14 +61,15 @@ class Crowd(PlainCluster):
             **run("hierarchy.database.resource.db"),
             "hierarchy.web.nodes": VOTERS[2:],
             "hierarchy.web.resource.ip-web.kit": "ip",
-            "hierarchy.web.resource.ip-web.address": "10.0.1.200/24",
+            "hierarchy.web.resource.ip-web.address": f"{ADDRESS}/24",
             "hierarchy.web.resource.ip-web.device": "eth0",
             "hierarchy.web.resource.ip-web.depends_on": ("lb-web",),
             "hierarchy.web.resource.lb-web.kit": "haproxy",
-            "hierarchy.web.resource.lb-web.listen": ("10.0.1.200:80",),
+            "hierarchy.web.resource.lb-web.listen": (f"{ADDRESS}:80",),
             "hierarchy.web.resource.lb-web.pool": "shop",
             "pool.shop.nodes": self.workers,
-            "pool.shop.least": len(self.workers),
+            "pool.shop.least": self._least,
+            "pool.shop.most": self._least,
             "pool.shop.port": PORT,
             "pool.shop.check_path": "/health",
             "pool.shop.after": ("database",),
@@ -78,4 +83,4 @@ class Crowd(PlainCluster):
         except ApiError:
             return False
         owned = all("running" in {on.phase for on in each.values()} for each in phases)
-        return owned and states == ["up"] * len(self.workers)
+        return owned and states.count("up") == self._least

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import http.client
+import os
 import socket
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping
@@ -19,6 +20,8 @@ from recovery_kits.contract import Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.haproxy.members import SeenPool, read
 from tests.ports import free_port
+
+IN_FULL = os.environ.get("KAGE_BALANCER") == "all"  # `make test-long`: as many requests as are promised
 
 
 def free_place() -> HostPort:

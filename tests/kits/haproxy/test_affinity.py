@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from ipaddress import IPv4Address
 from typing import Literal
 
 import pytest
@@ -12,10 +13,10 @@ from agent.config.hostports import HostPort
 from agent.config.pools import Pool, PoolTable
 from recovery_kits.contract import Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
-from tests.kits.haproxy.asking import ask, free_place, order, until
+from tests.kits.haproxy.asking import IN_FULL, ask, free_place, order, until
 from tests.kits.haproxy.conftest import Member
 
-CLIENTS = 100
+CLIENTS, VISITS = (1_000, 50) if IN_FULL else (100, 2)
 
 
 @pytest.mark.parametrize("affinity", ["active", "active-conditional", "passive", "client"])
@@ -39,7 +40,8 @@ def test_a_client_stays_at_its_member_when_another_balancer_takes_over(
 
     def ask_all(at: HostPort, path: str = "/") -> list[str]:
         """Each client from an address of its own."""
-        return [ask(at, path, cookies, f"127.0.8.{host}") for host, cookies in enumerate(clients, 1)]
+        first = IPv4Address("127.8.0.1")
+        return [ask(at, path, cookies, str(first + host)) for host, cookies in enumerate(clients)]
 
     def knows_all() -> bool:
         told = order(folder / "lb-02" / "haproxy" / "res" / "orders", "show table shop")
@@ -53,8 +55,10 @@ def test_a_client_stays_at_its_member_when_another_balancer_takes_over(
         if table.is_remembered:
             await until(asyncio.sleep(20), knows_all)
         await balancers[0].force_remove()
-        for _ in range(2):
-            assert await asyncio.to_thread(ask_all, places[1]) == homes
+        assert await asyncio.to_thread(ask_all, places[1]) == homes
+        del clients[200:]
+        for _ in range(VISITS - 1):
+            assert await asyncio.to_thread(ask_all, places[1]) == homes[:200]
         stranger = dict[str, str]()
         await asyncio.to_thread(ask, places[1], "/", stranger)
         assert bool(stranger) is (affinity == "active")

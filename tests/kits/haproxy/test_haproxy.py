@@ -17,7 +17,7 @@ from recovery_kits.contract import KitError, Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.mirror.certificates import credentials
 from recovery_kits.testing import KitContract
-from tests.kits.haproxy.asking import Visitor, ask, free_place, order, seen, serving, until
+from tests.kits.haproxy.asking import IN_FULL, Visitor, ask, free_place, order, seen, serving, until
 from tests.kits.haproxy.conftest import Member
 
 
@@ -126,7 +126,7 @@ def test_a_certificate_is_renewed_and_no_client_notices(members: tuple[Member, M
         renew(0)
         await kit.restore()
         with Visitor(lambda: ssl.get_server_certificate((at.host, at.port), timeout=5).strip()) as visitor:
-            for number in (1, 2, 3):
+            for number in range(1, 21 if IN_FULL else 4):
                 await until(kit.attend(), partial(shows, visitor, renew(number)))
         assert visitor.errors == []
         await kit.force_remove()

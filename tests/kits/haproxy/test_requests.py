@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 from ipaddress import IPv4Network
 from typing import Any
 
@@ -24,10 +25,21 @@ from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.haproxy.classes import Counts
 from recovery_kits.haproxy.classes import read as read_counts
 from recovery_kits.mirror.certificates import credentials
-from tests.kits.haproxy.asking import Visitor, answer, ask, free_place, order, orders_of, seen, serving
+from tests.kits.haproxy.asking import (
+    IN_FULL,
+    Visitor,
+    answer,
+    ask,
+    free_place,
+    order,
+    orders_of,
+    seen,
+    serving,
+)
 from tests.kits.haproxy.conftest import Member, running
 from tests.machines.machine import wait_until
 
+QUARTER = 2_500 if IN_FULL else 100  # of the requests that are shared
 ORDERS = RequestClass("orders", ClassTable(importance=1, paths=("/orders/*",), goal_ms=1_000))
 CHECKS: tuple[dict[str, Any], ...] = (
     *({"check": each} for each in ("tcp", "ldap", "redis", "smtp")),
@@ -171,24 +183,48 @@ def test_a_rule_is_for_whom_it_names(condition: str, members: tuple[Member, Memb
         assert answer(at)[0] == (200 if table else 451)
 
 
+def test_the_first_rule_that_fits_at_this_hour_gives_its_answer(
+    members: tuple[Member, Member], tools: Tools
+) -> None:
+    page, now = tools.site.runtime_dir / "sorry.html", datetime.now(UTC)
+    page.write_text("closed")
+    before, soon, later = (f"{now + timedelta(hours=each):%H:%M}" for each in (-1, 1, 2))
+    rules = (
+        Rule("later", RuleTable(answer="status 403", hours=f"{soon}-{later}")),
+        Rule("moved", RuleTable(answer="redirect https://example.com/?a=100%", paths=("/old",))),
+        Rule("now", RuleTable(answer="sorry", hours=f"{before}-{soon}")),
+    )
+    with serving(tools, Pool("shop", PoolTable(members=(members[0].at,), sorry_page=page), rules)) as at:
+        status, _, headers = answer(at, "/old")
+        assert (status, headers["Location"]) == (302, "https://example.com/?a=100%")
+        assert answer(at)[:2] == (503, "closed")
+
+
 @pytest.mark.parametrize(
-    ("balance", "shares"),
+    ("balance", "quarters"),
     [
-        ("round-robin", {100, 300}),
-        ("client", {0, 400}),
-        ("first-alive", {0, 400}),
+        ("round-robin", {1, 3}),
+        ("client", {0, 4}),
+        ("first-alive", {0, 4}),
     ],
 )
 def test_requests_are_shared_as_the_file_says(
-    balance: Any, shares: set[int], members: tuple[Member, Member], tools: Tools
+    balance: Any, quarters: set[int], members: tuple[Member, Member], tools: Tools
 ) -> None:
     first, second = members
     table = PoolTable(members=(first.at, f"{second.at} weight 3"), balance=balance, check="tcp")
     with serving(tools, Pool("shop", table)) as at:
-        got = Counter(ask(at) for _ in range(400))
-        assert {got["app-01"], got["app-02"]} == shares
+        got = Counter(ask(at) for _ in range(4 * QUARTER))
+        assert {got["app-01"], got["app-02"]} == {each * QUARTER for each in quarters}
         if balance == "client":
             assert len({ask(at, source=f"127.0.8.{host}") for host in range(1, 50)}) == 2
+
+
+def test_members_that_are_equally_busy_get_equal_shares(members: tuple[Member, Member], tools: Tools) -> None:
+    table = PoolTable(members=tuple(each.at for each in members), balance="least-connections", check="tcp")
+    with serving(tools, Pool("shop", table)) as at:
+        got = Counter(ask(at) for _ in range(4 * QUARTER))
+    assert got["app-01"] == pytest.approx(got["app-02"], rel=0.1)
 
 
 def test_a_busy_member_gets_less(members: tuple[Member, Member], tools: Tools) -> None:

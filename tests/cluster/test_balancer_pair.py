@@ -1,0 +1,97 @@
+"""Two load balancers that both work, each with an address of its own."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from tests.cluster.cluster import WITHIN_S, Cluster
+from tests.machines.balanced import BALANCED, WEB_PORT, Members
+from tests.machines.client import now_s
+from tests.machines.lab import CLIENTS, NODES, VIRTUAL_ADDRESS
+from tests.machines.settings import Settings
+from tests.machines.visitors import Visitors
+
+pytestmark = pytest.mark.cluster
+
+OTHER, OTHER_ADDRESS = "other", "10.1.0.11"
+HOMES = dict(zip((VIRTUAL_ADDRESS, OTHER_ADDRESS), NODES, strict=True))
+# Asks twice by one connection: at once, and when the file is gone. It writes what came of each.
+KEEPS_OPEN = """
+import http.client, pathlib, sys, time
+file = pathlib.Path(sys.argv[1])
+connection = http.client.HTTPConnection(sys.argv[2], source_address=(sys.argv[3], 0))
+for _ in range(2):
+    while file.exists():
+        time.sleep(0.05)
+    try:
+        connection.request("GET", "/")
+        told = connection.getresponse().read().decode()
+    except OSError as error:
+        told = type(error).__name__
+    file.write_text(told)
+"""
+
+
+def other(cluster: Cluster) -> Settings:
+    """The second hierarchy, with its nodes in opposite order."""
+    at = f"{OTHER_ADDRESS}/32"
+    route = {"destination": at, "device": "eth0", "route_tables": list(cluster.world.route_tables)}
+    resources = {
+        "ip-other": {"kit": "ip", "address": at, "device": "eth0", "depends_on": ["route-other"]},
+        "route-other": {"kit": "route", "depends_on": ["lb-other"], **route},
+        "lb-other": {"kit": "haproxy", "listen": [f"{OTHER_ADDRESS}:{WEB_PORT}"], "pool": "shop"},
+    }
+    tables = {f"hierarchy.{OTHER}.resource.{tag}": each for tag, each in resources.items()}
+    return {f"hierarchy.{OTHER}.nodes": NODES[::-1], **tables}
+
+
+def holds(cluster: Cluster, node: str, address: str) -> bool:
+    """By its kernel; a machine that is off holds nothing."""
+    try:
+        return f"-- {address}\n" in cluster.machines[node].path("/proc/1/net/fib_trie").read_text()
+    except OSError:
+        return False
+
+
+@pytest.mark.parametrize("dark", [BALANCED], indirect=True)
+def test_each_serves_its_address_and_one_serves_both_once_the_other_has_let_go(dark: Cluster) -> None:
+    cluster, members = dark, Members(dark.vpc)
+    cluster.configure(other(cluster))
+    cluster.start()
+    cluster.begin_on("db-01")
+    cluster.wait_until(lambda: any(cluster.in_service(each, OTHER) for each in NODES), WITHIN_S, "it runs")
+    if not cluster.in_service("db-02", OTHER):  # a machine that stands still at the start comes second
+        cluster.wait_until(lambda: cluster.hierarchy("db-02", OTHER).nodes["db-02"].eligible, WITHIN_S, "fit")
+        cluster.kage("db-02", "in-service", OTHER, "--node", "db-02")
+    cluster.wait_eligible("db-02")
+    visitors = [Visitors(cluster.vpc, (each, WEB_PORT), CLIENTS[0], 20.0) for each in HOMES]
+
+    def wait_served() -> None:
+        since_s = now_s()
+        cluster.wait_until(
+            lambda: all(any(visit.status == 200 for visit in each.visits(since_s)) for each in visitors),
+            WITHIN_S,
+            "both addresses answer",
+        )
+
+    wait_served()
+    for address, home in HOMES.items():
+        assert [node for node in NODES if holds(cluster, node, address)] == [home]
+
+    told = cluster.logs / "kept-open"
+    cluster.vpc.spawn(
+        sys.executable, "-c", KEEPS_OPEN, str(told), VIRTUAL_ADDRESS, CLIENTS[0], log="open.log"
+    )
+    cluster.wait_until(lambda: told.exists() and "app-" in told.read_text(), WITHIN_S, "a client stays")
+
+    cluster.network.cut("db-01")
+    cluster.wait_until(lambda: holds(cluster, "db-02", VIRTUAL_ADDRESS), WITHIN_S, "db-02 takes it")
+    assert not holds(cluster, "db-01", VIRTUAL_ADDRESS)
+    wait_served()
+    assert holds(cluster, "db-02", OTHER_ADDRESS)
+    told.unlink()
+    cluster.wait_until(lambda: told.exists() and told.read_text(), WITHIN_S, "it waits for no time limit")
+    assert told.read_text() == "ConnectionResetError"
+    members.end()

@@ -1,0 +1,49 @@
+"""Two databases, two load balancers and 12 workers, each a machine of its own."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from tests.machines.client import now_s
+from tests.machines.crowd import ADDRESS, CLIENT, Crowd
+from tests.machines.machine import wait_until
+from tests.machines.plain import START_S
+from tests.machines.visitors import Visitors, summary
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.skipif(os.environ.get("KAGE_CROWD") != "all", reason="takes minutes: make test-long"),
+]
+
+
+def test_no_visitor_notices_that_an_application_is_rolled_on_twelve_workers() -> None:
+    with Crowd(12, spare=1) as crowd:
+        crowd.start()
+        api, visitors = crowd.api("db-02"), Visitors(crowd.vpc, (ADDRESS, 80), CLIENT, 50.0)
+
+        def wait_answering(count: int) -> None:
+            since_s = now_s()
+            wait_until(
+                lambda: len({each.who for each in visitors.visits(since_s) if each.status == 200}) >= count,
+                START_S,
+                f"{count} instances answer",
+                every_s=1,
+            )
+
+        def is_over() -> bool:
+            (pool,) = api.run_pools()
+            assert not pool.halted, pool.rolling
+            return not pool.rolling
+
+        wait_answering(11)
+        begun_s = now_s()
+        answer = api.order_pool("shop", "roll", program="/bin/touch /mnt/disk/upgraded", settle_s=0.1)
+        assert answer.accepted, answer.text
+        wait_until(is_over, START_S, "the change has gone through", every_s=1)
+        wait_answering(11)
+        found = visitors.visits(begun_s)
+        print(summary(found))
+        assert {each.status for each in found} == {200}, summary(found)
+        assert all((crowd.directory / each / "upgraded").exists() for each in crowd.workers)
