@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from tests.bench import console, cost, crowd, growth, mirror, outages, peers, route_flip, stress, web
+from tests.bench import console, cost, crowd, growth, members, mirror, outages, peers, route_flip, stress, web
 from tests.bench.figures import HEAD, Figure
 from tests.machines.machine import PROJECT
 
@@ -67,6 +67,7 @@ def _parts(*, quick: bool) -> dict[str, Callable[[], Iterator[Figure]]]:
         "mirror": lambda: mirror.figures(3 if quick else 7, 1 if quick else 2),
         "peers": lambda: peers.figures(times, 15 if quick else 60),
         "web": lambda: web.figures(3 if quick else 7, 20 if quick else 60),
+        "members": lambda: members.figures(times),
         "stress-balanced": lambda: stress.false_failovers("balanced", 60 if quick else 600),
         "stress-fast": lambda: stress.false_failovers("fast", 60 if quick else 600),
     }

@@ -1,0 +1,165 @@
+"""How soon a load balancer acts on what becomes of its members."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from agent.config.hostports import HostPort
+from agent.config.pools import Pool, PoolTable
+from agent.runtime.process import Runner
+from recovery_kits.contract import Site, Tools
+from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
+from recovery_kits.testing import tools as usual
+from tests.bench.figures import Figure
+from tests.cluster.cluster import Cluster, now_ms
+from tests.cluster.test_reach import cut_off, wait_reached
+from tests.kits.haproxy.asking import answer, ask, free_place, seen, serving
+from tests.kits.haproxy.conftest import Member, running
+from tests.machines.balanced import BALANCED, Members
+from tests.machines.machine import PATH, wait_until
+
+CHECK_S = 2.0  # between two of HAProxy's checks
+WITHIN_S = 30.0
+ADAPTS_S = 120.0  # until a slow member has the least weight
+
+
+def figures(times: int) -> Iterator[Figure]:
+    """With Debian's HAProxy, and members on loopback; the last one in the reference cluster."""
+    if os.geteuid() != 0 or shutil.which("haproxy", path=PATH) is None:
+        print("members: left out; it needs root, and haproxy: `make setup-bench` as root")
+        return
+    with tempfile.TemporaryDirectory(prefix="kage-lb-") as name:
+        folder = Path(name)
+        site = Site(cluster="bench", state_dir=folder, runtime_dir=folder)
+        tools = replace(usual(Runner(folder / "output")), site=site)
+        for what, measure, budget_s in (
+            ("a member's health page is wrong: out after", _wrong_page, 4.0),
+            ("a member hangs: out after", _hang, 6.0),
+            ("the last member is killed: sorry page after", _sorry, 7.0),
+            ("a member is out: its idle TCP client is told after", _idle_client, 1.0),
+        ):
+            yield Figure(what, "s", tuple(measure(tools) for _ in range(times)), budget_s)
+        yield Figure("one slow member of three: p95 with dynamic weights", "of it", (_weights(tools),), 0.5)
+    yield Figure("only the active balancer loses its members: moved after", "s", (_reach(),), 12.0)
+
+
+def _after(tools: Tools, fault: Callable[[], object], over: Callable[[], object] | None = None) -> float:
+    """From a fault at any moment between two checks until the member is out, or that is so."""
+    wait_until(lambda: seen(tools).members[0].answers, WITHIN_S, "the member is checked")
+    time.sleep(random.uniform(0, CHECK_S))
+    begun = time.monotonic()
+    fault()
+    wait_until(over or (lambda: seen(tools).members[0].state == "down"), WITHIN_S, "it is noticed")
+    return time.monotonic() - begun
+
+
+def _wrong_page(tools: Tools) -> float:
+    with running(Member("app-01")) as member:
+        table = PoolTable(members=(member.at,), check_path="/health", check_expect="ready")
+        with serving(tools, Pool("shop", table)):
+            return _after(tools, lambda: setattr(member, "health", "no database"))
+
+
+def _hang(tools: Tools) -> float:
+    with _process() as (at, process), serving(tools, Pool("shop", PoolTable(members=(str(at),)))):
+        return _after(tools, lambda: process.send_signal(signal.SIGSTOP))
+
+
+def _sorry(tools: Tools) -> float:
+    page = tools.site.runtime_dir / "sorry.html"
+    page.write_text("sorry")
+    with (
+        _process() as (member, process),
+        serving(tools, Pool("shop", PoolTable(members=(str(member),), sorry_page=page))) as at,
+    ):
+        return _after(tools, process.kill, lambda: answer(at, method="POST")[:2] == (503, "sorry"))
+
+
+def _idle_client(tools: Tools) -> float:
+    with socket.create_server(("127.0.0.1", free_place().port)) as member:
+        table = PoolTable(members=(f"127.0.0.1:{member.getsockname()[1]}",), protocol="tcp")
+        with (
+            serving(tools, Pool("shop", table)) as at,
+            socket.create_connection((at.host, at.port), timeout=WITHIN_S) as client,
+        ):
+            client.sendall(b"hello")
+            while (taken := member.accept()[0]).recv(5) != b"hello":
+                taken.close()  # a check
+            with closing(taken):
+                _after(tools, member.close)
+                out = time.monotonic()
+                client.recv(1)
+                return time.monotonic() - out
+
+
+def _weights(tools: Tools) -> float:
+    """Of the same with equal weights, by round-robin."""
+
+    def p95_s(at: HostPort, requests: int) -> float:
+        took = list[float]()
+        for _ in range(requests):
+            begun = time.monotonic()
+            ask(at)
+            took.append(time.monotonic() - begun)
+        return sorted(took)[requests * 95 // 100]
+
+    async def measure(kit: HaproxyKit, at: HostPort) -> float:
+        await kit.restore()
+        before_s, ends = await asyncio.to_thread(p95_s, at, 60), time.monotonic() + ADAPTS_S
+        attends = asyncio.create_task(kit.attend())
+        while time.monotonic() < ends:
+            await asyncio.to_thread(p95_s, at, 30)
+        after_s = await asyncio.to_thread(p95_s, at, 1_050)
+        attends.cancel()
+        return after_s / before_s
+
+    with ExitStack() as stack:
+        members = tuple(str(stack.enter_context(_process(each))[0]) for each in (200, 10, 10))
+        table = PoolTable(members=members, balance="round-robin", weights="dynamic", check="tcp")
+        at = free_place()
+        kit = HaproxyKit(HaproxyParameters(listen=(at,), pool=Pool("shop", table)), tools)
+        stack.callback(lambda: asyncio.run(kit.force_remove()))
+        return asyncio.run(measure(kit, at))
+
+
+def _reach() -> float:
+    with Cluster(BALANCED) as cluster:
+        Members(cluster.vpc)
+        cluster.start()
+        cluster.begin_on("db-01")
+        wait_reached(cluster, 3, 3)
+        cut_at_ms = now_ms()
+        cut_off(cluster, "db-01")
+        return (cluster.wait_for(cut_at_ms, "db-02", "in-service", within_s=60).at_ms - cut_at_ms) / 1_000
+
+
+@contextmanager
+def _process(takes_ms: int = 0) -> Iterator[tuple[HostPort, subprocess.Popen[bytes]]]:
+    """A member that answers."""
+
+    def answers() -> bool:
+        with suppress(OSError):
+            return bool(ask(at))
+        return False
+
+    at = free_place()
+    argv = (sys.executable, "-m", "tests.machines.member", "app", at.host, str(at.port), "1000")
+    with subprocess.Popen([*argv, str(takes_ms)]) as process:
+        try:
+            wait_until(answers, WITHIN_S, "the member answers")
+            yield at, process
+        finally:
+            process.kill()
