@@ -113,7 +113,7 @@ class Group:
         """How often AWS was asked that."""
         return sum(each.operation == operation for each in self.server.control.journal())
 
-    def looked(self, times: int = 10) -> Callable[[], bool]:
+    def looked(self, times: int = 7) -> Callable[[], bool]:
         """Whether the kit has looked so often from now on: that takes longer than a member is quiet."""
         before = self.calls(FIND)
         return lambda: self.calls(FIND) >= before + times
@@ -249,7 +249,8 @@ def test_nothing_changes_while_aws_doesnt_answer(silent: str, group: Group, agen
         group.server.control.set_faults(Rule(operation=silent, fault="error", status=503))
         group.scale_in("app-02")
         with Visitor(lambda: ask(group.at)) as visitor:
-            await until(group.kit(hook=None).attend(), group.looked(20))  # as often as in ten minutes
+            for _ in range(3):  # as many looks as in ten minutes, by three agents
+                await until(group.kit(hook=None).attend(), group.looked())
             assert group.are("draining", "up", "up")()
             group.server.control.set_faults()
             await until(group.kit(hook=None).attend(), group.are("draining", "draining", "up"))
