@@ -40,12 +40,20 @@ Fits = Callable[[Process], bool]
 
 def running(name: str, fits: Fits, users: Collection[int] = ()) -> list[Process]:
     """Those of a name (/proc/PID/comm, at most 15 characters) that fit, of this user and of these."""
+    return [each for _, each in running_as((name,), fits, users)]
+
+
+def running_as(names: Collection[str], fits: Fits, users: Collection[int] = ()) -> list[tuple[str, Process]]:
+    """The same for several names at the cost of one; each with the name that it has."""
     pids = [int(entry.name) for entry in _PROC.iterdir() if entry.name.isdecimal()]
     ours = {os.getuid(), *users}
     return [
-        found
+        (name, found)
         for pid in pids
-        if (found := _look(pid, name)) is not None and fits(found) and user_of(_PROC / str(pid)) in ours
+        if (name := _name(pid)) in names
+        and (found := _look(pid, name)) is not None
+        and fits(found)
+        and user_of(_PROC / str(pid)) in ours
     ]
 
 
@@ -111,12 +119,20 @@ def _end(process: Process, name: str, until: float) -> None:
             raise TimeoutError(f"process {process.pid} was killed, but still exists")
 
 
+def _name(pid: int) -> str:
+    """Empty when it has just ended."""
+    try:
+        return os.fsdecode((_PROC / str(pid) / "comm").read_bytes().strip())
+    except OSError:
+        return ""
+
+
 def _look(pid: int, name: str) -> Process | None:
     """The process, or None when it has another name or has just ended."""
+    if _name(pid) != name:
+        return None
     folder = _PROC / str(pid)
     try:
-        if (folder / "comm").read_bytes().strip() != name.encode():
-            return None
         argv = os.fsdecode((folder / "cmdline").read_bytes()).split("\0")[:-1]
         since = int((folder / "stat").read_text().rpartition(")")[2].split()[19])
     except OSError:

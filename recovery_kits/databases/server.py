@@ -17,7 +17,7 @@ import pwd
 import re
 import signal
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -71,7 +71,7 @@ class DatabaseServer:
 
     async def send(self, number: signal.Signals) -> None:
         """Signal the first process, which takes signals for all."""
-        await asyncio.to_thread(self._send, number, self._is_first)
+        await asyncio.to_thread(self._send, number)
 
     async def gone_within(self, limit_s: float) -> bool:
         """Wait for their end; False when one is left after that time."""
@@ -84,9 +84,7 @@ class DatabaseServer:
 
     async def kill(self) -> None:
         """Kill all, and return when they are gone. Raises OSError: TimeoutError for what can't be ended."""
-        await asyncio.to_thread(self._send, signal.SIGKILL, lambda _each: True)  # before one starts others
-        for name in (_LAUNCHER, *self.names):
-            await asyncio.to_thread(processes.end, name, self._is_ours, KILL_LIMIT_S, self._users())
+        await asyncio.to_thread(self._kill)
 
     async def last_words(self) -> str:
         """What it printed last."""
@@ -97,8 +95,7 @@ class DatabaseServer:
         return [each for _, each in self._found()], time.thread_time() - began_s
 
     def _found(self) -> list[tuple[str, Process]]:
-        names, users = (_LAUNCHER, *self.names), self._users()
-        return [(name, each) for name in names for each in processes.running(name, self._is_ours, users)]
+        return processes.running_as((_LAUNCHER, *self.names), self._is_ours, self._users())
 
     def _users(self) -> list[int]:
         users = list[int]()
@@ -108,10 +105,17 @@ class DatabaseServer:
             users += [pwd.getpwnam(self.user).pw_uid] if self.user else []
         return users
 
-    def _send(self, number: signal.Signals, fits: Callable[[Process], bool]) -> None:
+    def _send(self, number: signal.Signals) -> None:
         for name, each in self._found():
-            if fits(each):
+            if self._is_first(each):
                 processes.send(each, name, number)
+
+    def _kill(self) -> None:
+        while found := self._found():  # again: one may have got another name meanwhile
+            for name, each in found:  # all, before one starts others
+                processes.send(each, name, signal.SIGKILL)
+            for name in sorted({name for name, _ in found}):
+                processes.end(name, self._is_ours, KILL_LIMIT_S, self._users())
 
     def _is_first(self, process: Process) -> bool:
         return not (self.title and process.argv and process.argv[0].startswith(self.title))

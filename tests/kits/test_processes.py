@@ -26,3 +26,4 @@ def test_a_process_that_an_ordinary_user_names_like_a_kits_own_is_none(
         (folder / "status").write_text(f"Name:\thaproxy\\nUid:\t0\nUid:\t{user}\t0\t0\t0\n")
     found = processes.running("haproxy", lambda _each: True, [servers])
     assert sorted(each.pid - 100 for each in found) == [me, servers]
+    assert processes.running_as(("setsid", "haproxy"), found[0].__eq__, [servers]) == [("haproxy", found[0])]

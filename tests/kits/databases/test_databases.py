@@ -124,12 +124,12 @@ def test_where_a_look_for_it_costs_much_the_server_keeps_most_of_the_processor(
 ) -> None:
     looks = list[float]()
 
-    def among_thousands(*_: object) -> list[Process]:
+    def among_thousands(*_: object) -> list[tuple[str, Process]]:
         looks.append(time.thread_time())
         while time.thread_time() < looks[-1] + 0.1:
             pass
-        return [Process(1, ("postgres",))]
+        return [("postgres", Process(1, ("postgres",)))]
 
-    monkeypatch.setattr("recovery_kits.processes.running", among_thousands)
+    monkeypatch.setattr("recovery_kits.processes.running_as", among_thousands)
     assert not asyncio.run(DatabaseServer((), tmp_path, tmp_path / "log").gone_within(1.0))
     assert len(looks) <= 3
