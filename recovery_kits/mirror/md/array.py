@@ -24,7 +24,7 @@ from pathlib import Path
 from uuid import UUID, uuid5
 
 from recovery_kits.blocking import Blocking
-from recovery_kits.contract import Run
+from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg
 from recovery_kits.mirror.md.superblock import Feature, Instead, NoLeg
@@ -127,9 +127,21 @@ class Array:
         await self._write("../queue/discard_max_bytes", "0")
 
     async def stop(self) -> None:
-        """It doesn't run when this returns. Fails while somebody uses it."""
-        if (state := await self.state()) is not None:
-            await self._mdadm("--stop", f"/dev/{state.name}")
+        """It doesn't run when this returns. Fails while somebody uses it, unless that soon ends.
+
+        udev opens it for a moment, each time that a writer such as mkfs has closed it.
+        """
+        for left in reversed(range(_BUSY_TRIES)):
+            if (state := await self.state()) is None:
+                return
+            try:
+                await self._mdadm("--stop", f"/dev/{state.name}")
+            except CommandFailed:
+                if not left:
+                    raise
+                await asyncio.sleep(_BUSY_PAUSE_S)
+            else:
+                return
 
     async def re_add(self, device: str, chunks: Chunks) -> None:
         """Take a leg back and copy these chunks to it; returns when the copy begins."""

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
@@ -15,7 +16,7 @@ import pytest
 from agent.core import enums
 from agent.core.enums import Health
 from recovery_kits.blocking import Blocking
-from recovery_kits.contract import KitError, NotAgreed, Site, Tools
+from recovery_kits.contract import CommandFailed, KitError, NotAgreed, Site, Tools
 from recovery_kits.mirror import MirrorKit, kit
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.link import Link
@@ -312,6 +313,33 @@ async def test_a_disk_that_hangs_never_hides_the_arrays_state(tmp_path: Path) ->
         assert await array.state() is None
     finally:
         let_go.set()
+
+
+@pytest.mark.parametrize("refusals", [3, 1_000])
+@on_loop
+async def test_a_stop_waits_for_udev_to_close_the_array_and_not_for_ever(
+    monkeypatch: pytest.MonkeyPatch, refusals: int
+) -> None:
+    calls = list[tuple[str, ...]]()
+
+    async def mdadm(*argv: str, **_: object) -> str:
+        calls.append(argv)
+        if len(calls) <= refusals:
+            raise CommandFailed(argv, 1, "failed to stop array /dev/md127: Device or resource busy")
+        return ""
+
+    async def state() -> SimpleNamespace:
+        return SimpleNamespace(name="md127")
+
+    array = Array("/dev/md/m", UUID(int=1), "/dev/sdx", run=mdadm, blocking=Blocking("disk", limit_s=1))
+    monkeypatch.setattr(array, "state", state)
+    monkeypatch.setattr("recovery_kits.mirror.md.array._BUSY_PAUSE_S", 0)
+    if refusals == 3:
+        await array.stop()
+        assert calls == [("mdadm", "--stop", "/dev/md127")] * 4
+    else:
+        with pytest.raises(CommandFailed, match="busy"):
+            await array.stop()
 
 
 def test_mode_async_tells_what_a_lost_source_may_cost_and_mode_sync_costs_nothing() -> None:
