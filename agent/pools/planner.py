@@ -270,11 +270,11 @@ class _Pool:
         if node in self._page.not_on:
             return f"an operator stopped it on {node}"
         if state is None:
-            return f"{node} hasn't taken up the configuration with that pool"
+            return f"{node} hasn't applied the configuration with that pool"
         if worker.resting and state is InstanceState.DOWN:
             return f"{node} is in maintenance, and starts nothing"
         if state is InstanceState.FAILED:
-            return f"it failed on {node}: {worker.why.get(self._spec.name, 'nobody knows why')}"
+            return f"it failed on {node}: {worker.why.get(self._spec.name, 'the reason is unknown')}"
         return ""
 
     def _state_on(self, node: NodeId) -> InstanceState | None:

@@ -107,7 +107,7 @@ class Finder:
                 AutoScalingGroupNames=[self._pool.settings.group],
             )
         except AwsError as problem:
-            self._tools.log(f"nobody can tell who is leaving {self._pool.name}: {problem}")
+            self._tools.log(f"it is unknown which members leave {self._pool.name}: {problem}")
             states = {each.instance: known.get(each.instance, IN_SERVICE) for each in running.values()}
         else:
             listed = [each for group in answer["AutoScalingGroups"] for each in group["Instances"]]

@@ -101,9 +101,9 @@ class HaproxyKit(Kit[HaproxyParameters]):
         except OSError as problem:
             raise refused or self.error("restore", f"HAProxy can't open its ports: {problem}") from problem
         if not opened:
-            raise self.error("restore", "HAProxy doesn't listen, though it was told to")
+            raise self.error("restore", "HAProxy hasn't opened its ports")
         if refused is not None:
-            why = f"goes on as before the last change: {refused.reason}"
+            why = f"keeps its previous configuration: {refused.reason}"
             raise WorksInPart(self.tools.tag, "restore", why)
 
     async def remove(self) -> None:
@@ -113,7 +113,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
         try:
             await self._proxy.drop_clients()
         except (CommandFailed, OSError) as problem:  # they end with the address, or by themselves
-            self.tools.log(f"open connections are left to themselves: {problem}")
+            self.tools.log(f"open connections couldn't be closed: {problem}")
 
     async def force_remove(self) -> None:
         """End HAProxy."""
@@ -133,7 +133,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
         try:
             missing = sorted(map(str, await self._proxy.missing()))
         except OSError as problem:
-            return Check.unknown(f"nobody can tell which ports are open: {problem}")
+            return Check.unknown(f"it is unknown which ports are open: {problem}")
         return Check.failed(f"HAProxy doesn't listen on {', '.join(missing)}") if missing else Check.ok()
 
     async def recover(self) -> None:

@@ -127,7 +127,7 @@ class Hook:
                 LifecycleActionResult="CONTINUE",  # ABANDON would skip the group's other hooks
             )
         except AwsError as problem:
-            self._tools.log(f"{member} is drained, and its group can't be told: {problem}")
+            self._tools.log(f"{member} is drained, but its group can't be notified: {problem}")
             if problem.code != _NOTHING_WAITS:
                 self._again_s = time.monotonic() + finding.EVERY_S
                 return

@@ -26,12 +26,12 @@ class HaproxyParameters:
             min_length=1,
         ),
     ]
-    pool: Annotated[Pool, Meta(description="Who answers them.")]
+    pool: Annotated[Pool, Meta(description="The pool whose members answer them.")]
     certificates: Annotated[
         Path | None,
         Meta(
             description="A PEM file with certificate and key, or a folder of them: every port but 80 then "
-            "speaks TLS. A renewed one is taken up within seconds."
+            "speaks TLS. A renewed one is loaded within seconds."
         ),
     ] = None
 

@@ -193,7 +193,7 @@ class Controls:
             raise self._refusal("verify", f"{copying[0]} is being copied to: ask again when that is done")
         lacking = [keeper.node for keeper in source.keepers.values() if not keeper.whole]
         if len(lacking) == len(source.keepers):
-            raise self._refusal("verify", f"there is no whole copy to compare with: {', '.join(lacking)}")
+            raise self._refusal("verify", f"there is no complete copy to compare with: {', '.join(lacking)}")
 
         compared = [node for node in source.keepers if node not in lacking]
         before = await self._array.state()
@@ -209,7 +209,9 @@ class Controls:
             if (
                 before is None or state.degraded > before.degraded
             ):  # md counts what it can't read as different
-                raise self._refusal("verify", "a copy didn't answer meanwhile; ask again when all are whole")
+                raise self._refusal(
+                    "verify", "a copy didn't answer meanwhile; ask again when all are complete"
+                )
             source.differ = self._what_differs(state.mismatch_bytes, compared)
             if source.differ:
                 raise self._refusal("verify", source.differ)
@@ -225,8 +227,8 @@ class Controls:
         fill = ", ".join(f"kage mirror full-resync {tag} {node}" for node in others)
         use = f"kage in-service {tag} --node {others[0]}"
         return (
-            f"about {about_bytes} bytes differ. The service reads the copy of {here}. If its data is sound: "
-            f"{fill}. If it is damaged, don't overwrite the other, but use it: {use}"
+            f"about {about_bytes} bytes differ. The service reads the copy of {here}. If its data is "
+            f"correct: {fill}. If it is damaged, don't overwrite the other, but use it: {use}"
         )
 
     async def _grow(self, _arguments: Arguments) -> str:
@@ -246,7 +248,7 @@ class Controls:
     async def _encrypt(self, _arguments: Arguments) -> str:
         """Asked of the targets first: the source follows them, and then holds to it."""
         if self._place.tls is False:
-            raise self._refusal("encrypt", "the configuration has `tls = false`: take that line away first")
+            raise self._refusal("encrypt", "the configuration has `tls = false`: remove that line first")
         await (self._target.encrypt() if self.source is None else self._encryption.demand())
         return f"{self._place.node} copies by TLS alone"
 
@@ -267,7 +269,7 @@ class Controls:
 
     def _require_source(self, verb: str) -> Source:
         if self.source is None:
-            raise self._refusal(verb, "the mirror isn't in service here: ask where it is")
+            raise self._refusal(verb, "the mirror isn't in service here: run this on the node where it is")
         return self.source
 
     def _refusal(self, verb: str, reason: str) -> KitError:

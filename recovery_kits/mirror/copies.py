@@ -70,7 +70,7 @@ class AgreedCopies:
                 await self._replicas.agree(wanted)
             except NotAgreed as refusal:
                 if self.why != str(refusal):
-                    self._log(f"can't say whose copies are whole: {refusal}")
+                    self._log(f"can't report which copies are complete: {refusal}")
                 self.why = str(refusal)
                 await asyncio.sleep(_AGAIN_S)
             else:

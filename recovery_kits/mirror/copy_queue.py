@@ -30,7 +30,7 @@ class CopyQueue:
         if first not in {None, node}:
             if not full:
                 self._urgent.add(node)
-            raise Queued(f"it waits until {first} has a whole copy")
+            raise Queued(f"it waits until {first} has a complete copy")
         self._urgent.discard(node)
         self._node, self._full = node, full
 

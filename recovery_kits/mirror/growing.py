@@ -28,7 +28,7 @@ class Growth:
     def require_whole(self) -> None:
         """Raise KitError unless every copy is whole."""
         if lacking := [keeper.node for keeper in self._source.keepers.values() if not keeper.whole]:
-            raise self._refusal(f"the copy of {' and '.join(lacking)} isn't whole: a mirror grows with all")
+            raise self._refusal(f"the copy of {' and '.join(lacking)} isn't complete: all must be, to grow")
 
     async def grow(self, tell: Tell) -> str:
         """What came of it; raises KitError, OSError and CommandFailed."""

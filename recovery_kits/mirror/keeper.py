@@ -174,7 +174,7 @@ class Keeper:
         elif self.member is Member.IN_SYNC and self.progress is not None:
             self.last, self.progress = self.progress.done(now), None
             self._copy_again.over()
-            self._hands.log(f"{self.node} has a whole copy again: {self.last.bytes} bytes copied")
+            self._hands.log(f"{self.node} has a complete copy again: {self.last.bytes} bytes copied")
 
     def _follow_queue(self) -> None:
         queue = self._hands.queue

@@ -158,7 +158,7 @@ class MirrorKit(Kit[MirrorParameters]):
         try:
             state = await self._array.state()
         except OSError as trouble:
-            return Check.unknown(f"the kernel doesn't tell: {trouble}")
+            return Check.unknown(f"the kernel doesn't answer: {trouble}")
         if state is None or not state.is_started:
             return Check.failed(f"{self._place.device} doesn't run")
         if state.is_read_only:
@@ -281,7 +281,7 @@ class MirrorKit(Kit[MirrorParameters]):
         behind = {node for node in self._place.peers if not await self._unsent.drained(node)}
         counted = set(self.tools.replicas.in_sync())
         if lacking := sorted(behind & counted):
-            self.tools.log(f"{', '.join(lacking)} didn't get what was written last: the copy doesn't count")
+            self.tools.log(f"{', '.join(lacking)} didn't get what was written last: the copy isn't in sync")
             await self.tools.replicas.agree(counted - behind)
         if behind:
             await self._unsent.everything(*behind)
@@ -296,7 +296,7 @@ class MirrorKit(Kit[MirrorParameters]):
         """Why this node's disk isn't a copy any more, or ""."""
         path, member = self._place.disk, state.member(self._place.disk_name)
         if member is None or member.faulty:
-            return f"{path} has failed, md goes on without it"
+            return f"{path} has failed, md continues without it"
         if member.bad_blocks:
             return f"{path} couldn't be written in places"
         source = self._controls.source
@@ -306,7 +306,7 @@ class MirrorKit(Kit[MirrorParameters]):
 
     def _disk_details(self) -> dict[str, Any]:
         if self._kept_by:
-            why = f"{self._kept_by}; end that, then: kage recover {self.tools.tag}"
+            why = f"{self._kept_by}; stop that, then: kage recover {self.tools.tag}"
             return {"state": "in use", "why": why}
         source = self._controls.source
         if source is not None:

@@ -61,7 +61,7 @@ class Lag:
         assert mine.bitmap  # else it were a full copy
         offset, chunk = mine.superblock.data_offset_bytes, mine.bitmap.header.chunk_bytes
         lacking = self._unsent.lacking(self._node, offset, chunk)
-        return FullCopy("nothing tells what was on its way to it") if lacking is None else what | lacking
+        return FullCopy("it is unknown what was on its way to it") if lacking is None else what | lacking
 
     def make_room(self) -> Path | None:
         """Where the relay of the next connection shall record what it hasn't sent; raises OSError."""

@@ -20,15 +20,15 @@ class MirrorParameters:
     disk: Annotated[
         Path,
         Meta(
-            description="The block device that holds this node's copy, whole: nothing else may use it. "
-            "Name it so that it is found again after a restart.",
+            description="The block device for this node's copy; nothing else may use any part of it. "
+            "Use a name that stays the same after a reboot.",
             examples=["/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_vol0123456789abcdef0"],
         ),
     ]
     name: Annotated[
         str | None,
         Meta(
-            description="The mirror is /dev/md/NAME on the active node; left out: the resource's tag.",
+            description="The mirror is /dev/md/NAME on the active node; by default the resource's tag.",
             pattern="^[A-Za-z0-9][A-Za-z0-9._-]{0,30}$",
             examples=["dir1"],
         ),
@@ -36,9 +36,9 @@ class MirrorParameters:
     mode: Annotated[
         Literal["sync", "async"],
         Meta(
-            description="sync: a write is answered when it is on the disk of every node that counts. async: "
-            "when it is on this node's; the others follow in the same order, and what a node that fails had "
-            "written last can be lost."
+            description="sync: a write is acknowledged when every copy that is in sync has it on disk. "
+            "async: when this node's disk has it; the others follow in the same order, and a failed node's "
+            "last writes can be lost."
         ),
     ] = "sync"
     lag_most_bytes: Annotated[
@@ -62,7 +62,7 @@ class MirrorParameters:
     port: Annotated[
         int,
         Meta(
-            description="The TCP port of this mirror's server (nbdkit), another for each mirror.",
+            description="The TCP port of this mirror's server (nbdkit); each mirror needs its own.",
             ge=1,
             le=65535,
         ),
@@ -71,7 +71,7 @@ class MirrorParameters:
         int,
         Meta(
             description="What one bit of the bitmap stands for, a power of two: the least that is copied "
-            "for a block that changed while a node was away. It counts when the mirror is created.",
+            "for a block that changed while a node was away. Used only when the mirror is created.",
             ge=_SMALLEST_CHUNK_KIB,
             le=_LARGEST_CHUNK_KIB,
         ),
@@ -79,25 +79,25 @@ class MirrorParameters:
     tls: Annotated[
         bool | None,
         Meta(
-            description="true: what is copied is encrypted. Both ends prove that they have the cluster's "
-            "key (TLS 1.3), and nothing else is needed for it. false: everything is, and any user of a node "
-            "can read and change the other nodes' copies. If not set: as true, but for mirrors that the "
-            "first release made, until `kage mirror encrypt`."
+            description="true: replication is encrypted (TLS 1.3), and both ends prove that they have the "
+            "cluster key; no certificates are needed. false: it is unencrypted, and any user of a node can "
+            "read and change the other nodes' copies. If not set: true, except for mirrors that the first "
+            "release made, until `kage mirror encrypt`."
         ),
     ] = None
     slow_target: Annotated[
         Literal["tell", "drop"],
         Meta(
             description="What is done about another node's copy that is slow by `slow_after`, and takes "
-            "twice as long as this node's disk. tell: an alarm, and writes go on waiting for it. drop: they "
-            "go on without it, and five minutes later it gets what it missed; until then it doesn't count."
+            "twice as long as this node's disk. tell: an alarm, and writes still wait for it. drop: they "
+            "continue without it; it isn't in sync until it gets what it missed, five minutes later."
         ),
     ] = "tell"
     slow_after_ms: Annotated[
         int,
         Meta(
-            description="From what time for an answer on a disk counts as slow, here or on another node, on "
-            "average of five seconds or more and at least six answers.",
+            description="A disk, here or on another node, is slow if its answers take this long, on "
+            "average over at least five seconds and six answers.",
             ge=10,
             le=60_000,
         ),

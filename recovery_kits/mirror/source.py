@@ -195,7 +195,7 @@ class Source:
             except OSError as trouble:
                 if trouble.errno not in {errno.ENOENT, errno.ENODEV} and not self._untold:
                     self._untold = True  # otherwise a leg goes at this moment
-                    self._tools.log(f"can't tell how the mirror is: {trouble}")
+                    self._tools.log(f"the mirror's state is unknown: {trouble}")
                 return
             self._untold = False
             if state is None or not state.is_started:

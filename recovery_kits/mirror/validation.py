@@ -85,7 +85,7 @@ async def _disk_findings(place: Place, look: Callable[[], Awaitable[FoundDisk]])
         return [Finding(f"{path} is in use: {', '.join(using)}", "name a disk that nothing else uses")]
     disk = await look()
     if disk.holds is DiskContent.UNREADABLE:
-        return [Finding(disk.why, "look after the disk")]
+        return [Finding(disk.why, "check the disk")]
     if disk.holds is DiskContent.FOREIGN:
         remedy = f"name another, or if that is of no use: kage mirror wipe {place.tag} {place.node}"
         return [Finding(disk.why, remedy)]

@@ -153,7 +153,7 @@ def test_status_begins_with_pools_and_workers_in_trouble_and_with_open_questions
     agent.pools_run = [[structs.replace(well, instances=well.instances[:3])], [ill]]
     assert kage("status") == 0
     calm = capsys.readouterr().out
-    question = "shop: starts on app-03: app-02 isn't heard. Shall it?"
+    question = "shop: starts on app-03: app-02 isn't heard. Do that?"
     agent.tasks_kept = [
         TaskView(number=4711, node="db-01", question=question),
         TaskView(number=4712, node="db-01", question="groupware has a line of its own", confirms="groupware"),

@@ -82,7 +82,7 @@ def test_copies_are_paused_after_a_question_and_resumed(node: Node, browser: Any
 
 
 def test_an_operator_starts_an_instance_and_answers_what_the_cluster_asks(node: Node, browser: Any) -> None:
-    question = "shop: starts on app-03: fewer than the least number run. Shall it?"
+    question = "shop: starts on app-03: fewer than the least number run. Do that?"
     node.agent.tasks_kept = [
         TaskView(number=4711, node="db-01", question=question, default=False, default_time=1_795_000_000.0)
     ]

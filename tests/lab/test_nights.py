@@ -247,7 +247,7 @@ def test_a_standbys_copy_is_not_mounted_by_hand_and_is_made_a_copy_again_where_i
             guest.run("pkill", "-KILL", "-f", program, check=False)
         guest.shell(by_hand)
         cluster.agents[other].start()
-        told = f"in use: mounted on {BY_HAND}; end that, then: kage recover {TAG}"
+        told = f"in use: mounted on {BY_HAND}; stop that, then: kage recover {TAG}"
         cluster.wait_until(
             lambda: told in "\n".join(remarks(cluster.mirror(other))), WITHIN_S, "it is told what is wrong"
         )
@@ -296,7 +296,7 @@ def fill_and_discard(cluster: Replicated) -> None:
             details = cluster.mirror(other).nodes[other].details
             assert details is not None
             assert details.job is not None
-            if "ask again when all are whole" in details.job.text:  # a starved guest was done without
+            if "ask again when all are complete" in details.job.text:  # a starved guest was done without
                 cluster.wait_whole(other)
                 ask(cluster, other, "verify")
                 return False

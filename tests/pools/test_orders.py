@@ -88,7 +88,7 @@ def test_one_rolling_change_at_a_time() -> None:
     assert said(Page(runs=(ONE, TWO)), "roll")[1] == "shop changes on app-01, then app-02"
     assert said(page, "roll")[0] is None
     assert said(page, "end-roll")[0] == Page(runs=(ONE, TWO))
-    assert said(Page(runs=(ONE,)), "end-roll") == (None, "no change goes through shop")
+    assert said(Page(runs=(ONE,)), "end-roll") == (None, "no rolling change runs in shop")
     running = replace(page, roll=replace(page.roll, now=ONE, step=Step.RUN))
     assert progress(running) == "run on app-01, 3 left"
     assert progress(running, [ONE]) == "app-01 isn't heard: waits for it at run, 3 left"

@@ -78,7 +78,7 @@ def test_an_operator_is_asked_about_a_supervised_pool_and_is_obeyed(tmp_path: Pa
 
         first = wait_asked(2)[0]
         node = first.question.split()[3].strip(":")
-        assert first.question == f"shop: starts on {node}: fewer than the least number run. Shall it?"
+        assert first.question == f"shop: starts on {node}: fewer than the least number run. Do that?"
         assert made.agents["b"].api.answer_task(first.number, accept=True).accepted
         assert not made.agents["a"].api.answer_task(first.number, accept=True).accepted, "it counts once"
         made.wait_up(node)

@@ -314,9 +314,9 @@ def test_people_are_told_what_a_configuration_waits_for_while_a_dead_worker_cant
         farm.apply("another")
         await asyncio.sleep(60)
         assert farm.taken_up == []
-        (text,) = farm.told("wait with it")
+        (text,) = farm.told("will apply it when")
         assert text == (
-            f"configuration another: {', '.join(others)} wait with it until shop is up on {w1}, or "
+            f"configuration another: {', '.join(others)} will apply it when shop is up on {w1}, or "
             f"{w1} isn't among its nodes any more"
         )
         farm.start(w1)

@@ -28,8 +28,8 @@ FILE = "pools.json"  # in the state directory
 DISK_S, ANSWER_S = 2.0, 2.0
 FOLLOWS_FOR_S = 6.0  # a node's word on whom it follows is believed so long
 
-CHANGED = "another node has changed the pools meanwhile: say it again"
-UNANSWERED = "too few nodes answered, and it may take effect all the same: kage pools shows what is in force"
+CHANGED = "another node has changed the pools meanwhile: repeat the command"
+UNANSWERED = "too few nodes answered, but it may still take effect: kage pools shows what is in force"
 
 _log = logging.getLogger(__name__)
 

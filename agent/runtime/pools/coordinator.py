@@ -144,7 +144,7 @@ class Coordinator:
         """An operator's word, carried to whoever plans."""
         planner = self._agreement.planner()
         if planner is None:
-            return Done(accepted=False, text="too few nodes are heard to agree upon that")
+            return Done(accepted=False, text="too few nodes are heard to agree on that")
         if planner == self._agent.me:
             return await self._do(order)
         try:
@@ -250,7 +250,7 @@ class Coordinator:
             pages = self._agreement.book.pools
             page = pages.get(thing.name, Page())
             if page.roll is not None or thing.node not in page.runs:
-                return f"a change goes through {thing.name}: this waits"
+                return f"a rolling change runs in {thing.name}: this waits"
             page = replace(page, roll=Roll(number=_now_ms(), left=(thing.node,), settle_ms=HEALTHY_MS))
             return await self._agreement.propose({**pages, thing.name: page})
 

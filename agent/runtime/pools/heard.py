@@ -159,7 +159,7 @@ class Heard:
             for node in page.runs
             if not self._is_up(pool, node)
         ]
-        return f"{', '.join(behind)} wait with it until {min(lacking, default='all are up')}"
+        return f"{', '.join(behind)} will apply it when {min(lacking, default='all are up')}"
 
     def _can_miss(self, node: NodeId, pool: HierarchyId, page: Page) -> bool:
         """Does the pool have all its other instances, if it has one there?"""

@@ -30,7 +30,7 @@ def ordered(spec: PoolSpec, page: Page, order: Order, at_ms: int, *, lost: Seque
         case "roll":
             return _roll(spec, page, order, at_ms)
         case "end-roll" if page.roll is None:
-            return None, f"no change goes through {spec.name}"
+            return None, f"no rolling change runs in {spec.name}"
         case "end-roll":
             text = f"the rolling change of {spec.name} is over; instances stay as they are"
             return replace(page, roll=None), text
@@ -43,7 +43,7 @@ def _start(spec: PoolSpec, page: Page, at_ms: int) -> _Answer:
         return None, f"{spec.name} is manual: say where, by --node"
     page = replace(page, stopped=False, denied=(), runs=runs, resumes_on=None)
     but = f", but not on {', '.join(page.not_on)}: an operator stopped it there" if page.not_on else ""
-    return page, f"{spec.name} runs where it fits{but}"
+    return page, f"{spec.name} runs on suitable nodes{but}"
 
 
 def _start_on(spec: PoolSpec, page: Page, node: NodeId, lost: Sequence[NodeId]) -> _Answer:
@@ -86,7 +86,7 @@ def _mode(spec: PoolSpec, page: Page, order: Order, at_ms: int) -> _Answer:
 
 def _roll(spec: PoolSpec, page: Page, order: Order, at_ms: int) -> _Answer:
     if page.is_rolling:
-        return None, f"a change goes through {spec.name} already: kage pools shows how far it is"
+        return None, f"a rolling change runs in {spec.name} already: kage pools shows how far it is"
     if not page.runs:
         return None, f"{spec.name} has no instance"
     try:

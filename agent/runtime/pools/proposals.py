@@ -92,4 +92,4 @@ class Proposals:
 
 
 def _question(change: Change) -> str:
-    return f"{change.pool}: {told(change)} Shall it?"
+    return f"{change.pool}: {told(change)} Do that?"

@@ -103,7 +103,7 @@ class WorkerDuty:
         try:
             return msgspec.json.decode(await self._ask(ORDER, msgspec.json.encode(order)), type=Done)
         except (Silent, *UNREADABLE) as why:
-            return Done(accepted=False, text=f"nobody who plans can be told: {why}")
+            return Done(accepted=False, text=f"no planning node is reached: {why}")
 
     async def _ask(self, topic: str, body: bytes) -> bytes:
         """What whoever plans answers; raises Silent."""

@@ -69,7 +69,7 @@ async def _read_bitmap(read: Read, superblock: Superblock) -> Bitmap | str:
     if isinstance(newer, str):
         return newer
     if newer.chunks != header.chunks:
-        return "the bitmap was made anew while it was read"
+        return "the bitmap was recreated while it was read"
     bits = bytes(content[HEADER_BYTES:end])
     return Bitmap(newer, await asyncio.to_thread(Chunks.from_bits, bits, newer.chunks))
 

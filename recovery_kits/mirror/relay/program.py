@@ -36,7 +36,7 @@ def relay(sock: socket.socket, name: str) -> str:
     """Until either side has ended; why, or "" when that was no failure."""
     line = _told(sock)
     if not line.endswith(b"\n"):
-        return "it was told nothing"
+        return "it got no settings"
     order = RelayOrder.of(line)
     try:
         target, found = asyncio.run(dial(order))

@@ -78,7 +78,7 @@ async def _refused() -> None:
         await until(lambda: len(voters.asked) > 1)
         voters.refusals = 0
         await until(lambda: copies.counted("b") is Usable.NO)
-    assert said == ["can't say whose copies are whole: this node doesn't own app"]
+    assert said == ["can't report which copies are complete: this node doesn't own app"]
     assert copies.why == ""
 
 

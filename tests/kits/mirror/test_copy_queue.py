@@ -11,7 +11,7 @@ def test_one_leg_is_copied_to_at_a_time() -> None:
     queue = CopyQueue()
     queue.take("db-02", full=False)
     queue.take("db-02", full=False)
-    with pytest.raises(Queued, match="it waits until db-02 has a whole copy"):
+    with pytest.raises(Queued, match="it waits until db-02 has a complete copy"):
         queue.take("db-03", full=False)
     assert not queue.gives_way("db-02")  # it is done soon
     queue.leave("db-02")
@@ -34,7 +34,7 @@ def test_a_full_copy_gives_way_and_comes_after() -> None:
         queue.take("db-03", full=False)
     assert queue.gives_way("db-02")
     queue.leave("db-02")
-    with pytest.raises(Queued, match="it waits until db-03 has a whole copy"):
+    with pytest.raises(Queued, match="it waits until db-03 has a complete copy"):
         queue.take("db-02", full=True)
     queue.take("db-03", full=False)
     queue.leave("db-03")

@@ -90,7 +90,7 @@ async def test_disks_that_are_no_larger_are_told(monkeypatch: pytest.MonkeyPatch
 @on_loop
 async def test_nothing_grows_while_a_copy_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(monkeypatch, FakeKeeper("db-02"), FakeKeeper("db-03", whole=False))
-    with pytest.raises(KitError, match="the copy of db-03 isn't whole"):
+    with pytest.raises(KitError, match="the copy of db-03 isn't complete"):
         world.growth.require_whole()
     world = World(monkeypatch, FakeKeeper("db-02"), FakeKeeper("db-03", returns=False))
     with pytest.raises(KitError, match="db-03 wasn't taken back within"):

@@ -239,14 +239,14 @@ async def test_a_full_copy_is_broken_off_for_a_leg_that_lacks_little(world: Worl
     async with telling(world.copies):
         await world.live(5)
         assert world.keeper.details()["state"] == "copying"
-        with pytest.raises(Queued, match="until db-02 has a whole copy"):
+        with pytest.raises(Queued, match="until db-02 has a complete copy"):
             world.queue.take("db-03", full=False)
         await world.live(5)
         assert world.done == ["connect", "add nbd0", "fail nbd0", "disconnect", "remove nbd0"]
         world.queue.take("db-03", full=False)
         await world.live(60)
         assert world.keeper.details()["state"] == "queued"
-        assert world.keeper.details()["why"] == "it waits until db-03 has a whole copy"
+        assert world.keeper.details()["why"] == "it waits until db-03 has a complete copy"
         assert len(world.done) == 5
         world.queue.leave("db-03")
         await world.live(2)

@@ -293,7 +293,7 @@ async def test_who_keeps_a_mirror_from_being_stopped_is_told_until_that_has_ende
     world.running, world.users = RUNNING, ["mounted on /run/by-hand"]
     with pytest.raises(KitError, match="in use"):
         await world.kit.remove()
-    told = "/dev/md/m is in use: mounted on /run/by-hand; end that, then: kage recover m"
+    told = "/dev/md/m is in use: mounted on /run/by-hand; stop that, then: kage recover m"
     assert world.kit._disk_details()["why"] == told
     world.users = []
     await world.kit.remove()

@@ -116,7 +116,7 @@ def test_a_bitmap_that_is_written_while_it_is_read_is_told_as_it_is_now() -> Non
 def test_a_bitmap_that_is_made_anew_while_it_is_read_is_none() -> None:
     leg = asyncio.run(read_leg(Written(DiskLeg(), DiskLeg(chunk=131072))))
     assert isinstance(leg, Leg)
-    assert (leg.bitmap, leg.why) == (None, "the bitmap was made anew while it was read")
+    assert (leg.bitmap, leg.why) == (None, "the bitmap was recreated while it was read")
 
 
 @pytest.mark.parametrize(

@@ -163,7 +163,7 @@ async def test_the_source_is_asked_about_its_targets(world: World, verb: str) ->
 
 @pytest.mark.parametrize(
     ("verb", "why"),
-    [("verify", "db-02 is being copied to: ask again"), ("grow", "the copy of db-02 isn't whole")],
+    [("verify", "db-02 is being copied to: ask again"), ("grow", "the copy of db-02 isn't complete")],
 )
 @on_loop
 async def test_what_needs_whole_copies_waits_for_them(world: World, verb: str, why: str) -> None:
@@ -222,7 +222,7 @@ async def test_copies_that_differ_are_an_alarm_until_one_is_made_anew(
 ) -> None:
     said = await compared(world, monkeypatch, mismatch_bytes=65_536)
     assert said == (
-        "about 65536 bytes differ. The service reads the copy of db-01. If its data is sound: kage mirror "
+        "about 65536 bytes differ. The service reads the copy of db-01. If its data is correct: kage mirror "
         "full-resync m db-02. If it is damaged, don't overwrite the other, but use it: kage in-service m "
         "--node db-02"
     )

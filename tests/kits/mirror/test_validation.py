@@ -95,7 +95,7 @@ async def test_an_nbdkit_that_is_too_old_is_told(place: Place, run: Table) -> No
     ("disk", "remedy"),
     [
         (FoundDisk(DiskContent.FOREIGN, "/dev/vda holds ext4"), "kage mirror wipe mirror-dir1 db-01"),
-        (FoundDisk(DiskContent.UNREADABLE, "/dev/vda can't be read"), "look after the disk"),
+        (FoundDisk(DiskContent.UNREADABLE, "/dev/vda can't be read"), "check the disk"),
     ],
 )
 @on_loop
