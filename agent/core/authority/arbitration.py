@@ -65,11 +65,6 @@ class Arbitration:
         return self._life.record
 
     @property
-    def was_read(self) -> bool:
-        """Is it known what is there?"""
-        return self._life.read
-
-    @property
     def trouble(self) -> str:
         """Why it doesn't answer; empty if it does."""
         return self._life.trouble
