@@ -110,6 +110,7 @@ class Kit(ABC, Generic[P]):
     aws_services: ClassVar[tuple[Service, ...]] = ()  # the agent loads their clients before it is urgent
     reasserts: ClassVar[bool] = False  # True: a former owner's late call may undo it; see `reassert`
     replicated: ClassVar[bool] = False  # True: each node has a copy of its data; see `Replicas`
+    is_application: ClassVar[bool] = True  # False: a mount or the like, which alone is no instance of a pool
     by_limits: ClassVar[bool] = False  # True: it plans by `tools.limits`, and is made anew when they change
     brings: ClassVar[tuple[Part, ...]] = EVERY_PART  # what is on a node only while this is in service
     looks_at: ClassVar[tuple[Part, ...]] = EVERY_PART  # what `validate` can't judge before it is there

@@ -79,7 +79,6 @@ class InstancesTable:
 
 
 KEYS = (*parameters_of(InstancesTable), "resource")
-_NO_APPLICATIONS = ("filesystem", "ip", "lb-health", "link", "lvm")  # kits of what an application needs
 _FOR_BALANCERS = tuple(key for key in parameters_of(PoolTable) if key not in {*KEYS, "members", "members_by"})
 
 
@@ -100,13 +99,13 @@ class PoolDraft:
         given = self.settings
         assert given is not None, self.instance.name
         nodes = tuple(NodeId(node) for node in given.nodes)
-        resources = in_order(self.instance)
+        resources, drafts = in_order(self.instance), self.instance.resources
         return PoolSpec(
             hierarchy=Hierarchy(
                 name=HierarchyId(self.instance.name),
                 resources=resources,
                 nodes=nodes,
-                applications=tuple(each.tag for each in resources if each.kit not in _NO_APPLICATIONS),
+                applications=tuple(each.tag for each in resources if drafts[each.tag].is_application),
             ),
             least=given.least,
             most=given.most or len(nodes),

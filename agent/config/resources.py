@@ -32,6 +32,7 @@ class ConfigurableKit(Protocol):
     default_check_interval_ms: ClassVar[int]
     reasserts: ClassVar[bool]
     replicated: ClassVar[bool]
+    is_application: ClassVar[bool]
 
     @classmethod
     def can_check(cls, parameters: Any) -> bool:
@@ -80,6 +81,7 @@ class ResourceDraft:
     can_recover: bool
     reasserts: bool
     replicated: bool
+    is_application: bool
     may_lose: str
     touches: Mapping[NodeId, tuple[Thing, ...]]
     answers_on: tuple[Address, ...]  # on any of its nodes
@@ -162,6 +164,7 @@ def read_resource(
         can_recover=kit is not None and all(map(kit.can_recover, parameters.values())),
         reasserts=kit is not None and kit.reasserts,
         replicated=kit is not None and kit.replicated,
+        is_application=kit is not None and kit.is_application,
         may_lose=" or ".join(dict.fromkeys(map(kit.may_lose, parameters.values()))) if kit else "",
         touches={node: tuple(kit.touches(each)) for node, each in parameters.items()} if kit else {},
         answers_on=_of_all(kit.answers_on, parameters) if kit else (),

@@ -77,6 +77,7 @@ class FilesystemKit(Kit[FilesystemParameters]):
     brings, looks_at = ("files",), ()  # each finding says what it is of
     summary = "a filesystem that is mounted on the active node only"
     Parameters = FilesystemParameters
+    is_application = False
 
     def __init__(self, parameters: FilesystemParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)

@@ -77,6 +77,7 @@ class IpKit(Kit[IpParameters]):
     brings, looks_at = (), ("network devices",)
     summary = "a virtual IPv4 or IPv6 address on a network device"
     Parameters = IpParameters
+    is_application = False
 
     def __init__(self, parameters: IpParameters, tools: Tools, *, links: Links | None = None) -> None:
         super().__init__(parameters, tools)

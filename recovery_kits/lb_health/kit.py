@@ -65,6 +65,7 @@ class LbHealthKit(Kit[LbHealthParameters]):
     brings, looks_at = (), ("network devices",)
     summary = "an answer to a load balancer's health check where the hierarchy is in service"
     Parameters: ClassVar[type[Any]] = LbHealthParameters
+    is_application = False
 
     def __init__(self, parameters: LbHealthParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)

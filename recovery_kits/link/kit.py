@@ -48,6 +48,7 @@ class LinkKit(Kit[LinkParameters]):
     brings, looks_at = (), ()
     summary = "moves a hierarchy to a node that reaches more of what it needs"
     Parameters = LinkParameters
+    is_application = False
 
     def __init__(self, parameters: LinkParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)

@@ -47,6 +47,7 @@ class LvmKit(Kit[LvmParameters]):
     brings, looks_at = ("disks",), ("disks",)
     summary = "an LVM volume group: several disks as one"
     Parameters = LvmParameters
+    is_application = False
 
     @classmethod
     def touches(cls, parameters: LvmParameters) -> tuple[Thing, ...]:

@@ -27,6 +27,7 @@ class AddressKit:
     default_check_interval_ms: ClassVar[int] = 10_000
     reasserts: ClassVar[bool] = True
     replicated: ClassVar[bool] = False
+    is_application: ClassVar[bool] = True
     Parameters: ClassVar[type[Any]] = AddressParameters
 
     @classmethod
@@ -81,6 +82,7 @@ class ScriptKit:
     default_check_interval_ms: ClassVar[int] = 30_000
     reasserts: ClassVar[bool] = False
     replicated: ClassVar[bool] = False
+    is_application: ClassVar[bool] = True
     Parameters: ClassVar[type[Any]] = ScriptParameters
 
     @classmethod

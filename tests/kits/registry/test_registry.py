@@ -98,3 +98,8 @@ def test_a_third_party_adds_a_kit_but_replaces_none(
     assert found["ip"] is IpKit
     assert "extra" in list(found)
     assert "kit ip of theirs:IpKit is left out" in caplog.text
+
+
+def test_mounts_addresses_and_probes_are_no_applications() -> None:
+    others = [kind for kind in registry.BUILT_IN if not kits()[kind].is_application]
+    assert others == ["filesystem", "ip", "lb-health", "link", "lvm"]
