@@ -5,6 +5,9 @@ A package adds a kit by an entry point of the group `kagemusha.recovery_kits`, n
     [project.entry-points."kagemusha.recovery_kits"]
     oracle = "our_kits.oracle:OracleKit"
 
+A built-in kit is a folder here with an `example.toml`: `elastic_ip` has the class `ElasticIpKit`, of the kind
+`elastic-ip`.
+
 A kit is imported when it is first asked for, so an agent pays only for those it uses. One that can't be
 used is as if it weren't there; the journal and `broken()` say why.
 """
@@ -15,35 +18,16 @@ import functools
 import logging
 from collections.abc import Iterator, Mapping
 from importlib.metadata import EntryPoint, entry_points
+from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
 from recovery_kits.contract import Kit
 
 GROUP = "kagemusha.recovery_kits"
-BUILT_IN = {  # the same as in pyproject.toml: a source tree works without being installed
-    "container": "recovery_kits.container:ContainerKit",
-    "ebs": "recovery_kits.ebs:EbsKit",
-    "elastic-ip": "recovery_kits.elastic_ip:ElasticIpKit",
-    "eni": "recovery_kits.eni:EniKit",
-    "filesystem": "recovery_kits.filesystem:FilesystemKit",
-    "generic": "recovery_kits.generic:GenericKit",
-    "haproxy": "recovery_kits.haproxy:HaproxyKit",
-    "ip": "recovery_kits.ip:IpKit",
-    "lb-health": "recovery_kits.lb_health:LbHealthKit",
-    "link": "recovery_kits.link:LinkKit",
-    "lvm": "recovery_kits.lvm:LvmKit",
-    "mariadb": "recovery_kits.mariadb:MariadbKit",
-    "mirror": "recovery_kits.mirror:MirrorKit",
-    "nfs": "recovery_kits.nfs:NfsKit",
-    "ocf": "recovery_kits.ocf:OcfKit",
-    "postgresql": "recovery_kits.postgresql:PostgresqlKit",
-    "private-ip": "recovery_kits.private_ip:PrivateIpKit",
-    "route": "recovery_kits.route:RouteKit",
-    "route53": "recovery_kits.route53:Route53Kit",
-    "systemd": "recovery_kits.systemd:SystemdKit",
-    "target-group": "recovery_kits.target_group:TargetGroupKit",
-    "transit-gateway-route": "recovery_kits.transit_gateway_route:TransitGatewayRouteKit",
+BUILT_IN = {  # by their folders, so that a source tree works without being installed
+    name.replace("_", "-"): f"recovery_kits.{name}:{name.title().replace('_', '')}Kit"
+    for name in sorted(each.parent.name for each in Path(__file__).parent.glob("*/example.toml"))
 }
 
 _journal = logging.getLogger(__name__)

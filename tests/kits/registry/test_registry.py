@@ -37,15 +37,12 @@ def test_the_built_in_kits_are_those_of_pyproject_and_of_their_page() -> None:
     assert sorted(listed) == sorted(registry.BUILT_IN)
 
 
-@pytest.mark.parametrize("kind", ["filesystem", "generic", "ip", "mariadb", "ocf", "postgresql", "systemd"])
-def test_each_local_kit_loads_and_has_its_page_and_example(kind: str) -> None:
+@pytest.mark.parametrize("kind", registry.BUILT_IN)
+def test_each_kit_loads_and_has_its_page(kind: str) -> None:
     kit = kits()[kind]
     assert kit.kind == kind
-    folder = ROOT / "recovery_kits" / kind
-    assert f"# {kind}" in (folder / "README.md").read_text()
-    example = tomllib.loads((folder / "example.toml").read_text())
-    (resource,) = example["hierarchy"]["app"]["resource"].values()
-    assert resource["kit"] == kind
+    page = ROOT / "recovery_kits" / kind.replace("-", "_") / "README.md"
+    assert page.read_text().startswith(f"# {kind}: ")
 
 
 @pytest.mark.parametrize("kind", registry.BUILT_IN)
