@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -37,6 +38,14 @@ def test_every_language_has_every_text_with_the_same_values(language: str) -> No
 @pytest.mark.parametrize("language", LANGUAGES)
 def test_every_kind_of_notice_is_explained(language: str) -> None:
     assert set(texts(language).notice) == {kind.value for kind in Kind}
+
+
+def test_every_text_that_a_page_of_the_console_names_is_there() -> None:
+    """Without it the screen isn't drawn, and a browser's test sees only the rows that its reports have."""
+    scripts = (Path(__file__).parents[1] / "agent/console/static").glob("*.js")
+    named = {id_ for each in scripts for id_ in re.findall(r'\bt\("([^"]+)"[,)]', each.read_text())}
+    assert "nodes" in named
+    assert named - texts().page.keys() == set()
 
 
 def test_several_things_are_listed_as_people_list_them() -> None:

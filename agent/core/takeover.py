@@ -26,7 +26,7 @@ from agent.core.state import Candidacy
 from agent.core.wait import Wait
 
 # Told to people and peers: the others are no wait of this node's, but how things should be.
-_WAITS = (
+WAITS = (
     *(Reason.MAINTENANCE, Reason.ISOLATED, Reason.CONFIRMING, Reason.FENCING),
     *(Reason.VOTES, Reason.UNREACHED, Reason.ARBITER_BOUND, Reason.PROMISED),
 )
@@ -66,7 +66,7 @@ def go_on(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     reason, wait, free_since = look(parts, name, at)
     candidacy = machine.life.candidacy
     candidacy.free_since = free_since
-    waits_for = wait.reason if wait is not None and wait.reason in _WAITS else None
+    waits_for = wait.reason if wait is not None and wait.reason in WAITS else None
     is_news = waits_for is Reason.MAINTENANCE is not candidacy.waits_for
     if is_news and not maintenance.stops(parts.state, name):
         effects.append(maintenance.leaves(name, owner, at))

@@ -9,10 +9,12 @@ import pytest
 from msgspec import structs
 
 from agent.api.reports import Saying, Verdict
-from agent.api.verdict import judge, judged, sentence
+from agent.api.verdict import LACKS, judge, judged, sentence
+from agent.core.enums import Reason
+from agent.core.takeover import WAITS
 from agent.words import LANGUAGES, texts
 from tests.api.example_reports import status
-from tests.api.verdict_cases import CASES
+from tests.api.verdict_cases import CASES, waits
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -50,6 +52,22 @@ def test_every_text_is_used_and_has_its_values_in_each_language() -> None:
             assert {each.id for each in sayings} == set(known), (language, part)
             for each in sayings:
                 assert set(re.findall(r"{(\w+)}", known[each.id])) <= set(each.values), (language, each)
+
+
+NO_WAITS = {  # why a node takes a hierarchy, is taking it, or rightly leaves it to another
+    *(Reason.ASKED, Reason.OWNER_LOST, Reason.HANDED_OVER, Reason.RELEASED, Reason.LAST_OWNER),
+    *(Reason.FIRST_START, Reason.CAMPAIGNING, Reason.HELD, Reason.OWNER_RUNS_IT, Reason.OWNER_LEFT),
+    *(Reason.NOT_FIT, Reason.WAITING, Reason.NOT_FIRST),
+}
+
+
+@pytest.mark.parametrize("reason", [each for each in Reason if each not in NO_WAITS], ids=lambda r: r.word)
+def test_whatever_a_node_waits_for_is_reported_with_an_answer_of_its_own(reason: Reason) -> None:
+    assert reason in WAITS, "add it to takeover.WAITS, or to NO_WAITS here"
+    name = reason.name.lower()
+    report = waits("votes", lack=name) if name in LACKS else waits(name)
+    is_explained = judge(report, report.hierarchies[0]).id != "waiting"
+    assert is_explained or reason is Reason.PROMISED, "give it a case in verdict._waiting"  # over in a moment
 
 
 PAGE = Path(__file__).parents[2] / "docs/failures.md"
