@@ -81,3 +81,6 @@ def test_the_kit_of_the_page_is_made_keeps_its_contract_and_runs_action_by_actio
     for _ in range(2):
         assert attempt("remove") == (0, "remove: ok\n")
     assert not (tmp_path / "current").is_symlink()
+    (tmp_path / "current").write_text("somebody's")
+    assert attempt("restore")[0] == 1
+    assert (tmp_path / "current").read_text() == "somebody's"
