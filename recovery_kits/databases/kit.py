@@ -196,9 +196,10 @@ class DatabaseKit(Kit[DatabaseParameters], Generic[Installed]):
     async def relies_on(self) -> list[Same]:
         """Its programs, its user, and configuration that doesn't come along with the data."""
         try:
-            return await asyncio.to_thread(lambda: self._find().needs())
+            needed = await asyncio.to_thread(lambda: self._find().needs())
         except (Missing, OSError) as problem:
             raise self.error("relies-on", str(problem)) from problem
+        return [each for each in needed if not Path(each.name).is_relative_to(self.parameters.data)]
 
     def _enabled_units(self) -> list[Finding]:
         """Notes, for a unit may be that of another server beside this one."""

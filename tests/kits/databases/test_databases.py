@@ -113,6 +113,11 @@ def test_a_standby_is_compared_by_its_program_its_user_and_its_configuration(dat
     assert {Same("user", database.user), Same("file", str(config))} < set(needed)
 
 
+def test_a_standby_needs_no_configuration_that_comes_with_the_data(database: Database) -> None:
+    assert (database.data / database.config).exists()
+    assert [each for each in asyncio.run(database.kit().relies_on()) if each.kind == "file"] == []
+
+
 def test_programs_that_are_not_where_the_file_says_are_found_missing(database: Database) -> None:
     (found,) = asyncio.run(database.kit(programs=database.folder).validate())
     assert found.problem.endswith(f"in {database.folder}")
