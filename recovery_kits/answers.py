@@ -46,7 +46,9 @@ class CommandFailed(Exception):
     """A command ended with a code other than 0. `output` is the tail of what it printed."""
 
     def __init__(self, argv: Sequence[str], code: int, output: str) -> None:
-        super().__init__(f"{argv[0]} exited with {code}: {output.strip() or '(no output)'}")
+        as_another_user = argv[0] == "setpriv" and "--" in argv[:-1]
+        program = argv[argv.index("--") + 1] if as_another_user else argv[0]
+        super().__init__(f"{program} exited with {code}: {output.strip() or '(no output)'}")
         self.argv, self.code, self.output = tuple(argv), code, output
 
 

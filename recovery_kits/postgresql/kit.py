@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import time
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,6 +22,7 @@ from recovery_kits.postgresql.validation import findings
 from recovery_kits.processes import Process
 
 IMMEDIATE_S = 5.0  # for a server to end without a checkpoint
+LOCKING_S = 1.0  # for a server that has just made its socket's lock to write into it
 TITLE = "postgres: "
 # Debian has it below /run. Without it a server starts all the same, counts nothing, and so vacuums nothing.
 _WITH_STATISTICS_FOLDER = ("12", "13", "14")
@@ -103,11 +106,17 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation]):
 
 
 def _make_ready(sockets: Path, data: Path, user: str) -> None:
-    """Make the folder of its socket, and take away the lock of a server on this data that was killed."""
+    """Make the folder of its socket, and take away the lock of a server on this data that was killed.
+
+    One that was killed while it made the lock has left it empty, and no server starts beside that.
+    """
     make_folder(sockets, user)
     for lock in sockets.glob(".s.PGSQL.*.lock"):
-        if lock.read_text().splitlines()[1:2] == [str(data)]:
-            lock.unlink()
+        with suppress(FileNotFoundError):  # another server's, which has ended meanwhile
+            if not lock.stat().st_size:
+                time.sleep(LOCKING_S)
+            if not (lines := lock.read_text().splitlines()) or lines[1:2] == [str(data)]:
+                lock.unlink()
 
 
 def _recovers(process: Process) -> bool:

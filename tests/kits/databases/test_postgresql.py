@@ -105,6 +105,23 @@ def test_validate_finds_what_would_lose_data_and_what_starts_it_twice(postgresql
     ]
 
 
+def test_a_lock_of_its_socket_that_a_crash_left_empty_does_not_keep_it_from_starting(
+    postgresql: Postgresql,
+) -> None:
+    postgresql.restore()
+    (lock,) = (postgresql.folder / "run").glob(".s.PGSQL.*.lock")
+    postgresql.crash()
+    lock.write_text("")
+    postgresql.restore()
+    assert postgresql.query("SELECT 1") == "1"
+
+
+def test_a_slip_in_its_configuration_is_told_as_the_servers_own_complaint(postgresql: Postgresql) -> None:
+    postgresql.configure("shared_bufers = 1GB")
+    with pytest.raises(KitError, match=r'/postgres exited with 1: .*"shared_bufers"'):
+        postgresql.restore()
+
+
 def test_what_follows_another_server_is_not_started(postgresql: Postgresql) -> None:
     (postgresql.data / "standby.signal").touch()
     with pytest.raises(KitError, match=r"delete standby.signal"):
