@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import re
 import sys
 import time
 from argparse import Namespace
@@ -17,6 +18,9 @@ from agent.cli import exits
 from agent.cli.output import ProgressLine, complain, print_json, say, tell_answer
 from agent.text import plain
 
+# What `show` writes above the text. It is in the text itself once somebody has edited and applied that.
+_HEADING = re.compile(r"\A(?:# .*, digest [0-9a-f]+, loaded .*\n(?:# note: .*\n)*)+")
+
 
 def show(options: Namespace) -> int:
     """The configuration in force; as text it is TOML, with what is known of it in comments above."""
@@ -26,9 +30,8 @@ def show(options: Namespace) -> int:
         return exits.OK
     loaded = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(report.loaded_time))
     notes = "".join(f"# note: {note}\n" for note in report.notes)
-    sys.stdout.write(
-        plain(f"# {report.source}, digest {report.digest}, loaded {loaded}\n{notes}{report.text}")
-    )
+    text = _HEADING.sub("", report.text)
+    sys.stdout.write(plain(f"# {report.source}, digest {report.digest}, loaded {loaded}\n{notes}{text}"))
     return exits.OK
 
 

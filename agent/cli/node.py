@@ -47,7 +47,9 @@ def _change(options: Namespace, change: Change, *, is_new: bool = False) -> int:
     client = AgentClient(options.socket)
     node, text, addresses = options.node, client.config().text, dict(getattr(options, "addresses", ()))
     if (node in {each.name for each in client.status().nodes}) is is_new:
-        complain(f"the cluster has {'a' if is_new else 'no'} node {node}", "kage nodes shows them")
+        other = f"for other addresses, or another machine: kage node replace {node} PATH=ADDRESS"
+        hint = other if is_new else "kage nodes shows them"
+        complain(f"the cluster has {'a' if is_new else 'no'} node {node}", hint)
         return exits.REFUSED
     paths = list(tomllib.loads(text)["comm_path"])
     if unknown := [name for name in addresses if name not in paths]:

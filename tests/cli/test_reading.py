@@ -133,6 +133,17 @@ def test_the_configuration_is_shown_as_toml(
     )
 
 
+def test_what_was_shown_and_applied_is_shown_without_its_former_heading(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kage("config", "show")
+    shown = capsys.readouterr().out
+    config = replace(agent.config(), text=shown.replace("0123456789ab", "ba9876543210"))
+    monkeypatch.setattr(agent, "config", lambda: config)
+    kage("config", "show")
+    assert capsys.readouterr().out == shown
+
+
 def test_a_dry_run_reloads_nothing(agent: FakeAgent, kage: Kage) -> None:
     assert kage("config", "reload", "--dry-run") == 0
     assert agent.reloads == ["dry run"]
@@ -263,6 +274,7 @@ def test_nodes_come_go_and_are_replaced_with_addresses_on_the_comm_paths_that_th
     said = capsys.readouterr().err
     assert "there is no comm path eni-7" in said
     assert "the cluster has a node db-02" in said
+    assert "kage node replace db-02" in said
     assert "the cluster has no node db-07" in said
 
 
