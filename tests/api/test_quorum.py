@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from agent.api.facade import Facade
-from agent.api.quorum import authority_view, missing_votes, wait_view
+from agent.api.quorum import OUTDATED, authority_view, missing_votes, wait_view
 from agent.api.reports import ArbiterView, AuthorityView, VoteView, WaitView
 from agent.arbiters.marks import ClusterMark, Namesake, mark_of
 from agent.core.authority.seat import ARBITER
@@ -17,7 +17,7 @@ from agent.core.effects import Durable, Kind, Notice, Severity
 from agent.core.enums import Fencing, Quorum
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import ArbiterRecord, Confirm, Register
-from agent.core.model import Confirmation
+from agent.core.model import Confirmation, VoterList
 from agent.core.node import Node
 from agent.runtime.agent import Agent
 from agent.runtime.clock import boottime_ms
@@ -186,6 +186,17 @@ def test_an_arbiter_in_trouble_is_told_with_since_when(agent: Agent) -> None:
     found = facade.status()
     assert found.arbiter == ArbiterView(kind="dynamodb", trouble="AccessDenied", since_time=newest)
     assert any(each.startswith("the arbiter is unavailable (since ") for each in found.warnings)
+
+
+def test_an_arbiter_that_knows_newer_voters_is_not_counted_among_the_available_votes(agent: Agent) -> None:
+    """As on a node that was removed, or whose configuration is from an old backup."""
+    assert agent.node is not None
+    newer = VoterList(number=2, mark="0123456789ab")
+    record = ArbiterRecord(register=Register(hierarchy=NAME), term=4, candidate=ME, voter_list=newer)
+    agent.node.state.quorum.seats[NAME].arbiter.record = record
+    warnings = Facade(agent, Reloader(agent)).status().warnings
+    assert f"the arbiter is unavailable: {OUTDATED}" in warnings
+    assert any(each.startswith("1 of 3 votes are available (missing: the arbiter, b)") for each in warnings)
 
 
 def test_the_arbiters_vote_is_told_like_a_nodes(agent: Agent) -> None:
