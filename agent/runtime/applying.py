@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Mapping
 from typing import Literal, NamedTuple
 
@@ -141,7 +141,7 @@ class Applying:
             return Reloaded(accepted=False, text=str(error))
         finally:
             self._busy = "", 0.0
-        away = (each for each in self._agent.config.cluster.nodes if each not in {me, *heard})
+        away = (each for each in self._staying() if each not in {me, *heard})
         later = "".join(f"\n{each}: {self._later(each)}" for each in away)
         accepted = all(each.accepted for each in taken.values())
         title = f"version {number}\n" if number else ""
@@ -188,6 +188,12 @@ class Applying:
         return (
             f"too few nodes are heard here (missing: {missing}): others may have a majority without this one"
         )
+
+    def _staying(self) -> list[NodeId]:
+        """The nodes, but for those whose machine is about to be removed or replaced."""
+        now, then = self._agent.config, self._reloader.renewal.next or self._agent.config
+        gone = Counter(then.cluster.replaced) - Counter(now.cluster.replaced)
+        return [each for each in now.cluster.nodes if each not in gone]
 
     def _later(self, away: NodeId) -> str:
         """What becomes of a node that isn't there."""

@@ -63,7 +63,11 @@ class Renewal:
             again = "try again when `kage nodes` shows it for all nodes"
             text = f"this agent restarts with configuration {self.next.digest} first: {again}"
             return Reloaded(accepted=False, text=text)
-        by_hand = f"{needs}\nbefore that, write the new configuration into {self._agent.config.source}"
+        now = self._agent.config
+        write = f"write the new configuration into {now.source}"
+        by_hand = f"{needs}\nbefore that, {write}"
+        if needs.config.cluster.voters_mark != now.cluster.voters_mark:  # whatever else it changes
+            by_hand = f"take every hierarchy out of service, {write} on each node, then restart all agents"
         return Reloaded(accepted=False, text=f"{why}\nor by hand: {by_hand}")
 
     def _why_not(self, config: Config) -> str:

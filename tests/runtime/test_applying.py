@@ -6,6 +6,7 @@ import asyncio
 import re
 from pathlib import Path
 
+from agent.config.edit import with_machine, with_node
 from agent.config.load import digest_of
 from agent.runtime.applying import CHECK_S, TOPIC, Applying
 from agent.runtime.differences import LASTS_S
@@ -14,7 +15,7 @@ from agent.runtime.reload import Reloader
 from agent.runtime.renewal import RESTARTS
 from agent.runtime.starting import begin_with
 from tests.runtime.inside import ME, NAME, PEER, make_agent, running, told
-from tests.runtime.members import DEAD_AFTER, WEB, both, text
+from tests.runtime.members import DEAD_AFTER, WEB, both, member, text
 from tests.runtime.waiting import on_loop, until
 
 __all__ = ["text"]
@@ -126,6 +127,29 @@ async def test_what_needs_a_restart_is_refused_with_the_way_to_do_it(tmp_path: P
         for each in (a, b):
             assert f"before that, write the new configuration into {each.file}" in refused.text
             assert each.file.read_text() == text
+
+
+@on_loop
+async def test_other_voters_are_refused_without_the_advice_to_restart_while_services_run(
+    tmp_path: Path, text: str
+) -> None:
+    three = with_node(text, "c", {"lo1": "127.92.1.3", "lo2": "127.92.2.3"})
+    text = three.replace('quorum = "none"', 'quorum = "majority"')
+    async with both(tmp_path, text) as (a, _):
+        refused = await a.applying.apply(with_machine(text, PEER, {"lo1": "127.92.1.9"}), dry_run=False)
+        assert not refused.accepted
+        assert "a: or by hand: take every hierarchy out of service" in refused.text
+        assert "applications keep running" not in refused.text
+
+
+@on_loop
+async def test_a_machine_that_is_replaced_is_not_said_to_get_the_configuration_later(
+    tmp_path: Path, text: str
+) -> None:
+    async with member(tmp_path, ME, text) as a:
+        result = await a.applying.apply(with_machine(text, PEER, {"lo1": "127.92.1.9"}), dry_run=False)
+        assert result.accepted, result.text
+        assert "away" not in result.text
 
 
 @on_loop
