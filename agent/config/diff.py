@@ -172,6 +172,8 @@ class _Comparison:
             self._refuse(spec.name, self._gone())
         elif running.node not in self._after.nodes:
             self._refuse(spec.name, f"{running.node} may not run it any more")
+        elif new.cluster.replaced.count(running.node) > old.cluster.replaced.count(running.node):
+            self._refuse(spec.name, f"another machine would take the place of {running.node}")
         else:
             for each in spec.resources:
                 if each.tag in running.tags:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -37,10 +37,13 @@ class Refusal(Exception):
 class NeedsRestart(Refusal):
     """Only a starting agent can take it up."""
 
-    def __init__(self, why: str, config: Config, touched: Collection[Tag]) -> None:
-        """`touched`: resources that it changes as well, which only a running agent can do."""
+    def __init__(self, why: str, config: Config, touched: Collection[Tag], harm: Sequence[str]) -> None:
+        """`touched`: resources that it changes as well, which only a running agent can do.
+
+        `harm`: what it would do to what is in service, with a restart or without; then the way out.
+        """
         super().__init__(why)
-        self.config, self.touched = config, touched
+        self.config, self.touched, self.harm = config, touched, harm
 
 
 class Judge:
@@ -89,13 +92,14 @@ class Judge:
             if mistakes:
                 raise Refusal("\n".join(mistakes))  # alone: a restart would be refused for them
             if owners := self._owners_that_go_by(config):
-                known = f"{', '.join(owners)} use it already"
-                raise NeedsRestart(f"{known}: restart this agent; applications keep running", config, ())
+                why = f"{', '.join(owners)} use it already: restart this agent; applications keep running"
+                raise NeedsRestart(why, config, (), ())
             added = [tag for tag in config.resources if tag not in before.resources]
             touched = [*found.removed, *found.changed, *added] if self.active() else []
+            why = "\n".join([*reasons, *found.refusals])
             if beginning is not None and beginning.refused_digest == config.digest:
-                raise NeedsRestart(beginning.refused, config, touched)  # a restart alone was tried already
-            raise NeedsRestart("\n".join([*reasons, *found.refusals]), config, touched)
+                why = beginning.refused  # a restart alone was tried already
+            raise NeedsRestart(why, config, touched, found.refusals)
         try:
             made = agent.try_on(config)
         except KitBroken as error:

@@ -205,7 +205,9 @@ class Reloader:
             except OSError as error:
                 return Reloaded(accepted=False, text=f"{self._source} can't be written: {error.strerror}")
             # Whatever else was asked before; what has come in between it waits for.
-            result = await self._reload(asked=True, may_restart=lambda needs: not needs.touched)
+            result = await self._reload(
+                asked=True, may_restart=lambda needs: not (needs.touched or needs.harm)
+            )
             if not result.accepted:
                 with suppress(OSError):  # then it is told as refused, for as long as it stands there
                     await self._disk.do(put_back)

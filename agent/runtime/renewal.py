@@ -2,6 +2,7 @@
 
 Each agent ends in its turn, and systemd starts it again; applications go on. Keeps:
 - one agent after the other, whoever owns something last; the next waits until the one before is back;
+- what is refused for the sake of a running service is refused beside a restart, too;
 - who votes changes by the core's word alone, which is asked once more when the agent has ended: from then on
   it promises nothing. An agent that is killed until then starts with the one before, and waits once more.
 """
@@ -48,6 +49,8 @@ class Renewal:
 
     def why_not(self, needs: NeedsRestart) -> str:
         """Why that can't be taken up while services run; empty if it can."""
+        if needs.harm:
+            return "\n".join(needs.harm)
         if needs.touched:
             return (
                 f"{', '.join(needs.touched)} would change, too, and only a running agent can do that: apply "
@@ -63,6 +66,8 @@ class Renewal:
             again = "try again when `kage nodes` shows it for all nodes"
             text = f"this agent restarts with configuration {self.next.digest} first: {again}"
             return Reloaded(accepted=False, text=text)
+        if needs.harm:  # which says the way out, and isn't done by hand either
+            return Reloaded(accepted=False, text=why)
         now = self._agent.config
         write = f"write the new configuration into {now.source}"
         by_hand = f"{needs}\nbefore that, {write}"

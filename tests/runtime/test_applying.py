@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Callable
 from pathlib import Path
+
+import pytest
 
 from agent.config.edit import with_machine, with_node
 from agent.config.load import digest_of
@@ -150,6 +153,29 @@ async def test_a_machine_that_is_replaced_is_not_said_to_get_the_configuration_l
         result = await a.applying.apply(with_machine(text, PEER, {"lo1": "127.92.1.9"}), dry_run=False)
         assert result.accepted, result.text
         assert "away" not in result.text
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [
+        (lambda text: text.replace('nodes = ["a", "b"]', 'nodes = ["b"]'), "a may not run it any more"),
+        (lambda text: text.replace("hierarchy.app", "hierarchy.shop"), "the new configuration"),
+        (lambda text: text.partition("[hierarchy.app]")[0], "the new configuration doesn't have it"),
+        (lambda text: with_machine(text, ME, {}), "another machine would take the place of a"),
+    ],
+    ids=["unextended", "renamed", "deleted", "replaced"],
+)
+@on_loop
+async def test_what_would_harm_a_running_service_is_refused_beside_what_needs_a_restart_too(
+    tmp_path: Path, text: str, change: Callable[[str], str], why: str
+) -> None:
+    async with member(tmp_path, ME, text) as a:
+        await until(a.reloader.judge.active)
+        other = change(text).replace(f'dead_after = "{DEAD_AFTER}"', 'dead_after = "9s"')
+        refused = await a.applying.apply(other, dry_run=False)
+        assert not refused.accepted
+        assert f"a: app is in service on a, and {why}" in refused.text
+        assert (a.file.read_text(), a.reloader.renewal.next) == (text, None)
 
 
 @on_loop
