@@ -39,6 +39,10 @@ class RuleBody(msgspec.Struct, forbid_unknown_fields=True):
     for_s: float | None = None  # None: until an operator switches it again
 
 
+class _Others(msgspec.Struct):
+    others: list[PoolDetails] = []
+
+
 class PoolEndpoints:
     """One method for each route."""
 
@@ -73,7 +77,7 @@ class PoolEndpoints:
     async def _ask(
         self, found: Sequence[PoolReport], verb: str, arguments: dict[str, str], for_s: float | None
     ) -> Response:
-        """The kits of these pools, on all nodes."""
+        """The kits of these pools, each once on all its nodes."""
         if for_s is not None:
             if not 0 < for_s <= LONGEST_S:
                 raise HttpError(400, "that lasts a year at most", "without for_s it lasts until you end it")
@@ -86,7 +90,7 @@ class PoolEndpoints:
                 verb=verb,
                 arguments=tuple(arguments.items()),
             )
-            for pool in found
+            for pool in {each.tag: each for each in reversed(found)}.values()
             for node in (*pool.nodes, *pool.troubles)
         ]
         answers = await asyncio.gather(*map(self._agent.command, asked))
@@ -126,22 +130,32 @@ async def pools(agent: AgentFacade, status: StatusReport, only_node: str | None 
     answers = await asyncio.gather(*(asking.details(*each) for each in asked))
     told = {(tag, node): _read(answer) for (_, tag, node), answer in zip(asked, answers, strict=True)}
     owners: Mapping[str, str | None] = {each.name: each.owner for each in status.hierarchies}
-    return [
-        PoolReport(
-            tag=tag,
-            hierarchy=hierarchy,
-            owner=owners[hierarchy],
-            nodes={node: seen for node in nodes if isinstance(seen := told[tag, node], PoolDetails)},
-            troubles={node: why for node in nodes if isinstance(why := told[tag, node], str)},
-        )
-        for (hierarchy, tag), nodes in places.items()
-    ]
+    reports = list[PoolReport]()
+    for (hierarchy, tag), nodes in places.items():
+        seen = {node: each for node in nodes if not isinstance(each := told[tag, node], str)}
+        troubles = {node: why for node in nodes if isinstance(why := told[tag, node], str)}
+        for by_node in _by_pool(seen):
+            owner = owners[hierarchy]
+            reports.append(
+                PoolReport(tag=tag, hierarchy=hierarchy, owner=owner, nodes=by_node, troubles=troubles)
+            )
+    return reports
 
 
-def _read(answer: AnswerReport) -> PoolDetails | str:
+def _by_pool(seen: Mapping[str, list[PoolDetails]]) -> list[dict[str, PoolDetails]]:
+    """What each node sees of the balancer's own pool, then of each other one."""
+    others = dict[str, dict[str, PoolDetails]]()
+    for node, its in seen.items():
+        for each in its[1:]:
+            others.setdefault(each.pool, {})[node] = each
+    return [{node: its[0] for node, its in seen.items()}, *others.values()]
+
+
+def _read(answer: AnswerReport) -> list[PoolDetails] | str:
     if not answer.accepted:
         return answer.text
     try:
-        return msgspec.json.decode(answer.text, type=PoolDetails)
+        others = msgspec.json.decode(answer.text, type=_Others).others
+        return [msgspec.json.decode(answer.text, type=PoolDetails), *others]
     except msgspec.DecodeError as error:
         return f"its kit answered in a form that this version doesn't understand: {error}"

@@ -1,6 +1,7 @@
 """What people see of a load balancer's pool.
 
 A kit tells a JSON object in the shape of `PoolDetails`; unknown keys are ignored, and any may be missing.
+Pools to which rules send requests stand in its list `others`, in the same shape.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ class ClassView(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""  # "": requests of no class
     importance: int | None = None  # 1 comes first
     goal_ms: int | None = None
+    goal_percentile: int = 95  # the goal is met while this percentage is in time
     requests: int = 0
     refused: int = 0  # for a full queue
     in_time: int = 0  # answered within the goal, or `queue_within` where there is none
@@ -48,7 +50,7 @@ class PoolDetails(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PoolReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The pool of one balancer, as all its nodes see it."""
+    """One pool of one balancer, as all its nodes see it."""
 
     tag: str  # of the balancer
     hierarchy: str

@@ -15,7 +15,6 @@ from agent.cli.output import print_json, tell_answer
 from agent.cli.screen import Cell, Grid, Page, Row, Screen
 
 STATE_STYLES = {"up": "green", "down": "bold red"}
-GOOD = 95  # percent of a class's requests, answered in time
 
 
 def show(options: Namespace) -> int:
@@ -89,7 +88,10 @@ def _class(each: ClassView) -> list[Cell]:
         Cell("-" if each.goal_ms is None else f"{each.goal_ms} ms"),
         Cell(str(each.requests)),
         Cell(str(each.refused)),
-        Cell("-" if share is None else f"{share} %", "yellow" if share is not None and share < GOOD else ""),
+        Cell(
+            "-" if share is None else f"{share} %",
+            "yellow" if share is not None and share < each.goal_percentile else "",
+        ),
     ]
 
 

@@ -37,6 +37,10 @@ class ClassTable:
             le=120_000,
         ),
     ] = None
+    goal_percentile: Annotated[
+        int,
+        Meta(description="The goal is met while this percentage of the requests is in time.", ge=1, le=100),
+    ] = 95
 
 
 @dataclass(frozen=True)

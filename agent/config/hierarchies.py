@@ -9,7 +9,7 @@ from pathlib import Path
 
 from agent.config.lines import Where
 from agent.config.model import ResourceSetup
-from agent.config.pools import Pools, read_pools
+from agent.config.named_pools import Pools, read_pools
 from agent.config.reader import Table, parameters_of, read_known, read_one, refuse_unknown, subtables
 from agent.config.resources import Kits, ResourceDraft, read_resource
 from agent.config.tables import HierarchyTable, Name

@@ -16,8 +16,9 @@ from agent.config.errors import BadParameter
 from agent.config.hierarchies import HierarchyDraft, check_resources, in_order
 from agent.config.hostports import HostPort
 from agent.config.lines import Where
+from agent.config.named_pools import is_run_here
 from agent.config.order import check_names
-from agent.config.pools import PoolTable, is_run_here
+from agent.config.pools import PoolTable
 from agent.config.reader import Table, parameters_of, read_known, read_one, refuse_unknown, subtables
 from agent.config.resources import Kits, read_resource
 from agent.config.tables import DAY_MS, Port

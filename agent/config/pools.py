@@ -6,24 +6,22 @@ A kit that needs one has a parameter of the type `Pool`, and the file names it t
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from agent.config.classes import RequestClass, read_classes
+from agent.config.classes import RequestClass
 from agent.config.errors import BadParameter
 from agent.config.hostports import HostPort, parse_host_port
 from agent.config.hours import parse_hours
-from agent.config.lines import Where
-from agent.config.reader import Parameter, Table, inner_table, read, subtables
-from agent.config.rules import HostName, Rule, read_rules
-from agent.config.tables import DAY_MS, Name
-from agent.config.values import Problems, convert, did_you_mean, show
+from agent.config.rules import HostName, Rule
+from agent.config.tables import DAY_MS
+from agent.config.values import show
 
 _MEMBER = re.compile(r"(\S+)(?: weight ([0-9]{1,3}))?")
 _MOST_WEIGHT = 256  # HAProxy's
@@ -332,60 +330,12 @@ class Pool:
     rules: tuple[Rule, ...] = ()  # the first that fits a request holds
     classes: tuple[RequestClass, ...] = ()  # likewise
     is_placed: bool = False  # the cluster runs it: only some of its members have an instance
+    others: tuple[Pool, ...] = ()  # to which its rules send requests; they have no rules of their own
 
-
-Pools = Mapping[str, Pool | str | None]  # by name; None: it was refused; a text: why no balancer can have it
-
-
-def read_pools(document: Table, problems: Problems, placed: Collection[str] = ()) -> Pools:
-    """Every [pool.NAME], with the rules and classes of the file where it speaks HTTP; `placed`: see Pool.
-
-    A table that names the cluster's nodes yet has nobody for a balancer to ask: `instances.for_balancers`.
-    """
-    tables = subtables(document, "pool", "NAME", where=(), problems=problems)
-    rules = tuple(filter(None, read_rules(document, problems).values()))
-    classes = tuple(filter(None, read_classes(document, problems).values()))
-
-    def pool(name: str, table: Table) -> Pool | str | None:
-        convert(Name, name, ("pool", name), problems)
-        if is_run_here(table):
-            return None if "port" in table else "has no `port`, where its instances answer: write one there"
-        settings = read(PoolTable, table, ("pool", name), problems)
-        if settings is None:
-            return None
-        of_http = (rules, classes) if settings.protocol == "http" else ((), ())
-        return Pool(name, settings, *of_http, is_placed=name in placed)
-
-    return {name: pool(name, each) for name, each in tables.items()}
-
-
-def is_run_here(table: Table) -> bool:
-    """Does the cluster run this pool's instances, or is it meant to?"""
-    return not table.keys().isdisjoint(("nodes", "resource"))
-
-
-def put_in(
-    table: Table,
-    parameters: Mapping[str, Parameter],
-    where: Where,
-    *,
-    pools: Pools,
-    problems: Problems,
-) -> Table:
-    """A resource's table with each pool in the place of its name. One that was refused is None there."""
-    keys = [key for key, each in parameters.items() if key in table and inner_table(each.hint) is Pool]
-    return {**table, **{key: _find(table[key], (*where, key), pools, problems) for key in keys}}
-
-
-def _find(name: Any, where: Where, pools: Pools, problems: Problems) -> Pool | None:
-    if isinstance(name, str) and name in pools:
-        if not isinstance(found := pools[name], str):
-            return found
-        problems.add(where, f"pool {show(name)} {found}")
-        return None
-    hint = did_you_mean(str(name), pools) or "; write a table [pool.NAME], and its name here"
-    problems.add(where, f"no pool is called {show(name)}{hint}")
-    return None
+    @property
+    def with_others(self) -> tuple[Pool, ...]:
+        """All that a balancer of this pool serves, this one first."""
+        return (self, *self.others)
 
 
 def _member(text: str) -> PoolMember:

@@ -10,8 +10,8 @@ from typing import Any, ClassVar, Protocol, TypeVar
 
 from agent.config.lines import Where
 from agent.config.model import ResourceSetup
+from agent.config.named_pools import Pools, put_in
 from agent.config.overrides import read_for_nodes, read_overrides
-from agent.config.pools import Pools, put_in
 from agent.config.reader import Table, parameters_of, read_known, read_one, refuse_unknown
 from agent.config.tables import Name, ResourceTable
 from agent.config.values import Problems, convert, did_you_mean, show

@@ -1,4 +1,4 @@
-"""Rules: requests that a load balancer answers itself, each in a table of its own, [rule.NAME]."""
+"""Rules: requests that a load balancer answers itself or sends to another pool, each in a [rule.NAME]."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from agent.config.hours import parse_hours
 from agent.config.reader import Table, read_named
 from agent.config.values import Problems
 
-_ANSWER = re.compile(r"sorry|status [45][0-9]{2}|redirect https?://[!-~]+")
+_ANSWER = re.compile(r"sorry|status [45][0-9]{2}|redirect https?://[!-~]+|pool [!-~]+")
 RequestPath = Annotated[str, Meta(title="a path", pattern=r"^/[!-)+-~]*\*?\Z", examples=["/admin/*"])]
 HostName = Annotated[
     str, Meta(title="a host's name", pattern=r"^[A-Za-z0-9.-]+\Z", examples=["shop.example.com"])
@@ -31,8 +31,9 @@ class RuleTable:
     answer: Annotated[
         str,
         Meta(
-            description="What the client gets: the pool's sorry page, a status, or another address.",
-            examples=["sorry", "status 403", "redirect https://example.com/"],
+            description="What the client gets: the pool's sorry page, a status, another address, or "
+            "the answer of another pool.",
+            examples=["sorry", "status 403", "redirect https://example.com/", "pool images"],
         ),
     ]
     paths: Annotated[
@@ -60,10 +61,16 @@ class RuleTable:
 
     def __post_init__(self) -> None:
         if not _ANSWER.fullmatch(self.answer):
-            how = '"sorry", "status 403" or "redirect https://example.com/"'
+            how = '"sorry", "status 403", "redirect https://example.com/" or "pool NAME"'
             raise BadParameter("answer", f'write {how}, not "{self.answer[:60]}"')
         if self.hours is not None:
             parse_hours(self.hours)
+
+    @property
+    def pool(self) -> str:
+        """To which it sends requests; "": the balancer answers them itself."""
+        word, _, name = self.answer.partition(" ")
+        return name if word == "pool" else ""
 
     def holds(self, now: datetime) -> bool:
         """Whether it is on at that time, unless an operator wants it otherwise."""

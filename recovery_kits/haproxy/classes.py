@@ -17,7 +17,6 @@ from recovery_kits.contract import PoolEvent
 from recovery_kits.haproxy.requests import UNCLASSED
 
 WINDOW_S = 300.0  # what "lately" is
-GOOD_PERCENT = 95  # of a class's requests in time: its goal is met
 _STEP_S = 10.0  # between two counts that are kept
 _COUNTS = re.compile(r"key=(\S+) .*gpc0=(\d+) gpc1=(\d+) gpc2=(\d+)")
 
@@ -42,6 +41,7 @@ class SeenClass:
     refused: int
     in_time: int
     lately_percent: int | None  # in time, of those that came lately; None: none came
+    goal_percentile: int = ClassTable.goal_percentile
     is_late: bool = False  # it misses its goal
 
 
@@ -99,7 +99,7 @@ def _began_anew(before: Mapping[str, Counts], now: Mapping[str, Counts]) -> bool
 
 def _misses(seen: SeenClass) -> bool:
     share = seen.lately_percent
-    return seen.goal_ms is not None and share is not None and share < GOOD_PERCENT
+    return seen.goal_ms is not None and share is not None and share < seen.goal_percentile
 
 
 def _class(name: str, settings: ClassTable | None, now: Counts, before: Counts) -> SeenClass:
@@ -108,6 +108,7 @@ def _class(name: str, settings: ClassTable | None, now: Counts, before: Counts) 
         name="" if name == UNCLASSED else name,
         importance=None if settings is None else settings.importance,
         goal_ms=None if settings is None else settings.goal_ms,
+        goal_percentile=(settings or ClassTable).goal_percentile,
         requests=now.requests,
         refused=now.refused,
         in_time=now.in_time,

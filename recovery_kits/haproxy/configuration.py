@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from agent.config.hostports import HostPort
-from agent.config.pools import PoolMember, PoolTable
+from agent.config.pools import Pool, PoolMember, PoolTable
 from recovery_kits.haproxy import requests
 from recovery_kits.haproxy.limits import FIRST
 from recovery_kits.haproxy.parameters import HaproxyParameters
@@ -100,14 +100,12 @@ def write(parameters: HaproxyParameters, place: ProxyPlace, *, mark: str, with_f
             *_indented(_defaults(pool)),
             *(
                 [f"peers {_PEERS}", *_indented(_peers(parameters, place, tls=with_files))]
-                if pool.is_remembered
+                if parameters.has_peers
                 else []
             ),
             f"frontend {place.frontend}",
-            *_indented(_frontend(parameters, place, place.rules if with_files else _NOTHING)),
-            *requests.table(parameters.pool, place.frontend),
-            f"backend {parameters.pool.name}",
-            *_indented(_backend(pool, f"{place.cluster}/{parameters.pool.name}")),
+            *_indented(_frontend(parameters, place.rules if with_files else _NOTHING)),
+            *(line for each in parameters.pool.with_others for line in _pool(each, parameters, place)),
             "",
         ]
     )
@@ -129,9 +127,6 @@ def _global(place: ProxyPlace, mark: str) -> Iterator[str]:
 def _defaults(pool: PoolTable) -> Iterator[str]:
     yield f"mode {pool.protocol}"
     yield "timeout connect 1s"
-    yield f"timeout client {pool.answer_within_ms}ms"
-    yield f"timeout server {pool.answer_within_ms}ms"
-    yield f"timeout queue {pool.queue_within_ms}ms"
     yield "timeout check 1s"
     yield "retries 2"
     yield "option redispatch 1"
@@ -140,8 +135,6 @@ def _defaults(pool: PoolTable) -> Iterator[str]:
         yield "timeout http-request 10s"
         yield "option idle-close-on-response"  # else a reload cuts clients that are about to ask again
         yield "retry-on conn-failure empty-response"
-        for status, file in pool.each_error_page().items():
-            yield f"http-error status {status} {_page(status, file)}"
 
 
 def _peers(parameters: HaproxyParameters, place: ProxyPlace, *, tls: bool) -> Iterator[str]:
@@ -153,16 +146,21 @@ def _peers(parameters: HaproxyParameters, place: ProxyPlace, *, tls: bool) -> It
         yield f"peer {quoted(node)} {HostPort(address, parameters.peer_port)}"
 
 
-def _frontend(parameters: HaproxyParameters, place: ProxyPlace, switches: Path) -> Iterator[str]:
+def _frontend(parameters: HaproxyParameters, switches: Path) -> Iterator[str]:
     for each in parameters.listen:
         yield " ".join(["bind", str(each), "transparent", *_how(each, parameters.certificates)])
-    if parameters.pool.settings.protocol == "http":
+    pool = parameters.pool
+    yield f"timeout client {max(each.settings.answer_within_ms for each in pool.with_others)}ms"
+    if pool.settings.protocol == "http":
+        yield from _error_pages(pool.settings)
         yield "option forwardfor"
         yield "http-request set-header X-Forwarded-Proto https if { ssl_fc }"
         yield "http-request deny deny_status 405 if { method TRACE CONNECT }"
-        yield from requests.treat(parameters.pool, place.frontend, switches)
+        yield from requests.route(pool, switches)
         yield "http-request disable-l7-retry unless METH_GET"  # HAProxy's word for GET and HEAD
-    yield f"default_backend {parameters.pool.name}"
+    for other in pool.others:
+        yield f"use_backend {other.name} if {{ var(txn.pool) -m str {other.name} }}"
+    yield f"default_backend {pool.name}"
 
 
 def _how(at: HostPort, certificates: Path | None) -> Iterator[str]:
@@ -172,11 +170,25 @@ def _how(at: HostPort, certificates: Path | None) -> Iterator[str]:
         yield f"ssl crt {quoted(certificates)}"
 
 
-def _backend(pool: PoolTable, cookie_key: str) -> Iterator[str]:
+def _pool(pool: Pool, parameters: HaproxyParameters, place: ProxyPlace) -> Iterator[str]:
+    """Its sections."""
+    given = pool.settings
+    shares_host = given.affinity == "active" and not given.affinity_cookie and pool is not parameters.pool
+    cookie = f"{given.cookie}_{pool.name}" if shares_host else given.cookie  # else each replaces the other's
+    yield from requests.table(pool)
+    yield f"backend {pool.name}"
+    yield from _indented(requests.admit(pool))
+    yield from _indented(_affinity(given, cookie, f"{place.cluster}/{pool.name}"))
+    yield from _indented(_backend(given))
+
+
+def _backend(pool: PoolTable) -> Iterator[str]:
+    yield f"timeout server {pool.answer_within_ms}ms"
+    yield f"timeout queue {pool.queue_within_ms}ms"
+    yield from _error_pages(pool)
     yield f"balance {_BALANCE[pool.balance]}"
     if pool.balance == "client":
         yield "hash-type consistent"  # the clients of the others stay where they are
-    yield from _affinity(pool, cookie_key)
     yield from _check(pool)
     if pool.replace_errors:
         for status, file in pool.each_error_page().items():
@@ -188,23 +200,28 @@ def _backend(pool: PoolTable, cookie_key: str) -> Iterator[str]:
         )
 
 
+def _error_pages(pool: PoolTable) -> Iterator[str]:
+    for status, file in pool.each_error_page().items():
+        yield f"http-error status {status} {_page(status, file)}"
+
+
 def _page(status: int, file: Path) -> str:
     again = " hdr Retry-After 30" if status == _UNAVAILABLE else ""
     return f"content-type text/html file {quoted(file)} hdr Cache-Control no-store{again}"
 
 
-def _affinity(pool: PoolTable, cookie_key: str) -> Iterator[str]:
+def _affinity(pool: PoolTable, cookie: str, cookie_key: str) -> Iterator[str]:
     if pool.is_remembered:
         kind = "ipv6" if pool.affinity == "client" else "string len 128"
         yield f"stick-table type {kind} size 200k expire 30m peers {_PEERS}"
         if pool.affinity == "client":
             yield "stick on src"
         else:
-            yield f"stick on req.cook({pool.cookie})"
-            yield f"stick store-response res.cook({pool.cookie})"  # else no login would stay
+            yield f"stick on req.cook({cookie})"
+            yield f"stick store-response res.cook({cookie})"  # else no login would stay
     elif pool.affinity is not None:
         how = "insert indirect nocache" if pool.affinity == "active" else "prefix"
-        yield f"cookie {pool.cookie} {how} dynamic"
+        yield f"cookie {cookie} {how} dynamic"
         yield f"dynamic-cookie-key {quoted(cookie_key)}"
 
 

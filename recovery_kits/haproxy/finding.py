@@ -43,7 +43,7 @@ class Finder:
 
     def __init__(self, pool: Pool, tools: Tools) -> None:
         self._pool, self._tools = pool, tools
-        self._file = tools.site.state_dir / "haproxy" / "members" / f"{tools.tag}.json"
+        self._file = tools.site.state_dir / "haproxy" / "members" / tools.tag / f"{pool.name}.json"
         self._next_s = 0.0
 
     async def look(self) -> None:

@@ -33,11 +33,10 @@ from recovery_kits.contract import (
 )
 from recovery_kits.haproxy import leaving
 from recovery_kits.haproxy.configuration import ProxyPlace, write
-from recovery_kits.haproxy.finding import Finder
 from recovery_kits.haproxy.parameters import HaproxyParameters
 from recovery_kits.haproxy.proxy import PROGRAM, Proxy
+from recovery_kits.haproxy.serving import VERBS, ServedPools
 from recovery_kits.haproxy.setup import ProxySetup, files_of, setup_of
-from recovery_kits.haproxy.watch import VERBS, PoolWatch
 from recovery_kits.shortage import is_shortage
 
 LOOK_S = 1.0  # at members, and for a new certificate or page
@@ -47,7 +46,7 @@ _ALERT = re.compile(r"^\[ALERT\]\s+\(\d+\) : (?:config : )?(?:parsing \[.*?\] ?:
 
 
 class HaproxyKit(Kit[HaproxyParameters]):
-    """HAProxy for one pool."""
+    """HAProxy for one pool, and for those to which rules send requests."""
 
     kind = "haproxy"
     brings, looks_at = (), ()
@@ -60,13 +59,12 @@ class HaproxyKit(Kit[HaproxyParameters]):
         peers = {node: addresses[0] for node, addresses in site.nodes.items()}
         self._place = ProxyPlace(site.runtime_dir / self.kind / tools.tag, tools.tag, site.cluster, peers)
         self._proxy = Proxy(self._place, parameters.listen, tools)
-        self._finder = Finder(parameters.pool, tools)
-        self._watch = PoolWatch(parameters.pool, self._place, self._proxy, tools, finder=self._finder)
+        self._pools = ServedPools(parameters.pool, self._place, self._proxy, tools)
 
     @classmethod
     def touches(cls, parameters: HaproxyParameters) -> tuple[Thing, ...]:
         """The ports."""
-        own = [f"port {parameters.peer_port}"] if parameters.pool.settings.is_remembered else []
+        own = [f"port {parameters.peer_port}"] if parameters.has_peers else []
         ports = [
             f"port {each.port}{'' if ip_address(each.host).is_unspecified else f' of {each.host}'}"
             for each in parameters.listen
@@ -76,7 +74,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
     @classmethod
     def permissions(cls, parameters: HaproxyParameters) -> tuple[Permission, ...]:
         """AWS is asked about members alone."""
-        asks = parameters.pool.settings.members_by is not None
+        asks = any(each.settings.members_by is not None for each in parameters.pool.with_others)
         find = Permission(why="FindMembers", actions=("ec2:DescribeInstances",))
         return (find, *leaving.permissions(parameters)) if asks else ()
 
@@ -148,15 +146,14 @@ class HaproxyKit(Kit[HaproxyParameters]):
 
     async def attend(self) -> None:
         """Take up what changes: the file's parameters, certificates, pages; let drained members go."""
-        hook = leaving.Hook(self.parameters, self.tools)
+        hooks = self._pools.hooks(self.parameters.lifecycle_hook)
         while True:
             await self._find("attend")
             wanted, present = await self._compare("attend")
             if present is not None:  # one that has ended is found by the next check
                 with self._explained("attend"):
-                    await self._watch.look(tell=True)
-                    if self.parameters.lifecycle_hook is not None:
-                        await hook.look(self._watch.members, await asyncio.to_thread(self._finder.found))
+                    await self._pools.look(tell=True)
+                    await self._pools.let_go(hooks)
                 if present != wanted.mark:  # last: while HAProxy refuses it, members are watched all the same
                     await self._reload("attend", wanted)
                     continue  # its new workers know nothing of what was found at run time
@@ -172,7 +169,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
                 await self._end("stand-by")
             else:
                 with self._explained("stand-by"):
-                    await self._watch.look(tell=False)
+                    await self._pools.look(tell=False)
             opened = False
             await asyncio.sleep(LOOK_S)
 
@@ -186,12 +183,13 @@ class HaproxyKit(Kit[HaproxyParameters]):
             )
         except KitError as problem:
             return [Finding(problem.reason, "correct it in cluster.toml, or make what is missing")]
-        return await leaving.Hook(self.parameters, self.tools).findings()
+        hooks = self._pools.hooks(self.parameters.lifecycle_hook).values()
+        return [finding for hook in hooks for finding in await hook.findings()]
 
     async def reach(self) -> Mapping[str, bool]:
         """Which members answer this node."""
         try:
-            members = await self._watch.reach()
+            members = await self._pools.reach()
         except OSError as problem:
             raise self.unanswered("reach", f"HAProxy can't be asked: {problem}") from problem
         if members is None:
@@ -199,15 +197,15 @@ class HaproxyKit(Kit[HaproxyParameters]):
         return members
 
     def details(self) -> Mapping[str, Any]:
-        """The pool, as this node's HAProxy saw it last."""
-        return self._watch.details()
+        """The pools, as this node's HAProxy saw them last."""
+        return self._pools.details()
 
     async def control(self, verb: str, arguments: Mapping[str, str]) -> str:
         """Drain a member, or end that; switch a rule."""
         if verb not in VERBS:
             return await super().control(verb, arguments)
         with self._explained(verb):
-            return await self._watch.control(verb, arguments)
+            return await self._pools.control(verb, arguments)
 
     async def relies_on(self) -> Sequence[Same]:
         """The program, and what it reads."""
@@ -229,14 +227,14 @@ class HaproxyKit(Kit[HaproxyParameters]):
 
     async def _find(self, action: str) -> None:
         with self._explained(action):
-            await self._finder.look()
+            await self._pools.find()
 
     async def _compare(self, action: str) -> tuple[ProxySetup, str | None]:
         """What HAProxy is to run by, and the mark of what it runs by; None: it doesn't run."""
         with self._explained(action):
             secrets = self.tools.secrets(self.kind)
-            rules = await asyncio.to_thread(self._watch.rules)
-            listed = await self._finder.pool()  # it names no group, and HAProxy knows of no hook
+            rules = await asyncio.to_thread(self._pools.rules)
+            listed = await self._pools.listed()  # it names no group, and HAProxy knows of no hook
             parameters = replace(self.parameters, pool=listed, lifecycle_hook=None)
             wanted = await asyncio.to_thread(setup_of, parameters, self._place, secrets, rules)
             return wanted, await self._proxy.mark()

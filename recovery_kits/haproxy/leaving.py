@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from agent.aws import AwsError
+from agent.config.pools import PoolTable
 from recovery_kits.contract import Finding, Permission, Tools
 from recovery_kits.haproxy import finding
 from recovery_kits.haproxy.configuration import REPLACED_ENDS_S
@@ -38,12 +39,15 @@ def to_drain(members: Sequence[SeenMember], found: Mapping[str, Found], drained:
 
 def permissions(parameters: HaproxyParameters) -> Iterator[Permission]:
     """What Auto Scaling is asked and told."""
-    if group := parameters.pool.settings.group:
+    groups = [each.settings.group for each in parameters.pool.with_others if each.settings.group]
+    if groups:
         yield Permission(why="FindMembers", actions=("autoscaling:DescribeAutoScalingGroups",))
     if parameters.lifecycle_hook is not None:
         yield Permission(why="FindMembers", actions=("autoscaling:DescribeLifecycleHooks",))
         actions = ("autoscaling:CompleteLifecycleAction",)
-        yield Permission(why="LetMembersGo", actions=actions, resources=(f"{_GROUP}{group}",))
+        yield Permission(
+            why="LetMembersGo", actions=actions, resources=tuple(f"{_GROUP}{each}" for each in groups)
+        )
 
 
 class _Quiet(NamedTuple):
@@ -52,10 +56,10 @@ class _Quiet(NamedTuple):
 
 
 class Hook:
-    """The lifecycle hook of one balancer, if it has one. Make another one after a break in `look`."""
+    """One balancer's lifecycle hook in one pool's group. Make another one after a break in `look`."""
 
-    def __init__(self, parameters: HaproxyParameters, tools: Tools) -> None:
-        self._name, self._pool, self._tools = parameters.lifecycle_hook, parameters.pool.settings, tools
+    def __init__(self, name: str, pool: PoolTable, tools: Tools) -> None:
+        self._name, self._pool, self._tools = name, pool, tools
         self._quiet: dict[str, _Quiet] = {}  # by instance, as the next
         self._done = set[str]()
         self._again_s = 0.0
@@ -84,8 +88,6 @@ class Hook:
 
     async def findings(self) -> list[Finding]:
         """What is wrong with it. Clients are served all the same, so these are notes."""
-        if self._name is None:
-            return []
         group = self._pool.group
         try:
             answer = await self._tools.aws.call(

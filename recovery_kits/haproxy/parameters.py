@@ -26,7 +26,9 @@ class HaproxyParameters:
             min_length=1,
         ),
     ]
-    pool: Annotated[Pool, Meta(description="The pool whose members answer them.")]
+    pool: Annotated[
+        Pool, Meta(description="The pool whose members answer them, unless a rule names another pool.")
+    ]
     certificates: Annotated[
         Path | None,
         Meta(
@@ -53,8 +55,13 @@ class HaproxyParameters:
         ),
     ] = None
 
+    @property
+    def has_peers(self) -> bool:
+        """Do the balancers tell each other which client is at which member?"""
+        return any(each.settings.is_remembered for each in self.pool.with_others)
+
     def __post_init__(self) -> None:
-        if self.lifecycle_hook is not None and not self.pool.settings.group:
+        if self.lifecycle_hook is not None and not any(each.settings.group for each in self.pool.with_others):
             raise BadParameter("lifecycle_hook", 'needs a pool with members_by = "group:NAME"')
         for each in self.listen:
             try:

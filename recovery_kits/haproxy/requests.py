@@ -19,25 +19,33 @@ _SORRY = "return status 503 default-errorfiles"
 _REFUSE = f"http-request {_SORRY}"
 
 
-def table(pool: Pool, frontend: str) -> Iterator[str]:
+def table(pool: Pool) -> Iterator[str]:
     """A section that counts by class: requests, those refused, those answered in time."""
     if pool.classes:
-        yield f"backend {counts_of(frontend)}"
+        yield f"backend {counts_of(pool)}"
         yield "    stick-table type string len 64 size 1k store gpc(3)"
 
 
-def counts_of(frontend: str) -> str:
+def counts_of(pool: Pool) -> str:
     """The name of that section; no pool can have it."""
-    return f"{frontend}:classes"
+    return f"{pool.name}:classes"
 
 
-def treat(pool: Pool, frontend: str, switches: Path) -> Iterator[str]:
-    """The lines for it, in the frontend."""
+def route(pool: Pool, switches: Path) -> Iterator[str]:
+    """In the frontend: the first rule that fits answers a request, or chooses its pool."""
+    unless_routed = ""
     for rule in pool.rules:
-        yield from _rule(rule, pool, switches)
+        *conditions, action = _rule(rule, pool, switches)
+        yield from (*conditions, action + unless_routed)
+        if rule.settings.pool:
+            unless_routed = " !{ var(txn.pool) -m found }"
+
+
+def admit(pool: Pool) -> Iterator[str]:
+    """In a pool's backend: a request's class, and its place in the queue."""
     if pool.classes:
-        yield from _classify(pool, counts_of(frontend))
-    if pool.settings.requests_at_once is not None:
+        yield from _classify(pool)
+    if pool.settings.requests_at_once is not None and pool.settings.protocol == "http":
         yield from _queue(pool)
 
 
@@ -58,6 +66,7 @@ def _rule(rule: Rule, pool: Pool, switches: Path) -> Iterator[str]:
     action = {
         "sorry": _SORRY,
         "status": f"return status {value}{' default-errorfiles' if has_page else ''}",
+        "pool": f"set-var(txn.pool) str({value})",
         "redirect": f"redirect location {quoted(value.replace('%', '%%'))}",
     }[word]
     fits = " ".join(f"{rule.name}:{what}" for what, tests in lines.items() if tests)
@@ -68,7 +77,7 @@ def _path(pattern: str) -> str:
     return f"path -m beg {quoted(pattern[:-1])}" if pattern.endswith("*") else f"path {quoted(pattern)}"
 
 
-def _classify(pool: Pool, counts: str) -> Iterator[str]:
+def _classify(pool: Pool) -> Iterator[str]:
     """A request's turn is 0 (first) to 8 (last)."""
     within_ms = pool.settings.queue_within_ms
     yield "http-request set-var(txn.begun) date(0,ms)"
@@ -85,7 +94,7 @@ def _classify(pool: Pool, counts: str) -> Iterator[str]:
             ("due", f"int({due_ms})"),
         ):
             yield f"http-request set-var(txn.{what}) {value} if class:{each.name}"
-    yield f"http-request track-sc0 var(txn.class) table {counts}"
+    yield f"http-request track-sc0 var(txn.class) table {counts_of(pool)}"
     yield "http-request sc-inc-gpc(0,0)"
     yield "http-response set-var(txn.late) date(0,ms),sub(txn.begun),sub(txn.due)"
     yield "http-response sc-inc-gpc(2,0) if { var(txn.late) -m int le 0 }"

@@ -34,7 +34,7 @@ def setup_of(
 ) -> ProxySetup:
     """Looks at files, which blocks. `secrets`: see `Tools.secrets`. `rules`: which hold. Raises OSError."""
     files = {place.rules: "".join(f"{name} {'on' if on else 'off'}\n" for name, on in rules.items())}
-    if parameters.pool.settings.is_remembered:
+    if parameters.has_peers:
         if not secrets:
             raise OSError("there is no cluster key here, so balancers can't speak to each other")
         own = _credentials(secrets)
@@ -48,7 +48,8 @@ def setup_of(
 
 def files_of(parameters: HaproxyParameters) -> Iterator[Path]:
     """What an operator has put there for HAProxy to read, as far as it is there; blocks."""
-    pool = parameters.pool.settings
-    for each in (parameters.certificates, pool.tls_authority, *pool.each_error_page().values()):
+    pools = [each.settings for each in parameters.pool.with_others]
+    of_pools = (file for pool in pools for file in (pool.tls_authority, *pool.each_error_page().values()))
+    for each in (parameters.certificates, *of_pools):
         if each is not None and each.exists():
             yield from sorted(file for file in each.iterdir() if file.is_file()) if each.is_dir() else [each]

@@ -92,6 +92,23 @@ def test_a_member_is_drained_on_every_node(agent: FakeAgent, kage: Kage) -> None
     ]
 
 
+def test_a_pool_that_a_rule_names_is_shown_and_drained_as_the_balancers_own(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    members = [{"name": each, "state": "up"} for each in (FIRST, "10.0.3.30:80")]
+    details = told(**seen(), others=[{"pool": "images", "members": members}])
+    agent.details = {"db-01": details, "db-02": details}
+    assert kage("pools") == 0
+    assert "10.0.3.30:80" in capsys.readouterr().out.partition("images  served by db-01  lb-web")[2]
+    for member in ("10.0.3.30:80", FIRST):
+        agent.commands.clear()
+        assert kage("drain", member) == 0
+        assert [(node, asked["name"]) for node, _, asked in drains(agent)] == [
+            ("db-01", member),
+            ("db-02", member),
+        ]
+
+
 def test_a_rule_is_switched_on_every_node(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from agent.config.lines import find_lines
 from agent.config.load import load
-from agent.config.pools import read_pools
+from agent.config.named_pools import read_pools
 from agent.config.resources import read_resource
 from agent.config.values import Problems
 from agent.core.ids import NodeId

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from agent.config.durations import format_duration
 from agent.config.lines import find_lines
-from agent.config.pools import read_pools
+from agent.config.named_pools import read_pools
 from agent.config.reference import table_of
 from agent.config.resources import read_resource
 from agent.config.values import Problems

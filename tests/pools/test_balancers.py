@@ -27,12 +27,14 @@ AT = {W1: "10.0.0.1:80", W2: "10.0.0.2:80"}
 class Balanced:
     """One balancer, on this node, and two workers; it answers with `members` while that isn't None."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, *, by_rule: bool = False) -> None:
         self.members: dict[NodeId, dict[str, Any]] | None = {W1: {"state": "up"}, W2: {"state": "up"}}
         self.told, self.now_s, self.is_late = list[str](), 0.0, False
         self.unknown = ""  # as it was told last
         monkeypatch.setattr(balancers, "time", SimpleNamespace(monotonic=lambda: self.now_s))
         pool = Pool("shop", PoolTable(members=tuple(AT.values())))
+        if by_rule:
+            pool = Pool("front", PoolTable(members=("10.0.0.9:80",)), others=(pool,))
         spec = SimpleNamespace(name="web", nodes=("a",), resources=(SimpleNamespace(tag="lb"),))
         config = SimpleNamespace(
             pools=(SimpleNamespace(name=SHOP, nodes=tuple(AT)),),
@@ -46,6 +48,7 @@ class Balanced:
         self.all = Balancers(cast(Agent, agent))
 
     async def _command(self, command: AskKit) -> Any:
+        assert dict(command.arguments)["pool"] == SHOP
         self.told.append(dict(command.arguments)["name"])
         self.unknown = dict(command.arguments)["unknown"]
         members = [{"name": AT[node], **each} for node, each in (self.members or {}).items()]
@@ -61,8 +64,11 @@ class Balanced:
         asyncio.run(self.all.look({SHOP: Page(runs=runs, met=met)}, workers))
 
 
-def test_an_instance_gets_clients_once_it_is_up_and_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    balanced = Balanced(monkeypatch)
+@pytest.mark.parametrize("by_rule", [False, True])
+def test_an_instance_gets_clients_once_it_is_up_and_found(
+    monkeypatch: pytest.MonkeyPatch, by_rule: bool
+) -> None:
+    balanced = Balanced(monkeypatch, by_rule=by_rule)
     balanced.look(W1, state=InstanceState.STARTING)
     balanced.members = {W1: {"state": "drained"}, W2: {"state": "drained"}}  # no check has found it yet
     for _ in range(3):

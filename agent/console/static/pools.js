@@ -60,6 +60,6 @@ export function Pools({ model }) {
   const none = model.pools?.length === 0 && !run.length;
   return html`<h1 class="screen">${t("pools")}</h1><div class="body"><${Said} model=${model} />
     ${run.map((each) => html`<${RunPool} key=${each.name} model=${model} pool=${each} />`)}
-    ${model.pools === null ? html`<p class="soft">${t("asking")}</p>` : model.pools.map((each) => html`<${Pool} key=${each.tag} model=${model} pool=${each} />`)}
+    ${model.pools === null ? html`<p class="soft">${t("asking")}</p>` : model.pools.map((each, at) => html`<${Pool} key=${`${each.tag} ${at}`} model=${model} pool=${each} />`)}
     ${none ? html`<p>${t("no-pools")}</p>` : html`<${Events} model=${model} events=${model.events.filter(({ kind }) => TOLD.has(kind))} limit=${20} />`}</div>`;
 }

@@ -213,8 +213,9 @@ class Balancers:
             for resource in spec.resources:
                 given = self._agent.config.resources[resource.tag].parameters
                 pool = next((getattr(each, "pool", None) for each in given.values()), None)
-                if isinstance(pool, Pool) and pool.name in run:
-                    yield pool, [_Balancer(spec.name, resource.tag, node) for node in spec.nodes]
+                for each in pool.with_others if isinstance(pool, Pool) else ():
+                    if each.name in run:
+                        yield each, [_Balancer(spec.name, resource.tag, node) for node in spec.nodes]
 
     def name_of(self, name: HierarchyId, node: NodeId) -> str:
         """What they call the instance there; "": none has it."""
@@ -251,7 +252,7 @@ class Balancers:
         begun_at = time.monotonic()
         members = self._listed(name, up), self._listed(name, [node for node in up if node not in page.met])
         heard = {each: phase for each in balancers if (phase := self._phase(each)) is not None}
-        told = await asyncio.gather(*(self._tell(each, *members) for each in heard))
+        told = await asyncio.gather(*(self._tell(each, name, *members) for each in heard))
         read = {each: details for each, details in zip(heard, told, strict=True) if details is not None}
         self._count(name, up, read)
         place = name, balancers[0].tag
@@ -291,9 +292,9 @@ class Balancers:
                     if each.name in names:
                         counts.take(balancer, each.total, each.begins_ms, now)
 
-    async def _tell(self, balancer: _Balancer, up: str, unknown: str) -> _Details | None:
+    async def _tell(self, balancer: _Balancer, pool: str, up: str, unknown: str) -> _Details | None:
         """Who gets clients there, and what its members are like then; None: it doesn't answer."""
-        arguments = ("name", up), ("unknown", unknown), ("for_s", str(HOLDS_FOR_S))
+        arguments = ("pool", pool), ("name", up), ("unknown", unknown), ("for_s", str(HOLDS_FOR_S))
         answer = await self._agent.command(
             AskKit(
                 hierarchy=balancer.hierarchy,

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+import pytest
+
 from agent.config.classes import ClassTable, RequestClass
 from agent.config.pools import Pool, PoolTable
 from recovery_kits.haproxy.classes import Counts, Fared
@@ -44,3 +48,11 @@ def test_a_class_that_misses_its_goal_for_five_minutes_is_told_once() -> None:
     (began, late), (ended, again) = told
     assert (late, again) == ("class-late", "class-in-time")
     assert 5 < began < 11 < ended < 16
+
+
+@pytest.mark.parametrize(("percentile", "is_late"), [(90, False), (91, True)])
+def test_a_class_says_how_many_of_its_requests_must_be_in_time(percentile: int, is_late: bool) -> None:
+    orders = RequestClass("orders", replace(ORDERS.settings, goal_percentile=percentile))
+    pool, fared = replace(SHOP, classes=(orders,)), Fared()
+    fared.see(pool, {}, 0)
+    assert fared.see(pool, {"orders": Counts(100, 0, 90)}, 300)[0].is_late is is_late

@@ -159,7 +159,7 @@ def test_every_request_counts_for_its_class(members: tuple[Member, Member], tool
     table = PoolTable(members=(members[0].at,), requests_at_once=1, queue_most=8, guarantee=0, check="tcp")
 
     def counts() -> dict[str, Counts]:
-        return dict(read_counts(order(orders_of(tools), "show table res:classes")))
+        return dict(read_counts(order(orders_of(tools), "show table shop:classes")))
 
     with serving(tools, Pool("shop", table, (), (soon, late))) as at, ThreadPoolExecutor(9) as clients:
         assert ask(at, "/orders/1")

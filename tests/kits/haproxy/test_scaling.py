@@ -224,8 +224,7 @@ def test_a_hook_is_completed_by_its_own_balancer_in_service_alone(group: Group, 
         await until(group.kit().stand_by(), group.looked())
         await group.kit().restore()
         await until(group.kit(hook=None).attend(), group.looked())
-        deposed = group.kit()
-        deposed.tools = replace(deposed.tools, authority=Brief(0))
+        deposed = HaproxyKit(group.kit().parameters, replace(group.tools, authority=Brief(0)))
         await until(deposed.attend(), group.looked())
         assert not group.calls(COMPLETE)
 

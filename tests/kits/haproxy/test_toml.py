@@ -156,8 +156,29 @@ answer = "status 403"
 
 def test_a_wrong_answer_of_a_rule_says_what_to_write() -> None:
     with pytest.raises(ConfigError) as refused:
-        read(f'{WEB}[rule.closed]\nanswer = "pool shop"\n')
-    assert 'write "sorry", "status 403" or' in str(refused.value)
+        read(f'{WEB}[rule.closed]\nanswer = "shop"\n')
+    assert 'write "sorry", "status 403", ' in str(refused.value)
+
+
+def test_a_balancer_gets_the_pools_that_rules_name_each_once() -> None:
+    rules = "".join(
+        f'[rule.r{at}]\nanswer = "pool {name}"\n' for at, name in enumerate(["shop-2", "shop", "shop-2"])
+    )
+    pool = read(WEB + rules).resources[Tag("lb-web")].parameters[NodeId("db-01")].pool
+    assert [each.name for each in pool.with_others] == ["shop", "shop-2"]
+
+
+@pytest.mark.parametrize(
+    ("name", "says"),
+    [("shop3", 'no pool is called "shop3"; did you mean "shop"?'), ("shop-2", 'has protocol = "tcp"')],
+)
+def test_a_rule_for_a_pool_that_cannot_answer_is_refused_by_its_line(name: str, says: str) -> None:
+    text = f'{WEB}protocol = "tcp"\n[rule.images]\nanswer = "pool {name}"\n'
+    with pytest.raises(ConfigError) as refused:
+        read(text)
+    (problem,) = refused.value.problems
+    assert (problem.line, problem.key) == (text.count("\n"), "rule.images.answer")
+    assert says in problem.message
 
 
 def test_classes_without_a_queue_are_noted() -> None:

@@ -1,0 +1,104 @@
+"""Rules that send requests to another pool, with Debian's HAProxy in front of members on loopback."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from dataclasses import replace
+from pathlib import Path
+
+from agent.config.classes import ClassTable, RequestClass
+from agent.config.pools import Pool, PoolTable
+from agent.config.rules import Rule, RuleTable
+from recovery_kits.contract import Tools
+from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
+from tests.kits.haproxy.asking import answer, ask, free_place, serving, until
+from tests.kits.haproxy.conftest import Member
+
+IMAGES = Rule("images", RuleTable(paths=("/images/*",), answer="pool images"))
+
+
+def two_pools(shop: PoolTable, images: PoolTable, *rules: Rule) -> Pool:
+    return Pool("shop", shop, rules or (IMAGES,), others=(Pool("images", images),))
+
+
+def test_the_first_rule_that_fits_holds_whether_it_answers_or_names_a_pool(
+    members: tuple[Member, Member], tools: Tools
+) -> None:
+    rules = (
+        Rule("secret", RuleTable(paths=("/images/secret",), answer="status 403")),
+        Rule("logo", RuleTable(paths=("/images/logo",), answer="pool shop")),
+        IMAGES,
+        Rule("closed", RuleTable(answer="status 410")),
+    )
+    pool = two_pools(*(PoolTable(members=(each.at,)) for each in members), *rules)
+    with serving(tools, pool) as at:
+        assert [ask(at, path) for path in ("/images/logo", "/images/a")] == ["app-01", "app-02"]
+        assert [answer(at, path)[0] for path in ("/images/secret", "/")] == [403, 410]
+
+
+def test_a_client_stays_at_its_member_of_each_pool(members: tuple[Member, Member], tools: Tools) -> None:
+    both = PoolTable(members=tuple(each.at for each in members), balance="round-robin", affinity="active")
+    cookies = dict[str, str]()
+    with serving(tools, two_pools(both, both)) as at:
+        reached = {(path, ask(at, path, cookies)) for path in ("/", "/images/a") * 6}
+    assert len(reached) == 2
+
+
+def test_each_pool_has_its_own_sorry_page_and_counts(
+    members: tuple[Member, Member], tools: Tools, tmp_path: Path
+) -> None:
+    (page := tmp_path / "sorry.html").write_text("no images")
+    orders = (RequestClass("orders", ClassTable(importance=1, paths=("/orders/*",))),)
+    images = Pool("images", PoolTable(members=(str(free_place()),), sorry_page=page), classes=orders)
+    pool = Pool("shop", PoolTable(members=(members[0].at,)), (IMAGES,), orders, others=(images,))
+    kit = HaproxyKit(HaproxyParameters(listen=(at := free_place(),), pool=pool), tools)
+
+    def counted() -> list[list[int]]:
+        seen = kit.details()
+        return [[each["requests"] for each in pool["classes"]] for pool in (seen, *seen["others"])]
+
+    async def serve() -> None:
+        await kit.restore()
+        assert (await asyncio.to_thread(answer, at, "/images/a"))[:2] == (503, "no images")
+        assert await asyncio.to_thread(ask, at, "/orders/1") == "app-01"
+        await until(kit.attend(), lambda: counted() == [[1, 0], [0, 1]])
+        await until(kit.attend(), lambda: kit.details()["others"][0]["members"][0]["state"] == "down")
+        assert await kit.reach() == {members[0].at: True, images.settings.members[0]: False}
+
+    try:
+        asyncio.run(serve())
+    finally:
+        asyncio.run(kit.force_remove())
+
+
+def test_operators_and_the_planner_steer_the_other_pool_too(
+    members: tuple[Member, Member], tools: Tools
+) -> None:
+    first, second = (each.at for each in members)
+    pool = two_pools(PoolTable(members=(first,)), PoolTable(members=(first, second), balance="round-robin"))
+    pool = replace(pool, others=(replace(pool.others[0], is_placed=True),))
+    kit = HaproxyKit(HaproxyParameters(listen=(at := free_place(),), pool=pool), tools)
+
+    async def answering() -> set[str]:
+        return {await asyncio.to_thread(ask, at, "/images/a") for _ in range(4)}
+
+    async def serve() -> None:
+        await kit.restore()
+        told = await kit.control("placed", {"pool": "images", "name": second, "for_s": "600"})
+        assert json.loads(told)["pool"] == "images"
+        assert (await answering(), await asyncio.to_thread(ask, at)) == ({"app-02"}, "app-01")
+        await kit.control("placed", {"pool": "images", "name": f"{first} {second}", "for_s": "600"})
+        await kit.control("drain", {"name": second})
+        assert await answering() == {"app-01"}
+        await kit.control("drain", {"name": first})
+        await kit.control("end-drain", {"name": second})
+        assert await answering() == {"app-02"}
+        await kit.control("end-drain", {"name": first})
+        await kit.control("rule", {"name": "images", "on": "no"})
+        assert await answering() == {"app-01"}
+
+    try:
+        asyncio.run(serve())
+    finally:
+        asyncio.run(kit.force_remove())
