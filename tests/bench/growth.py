@@ -61,7 +61,7 @@ MORE = (
     Size("100 hierarchies", hierarchies=100, resources=100),
     Size("4 nodes", nodes=4),
 )
-SIMULATED = (8, 16, 32)  # nodes
+SIMULATED = (8, 16, 32)  # nodes; the last takes longer than the others together, and isn't quick
 
 
 def growth(*, quick: bool) -> Iterator[Figure]:
@@ -71,7 +71,7 @@ def growth(*, quick: bool) -> Iterator[Figure]:
             cluster.start()
             yield from _idle(cluster, INTERVAL_S * (1 if quick else 6))
             yield from _moved(cluster)
-    for nodes in SIMULATED:
+    for nodes in SIMULATED[:-1] if quick else SIMULATED:
         yield from _simulated(nodes)
     yield _refusal(Size("2,000 resources", resources=2 * MOST_RESOURCES))
 
@@ -192,9 +192,11 @@ def _simulated(count: int) -> Iterator[Figure]:
         Cluster(name="grown", nodes=nodes, paths=paths, hierarchies=(hierarchy,), quorum=Quorum.MAJORITY),
         rules=(),
     )
+    begun_s = time.process_time()
     world.start()
     assert world.run_until(lambda: world.in_service(app) == [nodes[0]], 60_000)
     world.run(world.grant_ms)
+    yield Figure(f"{name}: CPU of a node at the start", "s", ((time.process_time() - begun_s) / count,))
     begun_s, heartbeats = time.process_time(), world.counts["heartbeats"]
     world.run(1_000 * INTERVAL_S)
     each = count * INTERVAL_S
