@@ -147,8 +147,7 @@ def _resource_on(agent: Agent, node: NodeId, found: ResourceReport | None, tag: 
 def _report(agent: Agent, node: Node, name: NodeId, spec: Hierarchy) -> HierarchyReport | None:
     """What is known of the hierarchy on a node; None of a node that doesn't answer."""
     if name == agent.me:
-        reports = reporting.report(node.parts, boottime_ms()).hierarchies
-        return next(each for each in reports if each.register.hierarchy == spec.name)
+        return reporting.report_of(node.parts, spec.name, boottime_ms())
     if node.state.peers[name].standing is not PeerStanding.ALIVE:
         return None
     return node.parts.reported(name, spec.name)

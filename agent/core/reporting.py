@@ -12,7 +12,7 @@ from agent.core.parts import Parts
 def report(parts: Parts, at: Instant) -> Report:
     """With the revision of the one before."""
     published, voter_list = parts.state.published, parts.state.quorum.voter_list
-    hierarchies = tuple(_report_of(parts, name, at) for name in parts.machines)
+    hierarchies = tuple(report_of(parts, name, at) for name in parts.machines)
     return Report(
         revision=published.revision if published else 0,
         hierarchies=hierarchies,
@@ -21,7 +21,8 @@ def report(parts: Parts, at: Instant) -> Report:
     )
 
 
-def _report_of(parts: Parts, name: HierarchyId, at: Instant) -> HierarchyReport:
+def report_of(parts: Parts, name: HierarchyId, at: Instant) -> HierarchyReport:
+    """What it says of one hierarchy."""
     why_not, failed = why_not_fit(parts, name, at), failure(parts, name, at)
     machine = parts.machines[name]
     known = machine.life.copies
