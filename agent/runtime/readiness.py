@@ -11,7 +11,7 @@ import asyncio
 import logging
 import shutil
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -152,8 +152,11 @@ class Readiness:
             shortfalls.append(
                 Shortfall("network", less, "repair the connection from this node to what doesn't answer")
             )
-        # What lies on a disk that is in service elsewhere can't be compared, and needn't be.
-        elsewhere = {tag for tag in tags if "files" in absent(cluster, kits, tag, active)}
+
+        def elsewhere(about: str) -> bool:
+            """What lies on a disk that is in service elsewhere can't be compared, and needn't be."""
+            return about in tags and "files" in absent(cluster, kits, Tag(about), active)
+
         try:
             shortfalls += await self._compare(owner, spec.name, elsewhere)
         except Silent as silent:
@@ -161,14 +164,16 @@ class Readiness:
             return StandbyLook(spec.name, time.time(), shortfalls, why_not=why_not)
         return StandbyLook(spec.name, time.time(), shortfalls, compared_with=owner)
 
-    async def _compare(self, owner: NodeId, name: HierarchyId, elsewhere: Collection[str]) -> list[Shortfall]:
+    async def _compare(
+        self, owner: NodeId, name: HierarchyId, elsewhere: Callable[[str], bool]
+    ) -> list[Shortfall]:
         there = await self._ask_owner(owner, name)
         here = await self._facts.of(each.same() for each in there)
         return [
             _differs(fact, value, owner)
             for fact in there
             if (value := here.get(fact.same(), fact.value)) != fact.value
-            and not (value == ABSENT and fact.about in elsewhere and not fact.stays)
+            and not (value == ABSENT and elsewhere(fact.about) and not fact.stays)
         ]
 
     async def _ask_owner(self, owner: NodeId, name: HierarchyId) -> list[_Fact]:
