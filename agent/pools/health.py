@@ -55,7 +55,7 @@ class Figures:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Record:
+class HealthRecord:
     """What is known of one policy and one thing that it is about."""
 
     full_since_ms: int | None = None  # it has had too much memory
@@ -65,7 +65,7 @@ class Record:
     in_a_row: int = 0
 
 
-def seen(policy: Policy, record: Record, figures: Figures, at_ms: int) -> Record:
+def seen(policy: Policy, record: HealthRecord, figures: Figures, at_ms: int) -> HealthRecord:
     """With the newest figures."""
     is_full = _exceeds(figures.memory, policy.memory_above)
     is_slow = _exceeds(figures.answer_ms, policy.slower_than_ms)
@@ -83,7 +83,7 @@ def seen(policy: Policy, record: Record, figures: Figures, at_ms: int) -> Record
     )
 
 
-def breach(policy: Policy, record: Record, figures: Figures, at_ms: int) -> str:
+def breach(policy: Policy, record: HealthRecord, figures: Figures, at_ms: int) -> str:
     """What is wrong by a policy; empty: nothing."""
     lasting_ms = policy.lasting_ms
     if record.full_since_ms is not None and at_ms - record.full_since_ms >= lasting_ms:
@@ -106,17 +106,17 @@ def _is_within(figure: float | None, most: float | None) -> bool:
     return most is None or (figure is not None and figure <= most)
 
 
-def is_due(policy: Policy, record: Record, at_ms: int) -> bool:
+def is_due(policy: Policy, record: HealthRecord, at_ms: int) -> bool:
     """Has it had its time since the last new start?"""
     return not record.restarted_ms or at_ms - record.restarted_ms >= policy.restart_every_ms
 
 
-def is_hopeless(policy: Policy, record: Record) -> bool:
+def is_hopeless(policy: Policy, record: HealthRecord) -> bool:
     """New starts don't help it."""
     return record.in_a_row >= policy.restarts_most
 
 
-def restarted(record: Record, at_ms: int) -> Record:
+def restarted(record: HealthRecord, at_ms: int) -> HealthRecord:
     """It is being begun anew; for its age or its requests that needn't help."""
     was_unwell = record.full_since_ms is not None or record.slow_since_ms is not None
-    return Record(restarted_ms=at_ms, in_a_row=record.in_a_row + was_unwell)
+    return HealthRecord(restarted_ms=at_ms, in_a_row=record.in_a_row + was_unwell)

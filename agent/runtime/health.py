@@ -28,10 +28,10 @@ from agent.core.messages import BringInService
 from agent.core.reconcile import why_no_restart
 from agent.pools.health import (
     Figures,
+    HealthRecord,
     Policy,
     PolicyMode,
     Reaction,
-    Record,
     breach,
     is_due,
     is_hopeless,
@@ -65,7 +65,7 @@ class HealthWatch:
         self, agent: Agent, restart: Restart, spares: Spares, *, hinders: Hinders = lambda _thing: ""
     ) -> None:
         self._agent, self._restart, self._spares, self._hinders = agent, restart, spares, hinders
-        self._records: dict[tuple[str, PolicySubject], Record] = {}
+        self._records: dict[tuple[str, PolicySubject], HealthRecord] = {}
         self._told: dict[tuple[str, PolicySubject], tuple[str, str]] = {}  # what is wrong, and what follows
         self._asked: dict[int, tuple[HealthSetup, PolicySubject, str]] = {}
         self._breached: dict[tuple[str, PolicySubject], bool] = {}  # of all at the last look
@@ -123,7 +123,7 @@ class HealthWatch:
         """These, and those that it knows and that aren't up: of them nothing is known now."""
         known = [thing for name, thing in self._records if name == policy.name]
         for thing in {*things, *known}:
-            record = self._records.get((policy.name, thing), Record())
+            record = self._records.get((policy.name, thing), HealthRecord())
             now = seen(policy, record, figures.get(thing, Figures()), _now_ms())
             self._records[policy.name, thing] = now
 
@@ -157,7 +157,7 @@ class HealthWatch:
         if trouble := await self._restart(setup.policy, thing):
             return trouble
         key = setup.policy.name, thing
-        self._records[key] = restarted(self._records.get(key, Record()), _now_ms())
+        self._records[key] = restarted(self._records.get(key, HealthRecord()), _now_ms())
         self._restarts[key] += 1
         text = f"{thing.name} on {thing.node} is restarted: {why}"
         self._agent.tell(Kind.UNWELL, Severity.INFO, text)

@@ -16,9 +16,9 @@ from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
 from agent.pools.health import (
     Figures,
+    HealthRecord,
     Policy,
     PolicyMode,
-    Record,
     breach,
     is_due,
     is_hopeless,
@@ -36,7 +36,7 @@ THING = PolicySubject(SHOP, NodeId("app-01"))
 
 def test_memory_breaches_a_policy_only_when_it_lasts() -> None:
     full = Figures(memory=90.0)
-    record = seen(LEAK, Record(), full, AT_MS)
+    record = seen(LEAK, HealthRecord(), full, AT_MS)
     assert breach(LEAK, record, full, AT_MS + 299_999) == ""
     assert breach(LEAK, record, full, AT_MS + 300_000) == "it has had more than 85 % of its memory for 300 s"
     assert seen(LEAK, record, Figures(memory=84.0), AT_MS + 1).full_since_ms is None
@@ -45,14 +45,16 @@ def test_memory_breaches_a_policy_only_when_it_lasts() -> None:
 
 def test_what_is_old_breaches_a_policy() -> None:
     old = Policy(name="old", of=(SHOP,), older_than_ms=HOUR_MS)
-    assert breach(old, Record(), Figures(age_ms=HOUR_MS), AT_MS) == ""
-    assert breach(old, Record(), Figures(age_ms=HOUR_MS + 1), AT_MS) == "it has run for more than 60 min"
-    assert breach(old, Record(), Figures(), AT_MS) == ""
+    assert breach(old, HealthRecord(), Figures(age_ms=HOUR_MS), AT_MS) == ""
+    assert (
+        breach(old, HealthRecord(), Figures(age_ms=HOUR_MS + 1), AT_MS) == "it has run for more than 60 min"
+    )
+    assert breach(old, HealthRecord(), Figures(), AT_MS) == ""
 
 
 def test_slow_answers_breach_a_policy_only_when_they_last() -> None:
     policy = Policy(name="slow", of=(SHOP,), slower_than_ms=500, lasting_ms=60_000)
-    record = seen(policy, Record(), Figures(answer_ms=501), AT_MS)
+    record = seen(policy, HealthRecord(), Figures(answer_ms=501), AT_MS)
     assert breach(policy, record, Figures(answer_ms=501), AT_MS + 59_999) == ""
     told = breach(policy, record, Figures(answer_ms=501), AT_MS + 60_000)
     assert told == "it has taken more than 500 ms to answer for 60 s"
@@ -62,14 +64,16 @@ def test_slow_answers_breach_a_policy_only_when_they_last() -> None:
 
 def test_many_requests_breach_a_policy() -> None:
     policy = Policy(name="worn", of=(SHOP,), requests_above=1_000)
-    assert breach(policy, Record(), Figures(requests=1_000), AT_MS) == ""
-    assert breach(policy, Record(), Figures(requests=1_001), AT_MS) == "it has had more than 1000 requests"
-    assert breach(policy, Record(), Figures(), AT_MS) == ""
+    assert breach(policy, HealthRecord(), Figures(requests=1_000), AT_MS) == ""
+    assert (
+        breach(policy, HealthRecord(), Figures(requests=1_001), AT_MS) == "it has had more than 1000 requests"
+    )
+    assert breach(policy, HealthRecord(), Figures(), AT_MS) == ""
 
 
 def test_what_new_starts_dont_help_is_left_alone_until_it_was_well_for_long() -> None:
     at_ms = AT_MS
-    record = seen(LEAK, Record(), Figures(memory=90.0), at_ms)
+    record = seen(LEAK, HealthRecord(), Figures(memory=90.0), at_ms)
     for _ in range(LEAK.restarts_most):
         assert is_due(LEAK, record, at_ms)
         assert not is_hopeless(LEAK, record)
@@ -84,7 +88,7 @@ def test_what_new_starts_dont_help_is_left_alone_until_it_was_well_for_long() ->
 
 
 def test_what_a_new_start_helps_for_long_enough_gets_the_next_one_as_well() -> None:
-    old, record = Policy(name="old", of=(SHOP,), older_than_ms=HOUR_MS), Record()
+    old, record = Policy(name="old", of=(SHOP,), older_than_ms=HOUR_MS), HealthRecord()
     for hour in range(10):
         record = seen(old, record, Figures(age_ms=HOUR_MS + 1), AT_MS + hour * HOUR_MS)
         assert not is_hopeless(old, record)
@@ -93,7 +97,7 @@ def test_what_a_new_start_helps_for_long_enough_gets_the_next_one_as_well() -> N
 
 def test_new_starts_for_its_age_never_count_as_no_help_though_nobody_asked_it_for_a_while() -> None:
     old = Policy(name="old", of=(SHOP,), older_than_ms=HOUR_MS, slower_than_ms=100)
-    record = Record()
+    record = HealthRecord()
     for hour in range(10):
         record = seen(old, record, Figures(age_ms=HOUR_MS + 1), AT_MS + hour * HOUR_MS)
         assert not is_hopeless(old, record)

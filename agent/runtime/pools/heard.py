@@ -26,7 +26,7 @@ _CHANGING = (InstanceState.STARTING, InstanceState.STOPPING)
 _RUNS_NOT = (None, InstanceState.DOWN, InstanceState.FAILED)
 
 
-class _Said(NamedTuple):
+class _LastReport(NamedTuple):
     """A worker's last report."""
 
     at_s: float
@@ -39,7 +39,7 @@ class Heard:
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
-        self._reports: dict[NodeId, _Said] = {}
+        self._reports: dict[NodeId, _LastReport] = {}
         self.held_up: Mapping[str, str] = {}  # a configuration with which workers wait, and why
         self._broken = ""  # the digest of a configuration that broke an instance, once people know it
 
@@ -48,7 +48,7 @@ class Heard:
         node = NodeId(report.node)
         if node not in self._agent.config.guests:
             return False
-        self._reports[node] = _Said(time.monotonic(), report, report.worker())
+        self._reports[node] = _LastReport(time.monotonic(), report, report.worker())
         return True
 
     def worker(self, node: NodeId) -> Worker:
@@ -183,7 +183,7 @@ class Heard:
             )
             self._agent.tell(Kind.CONFIG_REFUSED, Severity.WARNING, text)
 
-    def _known(self, node: NodeId) -> _Said | None:
+    def _known(self, node: NodeId) -> _LastReport | None:
         return self._reports.get(node) if node in self._agent.config.guests else None
 
 

@@ -48,7 +48,7 @@ _SHOWN = 200  # characters of a server's text
 
 
 @dataclass(frozen=True)
-class Found:
+class ExportInfo:
     """An export as its server tells it."""
 
     size_bytes: int
@@ -74,7 +74,7 @@ async def negotiate(
 class Session:
     """An export that was agreed on: `size_bytes` long, of the server's `flags`; `async with` closes it."""
 
-    def __init__(self, wire: Wire, found: Found) -> None:
+    def __init__(self, wire: Wire, found: ExportInfo) -> None:
         self._wire, self.size_bytes, self.flags = wire, found.size_bytes, found.flags
         self.description = found.description
         self._cookie = 0
@@ -187,7 +187,7 @@ async def introduce(line: Wire, said: bytes) -> None:
     await line.send(said)
 
 
-async def agree(line: Wire, name: str) -> Found:
+async def agree(line: Wire, name: str) -> ExportInfo:
     """Agree on an export; the next thing on the line is a request.
 
     Raises NbdError; its errno is ENOKEY where the server wants TLS first.
@@ -196,7 +196,7 @@ async def agree(line: Wire, name: str) -> Found:
     assert len(export) <= _NAME_BYTES, name
     asked = struct.pack(">I", len(export)) + export + struct.pack(">HH", 1, _INFO_DESCRIPTION)
     await line.send(_OPTION.pack(_OPTION_MAGIC, _OPTION_GO, len(asked)) + asked)
-    found: Found | None = None
+    found: ExportInfo | None = None
     description = ""
     for _ in range(_OPTION_ANSWERS):
         kind, answer = await _answer(line, _OPTION_GO)
@@ -229,10 +229,10 @@ async def _answer(line: Wire, asked: int) -> tuple[int, bytes]:
     return kind, await line.exactly(length)
 
 
-def _export(line: Wire, answer: bytes) -> Found:
+def _export(line: Wire, answer: bytes) -> ExportInfo:
     if len(answer) != _EXPORT.size:
         raise line.error(f"the server describes the export in {len(answer)} bytes instead of {_EXPORT.size}")
     _, size_bytes, flags = _EXPORT.unpack(answer)
     if size_bytes >= 1 << 63:
         raise line.error(f"the server says that the export has {size_bytes} bytes")
-    return Found(size_bytes, Flag(flags))
+    return ExportInfo(size_bytes, Flag(flags))

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 import ssl
 
-from recovery_kits.mirror.nbd.negotiation import Found, agree, ask_for_tls, greet
+from recovery_kits.mirror.nbd.negotiation import ExportInfo, agree, ask_for_tls, greet
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire, dialling, end_soon
 from recovery_kits.mirror.relay.order import RelayCredentials, RelayOrder
 
 
-async def dial(order: RelayOrder) -> tuple[Wire, Found]:
+async def dial(order: RelayOrder) -> tuple[Wire, ExportInfo]:
     """Connect, and agree on the export. Raises NbdError."""
     wire = dialling(order.address, order.port, order.export, order.limit_s)
     try:

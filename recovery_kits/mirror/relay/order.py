@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from agent.memory import keep_from_dumps
-from recovery_kits.mirror.nbd.negotiation import Found
+from recovery_kits.mirror.nbd.negotiation import ExportInfo
 from recovery_kits.mirror.nbd.protocol import Flag, NbdError
 
 LINE_BYTES = 65_536
@@ -66,7 +66,7 @@ class RelayOrder:
         )
 
 
-def answer(found: Found | NbdError) -> bytes:
+def answer(found: ExportInfo | NbdError) -> bytes:
     """What has come of it."""
     told: dict[str, Any]
     if isinstance(found, NbdError):
@@ -76,9 +76,9 @@ def answer(found: Found | NbdError) -> bytes:
     return json.dumps(told).encode() + b"\n"
 
 
-def answered(line: bytes) -> Found:
+def answered(line: bytes) -> ExportInfo:
     """The same at the other end; raises NbdError."""
     told = json.loads(line)
     if "reason" in told:
         raise NbdError(told["subject"], told["reason"], told["errno"])
-    return Found(told["size_bytes"], Flag(told["flags"]), told["description"])
+    return ExportInfo(told["size_bytes"], Flag(told["flags"]), told["description"])

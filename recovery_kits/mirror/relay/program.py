@@ -8,7 +8,7 @@ import socket
 import syslog
 from pathlib import Path
 
-from recovery_kits.mirror.nbd.negotiation import Found
+from recovery_kits.mirror.nbd.negotiation import ExportInfo
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire
 from recovery_kits.mirror.relay.backlog import Bound, WriteRecord
@@ -58,7 +58,7 @@ def _told(sock: socket.socket) -> bytes:
     return line
 
 
-async def _behind(kernel: Wire, target: Wire, told: Behindhand, found: Found) -> str:
+async def _behind(kernel: Wire, target: Wire, told: Behindhand, found: ExportInfo) -> str:
     """With an empty record: whoever started us knows what the one before says."""
     directory = Path(told.directory)
     record = WriteRecord(directory / "record", found.size_bytes)
