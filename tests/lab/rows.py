@@ -15,8 +15,9 @@ from tests.machines.records import Records, write_for_ever
 SETUP = "CREATE TABLE kept (number bigint); CREATE ROLE app LOGIN PASSWORD 'lab'; GRANT INSERT ON kept TO app"
 PORT = 5432
 LOGIN = "user=app password=lab dbname=postgres"
-# The seconds (the last one's are thousandths) after which a server that is gone is given up.
-LIMITS = "connect_timeout=3 keepalives_idle=3 keepalives_interval=1 keepalives_count=3 tcp_user_timeout=5000"
+# The seconds (the last one's are thousandths) after which a server that is gone is given up. One that is slow
+# has long for a login: each that is given up leaves it a further process to work for.
+LIMITS = "connect_timeout=60 keepalives_idle=3 keepalives_interval=1 keepalives_count=3 tcp_user_timeout=5000"
 
 
 class Rows(Records):

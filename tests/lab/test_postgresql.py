@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -17,13 +18,16 @@ from tests.lab.instances import Instances
 from tests.lab.page import Step, steps
 from tests.lab.rows import SETUP
 from tests.lab.shop import EXAMPLE, OTHER, WITHIN_S, Shop
+from tests.logs import LOGS
 from tests.machines.client import now_s
+from tests.machines.machine import PROJECT
 from tests.packaging import made
 
 KILLS = int(os.environ.get("KAGE_KILLS", "5"))
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_800 + 300 * KILLS)]  # a third on a quiet machine
 
 PAGE = (EXAMPLE / "README.md").read_text()
+BACKUPS = (PROJECT / "docs/mirror.md").read_text()
 NEW, MOVE_IN = "3. A new database", "Or move in"
 DISK_MB = 400  # xfs wants 300
 # A database of the reader's, which other machines use.
@@ -49,7 +53,7 @@ def way(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture(scope="module")
-def shop(way: str) -> Iterator[Shop]:
+def shop(way: str, request: pytest.FixtureRequest) -> Iterator[Shop]:
     """Two instances, and nothing done yet; new ones for each way."""
     (package,) = made.current().glob("*.deb")
     try:
@@ -57,7 +61,9 @@ def shop(way: str) -> Iterator[Shop]:
     except image.NotBuilt as exc:
         pytest.skip(str(exc))
     with lab:
-        yield Shop(lab)
+        shop = Shop(lab)
+        request.node.stash[LOGS] = shop.log_tails
+        yield shop
 
 
 def test_every_block_of_the_page_says_where_to_type_it() -> None:
@@ -93,6 +99,24 @@ def test_the_page_leads_from_nothing_to_a_database_that_moves(shop: Shop, way: s
     assert shop.missing(rows, "db-02") == []
 
 
+def test_a_dropped_table_comes_back_from_a_snapshot_of_the_standby_taken_under_load(shop: Shop) -> None:
+    shop.wait_whole("db-02")
+    rows = shop.start_rows()
+    rows.wait_more(100, WITHIN_S)
+    before = rows.acknowledged()
+    shop.snapshot("db-01")
+    rows.wait_more(20, WITHIN_S)
+    rows.stop()
+    shop.query("db-02", "DROP TABLE kept")
+    disk = shop.attach_snapshot("db-02")
+    (mount,) = re.findall(r"^On that node:\n\n```sh\ndisk=.*?\n(.*?)^```$", BACKUPS, re.MULTILINE | re.DOTALL)
+    shop.type(Step(("db-02",), f"disk={disk}\n{mount}"), *section("6. Get a table back"))
+    missing = shop.missing(rows, "db-02")
+    assert set(missing).isdisjoint(before)
+    assert missing, "the last rows came after the snapshot"
+    shop.wait_in_service("db-02")
+
+
 def test_no_acknowledged_row_is_missing_however_often_the_active_node_loses_its_power(
     shop: Shop, way: str
 ) -> None:
@@ -104,11 +128,11 @@ def test_no_acknowledged_row_is_missing_however_often_the_active_node_loses_its_
         rows.wait_more(chance.randrange(5, 200), WITHIN_S)
         since, heir = now_s(), OTHER[owner]
         shop.lab.power_cut(owner, some(seed=kill))
-        shop.wait_in_service(heir)
+        shop.wait_owner(heir)
+        shop.lab.start(owner, within_s=WITHIN_S)  # meanwhile the database recovers
         rows.wait_more(20, WITHIN_S)
         rows.stop()
         assert shop.missing(rows, heir) == []
         count, outage_s = len(rows.acknowledged()), rows.longest_wait_s(since)
-        shop.lab.start(owner, within_s=WITHIN_S)
         print(f"kill {kill + 1}: {count} rows, outage {outage_s:.1f} s; {now_s() - since:.0f} s", flush=True)
         owner = heir
