@@ -34,7 +34,7 @@ from recovery_kits.mirror.control import Controls
 from recovery_kits.mirror.creation import Occupied
 from recovery_kits.mirror.disk import FoundDisk
 from recovery_kits.mirror.encryption import Encryption
-from recovery_kits.mirror.link import Link
+from recovery_kits.mirror.link import Link, former_peers
 from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg
 from recovery_kits.mirror.md.recognition import Refused
@@ -288,9 +288,8 @@ class MirrorKit(Kit[MirrorParameters]):
 
     async def _disconnect(self) -> None:
         """Let go of every other node's disk."""
-        await asyncio.gather(
-            *(Link(self._place, node, self._relays).disconnect() for node in self._place.peers)
-        )
+        nodes = (*self._place.peers, *former_peers(self._place))
+        await asyncio.gather(*(Link(self._place, node, self._relays).disconnect() for node in nodes))
 
     def _local_trouble(self, state: ArrayState) -> str:
         """Why this node's disk isn't a copy any more, or ""."""

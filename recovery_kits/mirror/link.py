@@ -23,13 +23,20 @@ _DEAD_CONNECTION_S = 24 * 3_600  # requests wait for us to decide; md would fail
 _PATIENT_S = 3_600  # a relay that answers at its own time: whether it does is for the agent to judge
 
 
+def former_peers(place: Place) -> list[str]:
+    """The nodes that the hierarchy doesn't have any more, and whose legs are still connected."""
+    ours = place.identifier("")
+    connected = {each.removeprefix(ours) for each in devices.identifiers() if each.startswith(ours)}
+    return sorted(connected.difference(place.peers))
+
+
 class Link:
     """The way to one node's leg."""
 
     def __init__(self, place: Place, node: str, relays: Relays) -> None:
         """Connections go through `relays` where they must."""
         self.node, self._place, self._relays = node, place, relays
-        self._addresses, self._at = place.peers[node], 0
+        self._addresses, self._at = place.peers.get(node, ()), 0  # a former peer has none
         self._identifier = place.identifier(node)
         self.index: int | None = None  # of the device, while there is one
         self.dead = False  # the kernel has lost the connection

@@ -1,6 +1,9 @@
 """Looks after a mirror where it is in service: one keeper for each other node's leg, one word for all copies.
 
-Keeps: the mirror's state is read from sysfs alone, so a disk or a node that doesn't answer stops nobody here.
+Keeps:
+- the mirror's state is read from sysfs alone, so a disk or a node that doesn't answer stops nobody here;
+- no leg is without a keeper, or writes would wait for it for ever: that of a node which has left the
+  hierarchy is detached as a paused one is.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from recovery_kits.mirror.copies import AgreedCopies
 from recovery_kits.mirror.copy_queue import CopyQueue
 from recovery_kits.mirror.keeper import Hands, Keeper
 from recovery_kits.mirror.leg_health import LONGEST_GAP_MS, POLL_S
+from recovery_kits.mirror.link import former_peers
 from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.md.leg import Leg
 from recovery_kits.mirror.nbd.answers import Pace, Stall, answers
@@ -73,6 +77,7 @@ class Source:
             disk_ms=self._disk_ms,
         )
         self.keepers: Mapping[str, Keeper] = {node: Keeper(node, hands) for node in place.peers}
+        self._former = [Keeper(node, hands) for node in former_peers(place)]
         self._disk_stall = Stall(LONGEST_GAP_MS)
         self._unanswered_ms = 0  # for how long the disk hasn't answered our own reading
         self._own = own
@@ -86,11 +91,12 @@ class Source:
         """Until cancelled; then everything is left as it is."""
         await self._array.thaw()  # an agent before this one may have ended while it added a leg
         await self._array.refuse_discards()  # or was of a version that didn't
-        await self._make_room()
+        if not self._former:
+            await self._make_room()
         await self.throttle()
         self.obey()
         with await DeadLinks.listen() as dead:
-            for keeper in self.keepers.values():
+            for keeper in (*self.keepers.values(), *self._former):
                 keeper.find()
             await self._look()
             async with asyncio.TaskGroup() as group:
@@ -102,6 +108,8 @@ class Source:
                     group.create_task(self._relays.keep_ready(self._place.tag, self._tools.log))
                 for keeper in self.keepers.values():
                     group.create_task(self._keep(keeper))
+                for keeper in self._former:
+                    group.create_task(self._let_go(keeper))
 
     async def _make_room(self) -> None:
         """A place for each node's leg, and no more: md would keep notes for a node that has left for good."""
@@ -204,7 +212,7 @@ class Source:
             seen, now = answers(self._disk_name), clock_ms()
             self._disk_stall.look(now, seen)
             self._disk_pace.look(now, seen)
-            for keeper in self.keepers.values():
+            for keeper in (*self.keepers.values(), *self._former):
                 keeper.look(state)
             self._say()
         self._stir()
@@ -222,11 +230,23 @@ class Source:
     async def _keep(self, keeper: Keeper) -> None:
         """Step by step, whenever there is something new."""
         while True:
-            stirred = self._stirred
-            if await keeper.step():
-                await self._look()  # what has come of it
-            else:
-                await stirred.wait()
+            await self._step(keeper)
+
+    async def _let_go(self, keeper: Keeper) -> None:
+        """Of a node that has left the hierarchy."""
+        keeper.paused = True
+        while keeper.link.index is not None:
+            await self._step(keeper)
+        self._former.remove(keeper)
+        if not self._former:
+            await self._make_room()
+
+    async def _step(self, keeper: Keeper) -> None:
+        stirred = self._stirred
+        if await keeper.step():
+            await self._look()  # what has come of it
+        else:
+            await stirred.wait()
 
     def _stir(self) -> None:
         """There is something new: whoever waits goes on."""

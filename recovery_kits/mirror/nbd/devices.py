@@ -108,6 +108,11 @@ def find(identifier: str) -> int | None:
     return found[0] if found else None
 
 
+def identifiers() -> list[str]:
+    """Those of all devices that have one."""
+    return [found for device in entries(_BLOCK_DEVICES, "nbd*") if (found := _first_line(device / "backend"))]
+
+
 class DeadLinks:
     """Tells which devices' links die, from `listen` on. A context manager; `next` is for one task."""
 

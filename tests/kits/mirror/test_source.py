@@ -1,19 +1,27 @@
-"""What a source does when the kernel doesn't answer."""
+"""What a source does when the kernel doesn't answer, and about a leg that is no peer's."""
 
 from __future__ import annotations
 
 import asyncio
 import errno
+from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from recovery_kits.contract import Tools
 from recovery_kits.mirror import source
+from recovery_kits.mirror.md.sysfs import ArrayState
+from recovery_kits.mirror.nbd import devices
+from recovery_kits.mirror.operator_settings import OperatorSettings
 from recovery_kits.mirror.source import Source
 from recovery_kits.testing import NoAws
 from tests.kits.fakes import Table
-from tests.kits.mirror.keeper_world import PLACE
+from tests.kits.mirror.keeper_world import PLACE, FakeUnsent
+from tests.kits.mirror.test_kit import RUNNING, member
+from tests.kits.mirror.voters import Voters
 from tests.runtime.waiting import on_loop, until
 
 HUNG = "/dev/md/dir1 in sysfs didn't answer within 10 s"
@@ -64,3 +72,71 @@ async def test_that_the_kernel_does_not_tell_is_said_once_however_often_it_is_as
         array.hangs = False
         await array.looked_at(2)
     watching.cancel()
+
+
+class Kernel:
+    """An array with the leg of db-02 on nbd0, and a device of another mirror's; `done` is what is done."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, block: Path) -> None:
+        self.done, self.looks = list[str](), 0
+        self._members, self._block = [member("sdx"), member("nbd0", slot=1)], block
+        for device, identifier in (("nbd0", PLACE.identifier("db-02")), ("nbd1", "kagemusha/other/db-03")):
+            (block / device).mkdir()
+            (block / device / "backend").write_text(f"{identifier}\n")
+        monkeypatch.setattr(devices, "_BLOCK_DEVICES", block)
+        monkeypatch.setattr(devices, "disconnect", self._disconnect)
+        monkeypatch.setattr(devices.DeadLinks, "listen", self._listen)
+
+    async def state(self) -> ArrayState:
+        self.looks += 1
+        return replace(RUNNING, members=tuple(self._members))
+
+    async def fail(self, device: str) -> None:
+        self.done.append(f"fail {device}")
+
+    async def remove(self, device: str) -> None:
+        self.done.append(f"remove {device}")
+        self._members.pop()
+        (self._block / device / "backend").unlink()
+
+    async def make_room(self, legs: int) -> None:
+        self.done.append(f"room for {legs}")
+
+    async def _disconnect(self, index: int) -> None:
+        self.done.append(f"disconnect nbd{index}")
+
+    async def _listen(self) -> object:
+        return nullcontext(SimpleNamespace(next=asyncio.Event().wait))
+
+    async def _nothing(self, *_: object) -> None:
+        pass
+
+    thaw = refuse_discards = set_speed_limit = glance = keep = _nothing
+
+
+@on_loop
+async def test_the_leg_of_a_node_that_left_the_hierarchy_is_detached_once_the_voters_agree(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(source, "POLL_S", 0.001)
+    kernel, voters = Kernel(monkeypatch, tmp_path), Voters()
+    voters.agreed.append(frozenset({"db-01", "db-02"}))
+    tools = Tools(tag="m", node="db-01", run=Table(), aws=NoAws(), replicas=voters)  # type: ignore[arg-type]
+    alone = Source(
+        replace(PLACE, peers={}, tls=False),
+        kernel,
+        tools,
+        memory=OperatorSettings(tmp_path / "settings.json"),
+        own=kernel,
+        read_local=None,
+        resync_limit=0,
+        relays=None,
+        unsent=FakeUnsent({}),
+    )  # type: ignore[arg-type]
+    attending = asyncio.ensure_future(alone.attend())
+    await until(lambda: kernel.looks > 10)
+    assert (voters.asked, kernel.done) == ([{"db-01"}], [])
+    voters.open.set()
+    await until(lambda: "room for 1" in kernel.done)
+    assert kernel.done == ["fail nbd0", "disconnect nbd0", "remove nbd0", "room for 1"]
+    attending.cancel()
