@@ -153,7 +153,7 @@ def unextend(options: Namespace) -> int:
 
 
 def _change_nodes(options: Namespace, change: Callable[[list[str]], list[str]]) -> int:
-    from agent.config.edit import CantEdit, with_nodes  # noqa: PLC0415 (takes 0.1 s to load)
+    from agent.config.edit import CantEdit, with_nodes, with_own_settings  # noqa: PLC0415 (slow to load)
     from agent.config.load import digest_of  # noqa: PLC0415
 
     client = AgentClient(options.socket)
@@ -167,13 +167,13 @@ def _change_nodes(options: Namespace, change: Callable[[list[str]], list[str]]) 
         return exits.REFUSED
     config, before = client.config(), list(hierarchy.nodes)
     after = list(dict.fromkeys(change(before)))
-    if after == before:
+    settings = dict(getattr(options, "settings", ()))
+    if after == before and not settings:
         say(f"nothing to change: {hierarchy.name} may run on {', '.join(before)}")
         return exits.OK
     try:
-        return put_in_force(
-            options, with_nodes(config.text, hierarchy.name, after), digest_of(config.text), "the change"
-        )
+        text = with_own_settings(with_nodes(config.text, hierarchy.name, after), options.node, settings)
+        return put_in_force(options, text, digest_of(config.text), "the change")
     except CantEdit as error:
         complain(str(error))
         return exits.REFUSED

@@ -41,7 +41,7 @@ def _without(text: str, node: str, _addresses: Mapping[str, str]) -> str:
 
 def _change(options: Namespace, change: Change, *, is_new: bool = False) -> int:
     """In the configuration of all nodes."""
-    from agent.config.edit import CantEdit  # noqa: PLC0415
+    from agent.config.edit import CantEdit, own_settings, with_own_settings  # noqa: PLC0415
     from agent.config.load import digest_of  # noqa: PLC0415
 
     client = AgentClient(options.socket)
@@ -58,11 +58,18 @@ def _change(options: Namespace, change: Change, *, is_new: bool = False) -> int:
     if missing := [f"{name}=ADDRESS" for name in paths if is_new and name not in addresses]:
         complain(f"{node} needs an address on each comm path", f"add {' '.join(missing)}")
         return exits.REFUSED
+    settings = dict(getattr(options, "settings", ()))
     try:
-        code = put_in_force(options, change(text, node, addresses), digest_of(text))
+        new = with_own_settings(change(text, node, addresses), node, settings)
+        code = put_in_force(options, new, digest_of(text))
     except CantEdit as error:
         complain(str(error))
         return exits.REFUSED
-    if code == exits.OK and change is not _without and not (options.dry_run or options.json):
+    if code != exits.OK or change is _without or options.json:
+        return code
+    for setting, value in own_settings(text, node).items():
+        if setting not in settings:
+            say(f"stays as for the former machine: {setting}={value}")
+    if not options.dry_run:
         say(f"next: kage node invite {node}, and kage join on its new machine")
     return code

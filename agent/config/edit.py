@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from agent.config.arbiter import FORMER
@@ -20,11 +20,46 @@ class CantEdit(Exception):
 
 
 def with_nodes(text: str, hierarchy: str, nodes: Sequence[str]) -> str:
-    """The valid text with these as the nodes of a hierarchy that it has; raises CantEdit."""
+    """The valid text with these as the nodes of a hierarchy that it has; raises CantEdit.
+
+    What its resources say of other nodes goes.
+    """
     wanted = tomllib.loads(text)
     wanted["hierarchy"][hierarchy]["nodes"] = list(nodes)
     where = ("hierarchy", hierarchy, "nodes")
-    return _as_wanted(_with_list(text, where, nodes), wanted, where)
+    new = _as_wanted(_with_list(text, where, nodes), wanted, where)
+    for place, table in _tables_for_nodes(wanted):
+        if place[:2] == where[:2]:
+            for node in set(table.get("node", ())).difference(nodes):
+                new = _without_own(new, place, node)
+    return new
+
+
+def own_settings(text: str, node: str) -> dict[str, object]:
+    """What the valid text says of that node alone, by TAG.KEY; a fencing level's name is its tag."""
+    return {
+        f"{place[-1]}.{key}": value
+        for place, table in _tables_for_nodes(tomllib.loads(text))
+        for key, value in table.get("node", {}).get(node, {}).items()
+    }
+
+
+def with_own_settings(text: str, node: str, settings: Mapping[str, str]) -> str:
+    """The valid text with these strings for that node alone, by TAG.KEY; raises CantEdit."""
+    for setting, value in settings.items():
+        name, _, key = setting.rpartition(".")
+        wanted = tomllib.loads(text)
+        tables = dict(_tables_for_nodes(wanted))
+        if len(places := [each for each in tables if each[-1] == name]) != 1:
+            names = ", ".join(str(each[-1]) for each in tables)
+            raise CantEdit(
+                f"{setting}: name one resource or fencing level before the dot; there are: {names}"
+            )
+        own = tables[places[0]].setdefault("node", {}).setdefault(node, {})
+        where, is_there = (*places[0], "node", node, key), key in own
+        own[key] = value
+        text = _as_wanted((_with_string if is_there else _with_row)(text, where, value), wanted, where)
+    return text
 
 
 def with_machine(text: str, node: str, addresses: Mapping[str, str]) -> str:
@@ -72,7 +107,11 @@ def without_node(text: str, node: str) -> str:
         if table.pop(node, None) is not None:
             rows, at = new.splitlines(keepends=True), find_lines(new)["comm_path", path, node]
             new = "".join([*rows[: at - 1], *rows[at:]])
-    return _as_wanted(new, wanted, ("comm_path",))
+    new = _as_wanted(new, wanted, ("comm_path",))
+    for place, table in _tables_for_nodes(wanted):
+        if node in table.get("node", ()):
+            new = _without_own(new, place, node)
+    return new
 
 
 def with_former_arbiter(text: str, before: str, region: str | None) -> str:
@@ -97,6 +136,41 @@ def without_former_arbiter(text: str) -> str:
     lines = [line for each, line in find_lines(text).items() if each[:2] == where]
     rows = text.splitlines(keepends=True)
     return _as_wanted("".join([*rows[: min(lines) - 1], *rows[max(lines) :]]), wanted, where)
+
+
+def _tables_for_nodes(document: dict[str, Any]) -> Iterator[tuple[Where, dict[str, Any]]]:
+    """The tables in which `node.NODE` may stand."""
+    for name, hierarchy in document.get("hierarchy", {}).items():
+        for tag, table in hierarchy.get("resource", {}).items():
+            yield ("hierarchy", name, "resource", tag), table
+    for name, table in document.get("fencing", {}).get("level", {}).items():
+        yield ("fencing", "level", name), table
+
+
+def _without_own(text: str, place: Where, node: str) -> str:
+    """Without what that table says of this node."""
+    wanted, where = tomllib.loads(text), (*place, "node", node)
+    table = dict(_tables_for_nodes(wanted))[place]
+    del table["node"][node]
+    if not table["node"]:
+        del table["node"]
+        where = where[:-1]
+    gone = {line for each, line in find_lines(text).items() if each[: len(where)] == where}
+    rows = enumerate(text.splitlines(keepends=True), start=1)
+    return _as_wanted("".join(row for line, row in rows if line not in gone), wanted, where)
+
+
+def _with_row(text: str, where: Where, value: str) -> str:
+    """With a new key, below the nearest header that it belongs to."""
+    lines, rows = find_lines(text), text.splitlines(keepends=True)
+    for length in range(len(where) - 1, 0, -1):
+        at = lines.get(where[:length], 0)
+        if at and rows[at - 1].split("#")[0].strip() == f"[{show_key(where[:length])}]":
+            ending = "\r\n" if rows[at - 1].endswith("\r\n") else "\n"
+            rows[at - 1] = rows[at - 1].rstrip("\r\n") + ending
+            rows.insert(at, f"{show_key(where[length:])} = {quoted(value)}{ending}")
+            break
+    return "".join(rows)
 
 
 def _as_wanted(new: str, wanted: object, where: Where) -> str:

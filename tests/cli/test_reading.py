@@ -278,6 +278,26 @@ def test_nodes_come_go_and_are_replaced_with_addresses_on_the_comm_paths_that_th
     assert "the cluster has no node db-07" in said
 
 
+def test_a_new_machine_gets_its_own_disk_and_people_are_told_what_stays_as_for_the_former_one(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = (
+        '[cluster]\n[comm_path.eni-0]\ndb-02 = "10.0.1.2"\n[hierarchy.groupware.resource.data]\n'
+        'node.db-02.disk = "/dev/old"\n[fencing.level.stop]\nnode.db-02.instance = "i-2"\n'
+    )
+    config = replace(agent.config(), text=text)
+    monkeypatch.setattr(agent, "config", lambda: config)
+    assert kage("node", "replace", "db-02", "--set", "data.disk=/dev/new", "--dry-run") == 0
+    said = capsys.readouterr().out
+    assert '+node.db-02.disk = "/dev/new"' in said
+    assert said.endswith("stays as for the former machine: stop.instance=i-2\n")
+    assert said.count("stays as") == 1
+    assert kage("extend", "groupware", "db-02", "--set", "data.disk=/dev/new", "--dry-run") == 0
+    assert '+node.db-02.disk = "/dev/new"' in capsys.readouterr().out
+    assert kage("node", "replace", "db-02", "--set", "date.disk=/dev/new") == 1
+    assert "there are: data, stop" in capsys.readouterr().err
+
+
 def test_ctrl_c_says_that_a_configuration_is_applied_all_the_same(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,10 +10,12 @@ from hypothesis import strategies as st
 
 from agent.config.edit import (
     CantEdit,
+    own_settings,
     with_former_arbiter,
     with_machine,
     with_node,
     with_nodes,
+    with_own_settings,
     without_former_arbiter,
     without_node,
 )
@@ -67,6 +69,46 @@ def test_a_node_comes_and_goes_and_all_else_stays_as_it_was() -> None:
     left = tomllib.loads(without_node(text, "a"))
     assert left["hierarchy"]["app"]["nodes"] == ["b"]
     assert left["comm_path"] == {"one": {"b": "10.0.1.2"}, "two": {"b": "10.0.2.2"}}
+
+
+OWN = """[cluster]
+[comm_path.one]
+a = "10.0.1.1"
+b = "10.0.1.2"
+[hierarchy.app]
+nodes = ["a", "b"]
+[hierarchy.app.resource.data] # a mirror
+node.a.disk = "/dev/one"
+node.b.disk = "/dev/two" # the second
+[fencing.level.stop]
+kind = "ec2"
+[fencing.level.stop.node.b]
+instance = "i-2"
+"""
+
+
+def test_what_is_one_nodes_own_is_changed_where_it_stands_or_added_to_its_table() -> None:
+    assert own_settings(OWN, "b") == {"data.disk": "/dev/two", "stop.instance": "i-2"}
+    new = with_own_settings(OWN, "b", {"data.disk": "/dev/new", "stop.instance": "i-9"})
+    assert new == OWN.replace("/dev/two", "/dev/new").replace("i-2", "i-9")
+    new = with_own_settings(OWN, "c", {"data.disk": "/dev/three", "stop.instance": "i-3"})
+    assert own_settings(new, "c") == {"data.disk": "/dev/three", "stop.instance": "i-3"}
+    assert "".join(row for row in new.splitlines(keepends=True) if not row.startswith("node.c.")) == OWN
+    assert with_own_settings(OWN, "b", {"stop.action": "reboot"}).endswith(
+        'node.b]\naction = "reboot"\ninstance = "i-2"\n'
+    )
+    with pytest.raises(CantEdit, match=r"dta\.disk: name one .* there are: data, stop"):
+        with_own_settings(OWN, "b", {"dta.disk": "/dev/new"})
+
+
+def test_what_is_one_nodes_own_goes_with_it() -> None:
+    assert own_settings(with_nodes(OWN, "app", ["a"]), "b") == {"stop.instance": "i-2"}
+    left = without_node(OWN, "b")
+    assert own_settings(left, "b") == {}
+    assert left.endswith('# a mirror\nnode.a.disk = "/dev/one"\n[fencing.level.stop]\nkind = "ec2"\n')
+    inline = OWN.replace('[fencing.level.stop.node.b]\ninstance = "i-2"', "node = {a = {x = 1}, b = {x = 2}}")
+    with pytest.raises(CantEdit, match=r"fencing\.level\.stop\.node\.b can't be changed for you"):
+        without_node(inline, "b")
 
 
 def test_what_is_written_in_another_way_is_left_to_people() -> None:

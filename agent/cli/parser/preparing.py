@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from argparse import ArgumentParser
 from pathlib import Path
 
 from agent.cli.parser.menu import (
@@ -15,7 +16,7 @@ from agent.cli.parser.menu import (
     add_state_dir,
     add_timeout,
 )
-from agent.cli.parser.values import account, path_address, region
+from agent.cli.parser.values import account, own_setting, path_address, region
 
 
 def _agent(menu: Menu) -> None:
@@ -97,7 +98,21 @@ def _extend(menu: Menu) -> None:
         verb = menu.add(name, f"config:{name}", summary)
         add_hierarchy(verb)
         verb.add_argument("node", metavar="NODE", help="that node")
+        if name == "extend":
+            _add_own_settings(verb)
         add_dry_run(verb)
+
+
+def _add_own_settings(verb: ArgumentParser) -> None:
+    verb.add_argument(
+        "--set",
+        dest="settings",
+        metavar="TAG.KEY=TEXT",
+        action="append",
+        default=[],
+        type=own_setting,
+        help="that node's own parameter of a resource or fencing level, such as its disk; may be repeated",
+    )
 
 
 def _node(menu: Menu) -> None:
@@ -111,6 +126,7 @@ def _node(menu: Menu) -> None:
         type=path_address,
         help="the new machine's address on a comm path, if it differs",
     )
+    _add_own_settings(verb)
     add_dry_run(verb)
     verb = actions.add("add", "node:add", "add a node; then start its agent at once")
     verb.add_argument("node", metavar="NODE", help="its name")
@@ -121,6 +137,7 @@ def _node(menu: Menu) -> None:
         type=path_address,
         help="its address on each comm path",
     )
+    _add_own_settings(verb)
     add_dry_run(verb)
     verb = actions.add("remove", "node:remove", "remove a node; stop its agent first")
     verb.add_argument("node", metavar="NODE", help="the node to remove")

@@ -55,6 +55,15 @@ def host_port(text: str) -> HostPort:
         raise ArgumentTypeError(f'"{text}" is not a host and a port such as 10.1.0.10:80') from None
 
 
+def own_setting(text: str) -> tuple[str, str]:
+    """A key of a resource or a fencing level, and its value for one node."""
+    setting, _, value = text.partition("=")
+    name, _, key = setting.rpartition(".")
+    if not (name and key and value):
+        raise ArgumentTypeError(f'"{text}" is not a tag, a key and a value such as mirror-data.disk=/dev/sdf')
+    return setting, value
+
+
 def path_address(text: str) -> tuple[str, str]:
     """A comm path and an address on it."""
     from ipaddress import ip_address
