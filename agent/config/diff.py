@@ -118,6 +118,7 @@ def _settings(config: Config) -> Mapping[str, tuple[object, bool]]:
     return {
         "cluster.name": (cluster.name, config.arbiter is not None),  # whose records go by it
         "the nodes": (sorted(cluster.nodes), True),
+        "cluster.replaced": (sorted(cluster.replaced), True),  # other voters under the same names
         "the comm paths": (config.paths, False),
         "cluster.workers": (config.guests, False),
         "cluster.key_file": (config.key_file, False),

@@ -39,6 +39,8 @@ def test_a_machine_at_other_addresses_takes_the_place_of_a_lost_one_without_an_o
 ) -> None:
     client = cluster.start_client()
     cluster.wait_served(client)
+    with pytest.raises(CommandFailed, match="db-02 is still heard"):  # also where no address changes
+        cluster.kage_text("db-01", "node", "replace", "db-02")
     cluster.power_off("db-01")
     cluster.wait_in_service("db-02", 60)
     cluster.wait_served(client)

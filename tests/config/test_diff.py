@@ -117,6 +117,7 @@ def test_what_an_agent_takes_up_once_needs_a_restart(old: str, new: str, reason:
     ("old", "new", "reason"),
     [
         ("db-02", "db-03", "the nodes changed"),
+        ('name = "shop"', 'name = "shop"\nreplaced = ["db-02"]', "cluster.replaced changed"),
         ('name = "shop"', 'name = "shop"\ndead_after = "3s"', "cluster.dead_after changed"),
         ('name = "shop"', 'name = "shop"\ntakeover_margin = "1s"', "cluster.takeover_margin changed"),
         ('name = "shop"', f'name = "shop"\n{STOP}', "cluster.stop_within changed"),
