@@ -76,6 +76,38 @@ def test_a_machine_at_other_addresses_takes_the_place_of_a_lost_one_without_an_o
     client.stop()
 
 
+@pytest.mark.parametrize("cluster", [PATIENT], indirect=True)
+def test_an_instance_that_terraform_makes_anew_joins_without_a_command_on_the_other_node(
+    cluster: Cluster,
+) -> None:
+    """It has the addresses of the one before, the cluster's first file and key, and no state."""
+    first = cluster.api("db-01").config().text
+    cluster.write_config(overlay(first, {"cluster.dead_after": "9s"}), "db-01")  # needs a restart
+    cluster.kage("db-01", "config", "apply", CONFIG)
+    applied = (cluster.disk("db-01") / "etc/cluster.toml").read_text()
+
+    def is_in_force() -> bool:
+        return all(cluster.api(node).config().text == applied for node in NODES)
+
+    cluster.wait_until(is_in_force, 120, "both have restarted for it")
+    cluster.wait_in_service("db-01", 60)
+    cluster.wait_eligible("db-02")
+    cluster.power_off("db-01")
+    cluster.wait_in_service("db-02", 60)
+    mark, touched = now_ms(), cluster.calls("db-02", *TOUCHING)
+
+    _forget(cluster.disk("db-01"))
+    cluster.write_config(first, "db-01")
+    cluster.start("db-01")
+    cluster.wait_until(is_in_force, 120, "it has what was applied since")
+    cluster.wait_eligible("db-01")
+    assert cluster.calls("db-02", *TOUCHING) == touched, "applications go on"
+    assert not cluster.since(mark, "db-02", "agent-started", "config-loaded", "ownership-lost")
+    cluster.wait_remembered("db-02")
+    cluster.power_off("db-02")
+    cluster.wait_in_service("db-01", 60)
+
+
 @pytest.mark.parametrize("cluster", [MOST_PATIENT], indirect=True)
 def test_another_arbiter_takes_the_place_of_the_one_before_by_one_command(cluster: Cluster) -> None:
     client = cluster.start_client()
@@ -102,10 +134,15 @@ def test_another_arbiter_takes_the_place_of_the_one_before_by_one_command(cluste
     client.stop()
 
 
-def _empty(disk: Path) -> None:
-    """As a new machine's, on which the package and the applications are installed."""
+def _forget(disk: Path) -> None:
+    """As if no agent had ever run there."""
     shutil.rmtree(disk / "state")
     (disk / "state").mkdir()
+
+
+def _empty(disk: Path) -> None:
+    """As a new machine's, on which the package and the applications are installed."""
+    _forget(disk)
     for each in ("cluster.toml", "cluster.key"):
         (disk / "etc" / each).unlink()
 
