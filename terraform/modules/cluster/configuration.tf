@@ -5,6 +5,7 @@ locals {
     name             = var.name
     region           = data.aws_region.current.id
     preset           = var.preset
+    replaced         = var.replaced
     hierarchy        = var.hierarchy
     resources        = var.resources == "" ? "" : "${trimspace(var.resources)}\n\n"
     top              = coalesce(var.top, "fs-${var.data.name}")

@@ -33,6 +33,12 @@ variable "nodes" {
   }
 }
 
+variable "replaced" {
+  description = "The nodes that `kage node remove` or `kage node replace` was run for, once for each time and in that order, as `replaced` in `kage config show`. The agents refuse a cluster.toml that lacks one."
+  type        = list(string)
+  default     = []
+}
+
 variable "route_table_ids" {
   description = "The route tables that lead clients to the virtual IP, each under a name of your choice. What makes them must have no `route` blocks: these would take the agents' routes away."
   type        = map(string)
