@@ -5,11 +5,14 @@ It gets a third node, and nodes with different processors, by settings that the 
 
 from __future__ import annotations
 
+import json
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from agent.config.edit import with_machine, without_node
 from tests.aws_server import AwsServer
 from tests.terraform import tool
 from tests.terraform.account import Account
@@ -53,9 +56,20 @@ def test_a_cluster_moves_into_a_vpc_and_loses_nodes_and_data_only_when_it_is_mea
     assert account.copies() == copies
 
     tool.terraform(account.folder, "state", "rm", 'module.cluster.module.node["db-03"].aws_ebs_volume.data')
-    account.apply(protected=False, db_01=ARM, db_02=ARM)
+    in_force = without_node(_cluster_toml(account), "db-03")  # by `kage node remove`
+    account.set({"db-01": ARM, "db-02": ARM}, deletion_protection=False, replaced=["db-03"])
+    account.applied()
     assert account.made().keys() == {"shop-db-01", "shop-db-02"}
     assert account.copies() == copies
+    assert tomllib.loads(_cluster_toml(account)) == tomllib.loads(in_force)
+
+    # db-02 gets other addresses; the file is what `kage node replace` would make of it.
+    paths = {"cluster": "10.0.6.44", "replication": "10.0.14.44"}
+    nodes = {"db-01": ARM, "db-02": ARM | {"addresses": list(paths.values())}}
+    account.set(nodes, deletion_protection=False, replaced=["db-03", "db-02"])
+    account.applied()
+    assert account.copies() == copies
+    assert tomllib.loads(_cluster_toml(account)) == tomllib.loads(with_machine(in_force, "db-02", paths))
 
     before = account.snapshots()
     tool.terraform(account.folder, "destroy", "-auto-approve", "-parallelism=40")
@@ -63,3 +77,9 @@ def test_a_cluster_moves_into_a_vpc_and_loses_nodes_and_data_only_when_it_is_mea
     kept = copies.pop("shop-db-03-data")
     assert account.copies() == {"shop-db-03-data": kept}
     assert account.snapshots() - before == set(copies.values())
+
+
+def _cluster_toml(account: Account) -> str:
+    state = json.loads((account.folder / "terraform.tfstate").read_text())
+    text: str = state["outputs"]["cluster"]["value"]["cluster_toml"]
+    return text
