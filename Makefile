@@ -33,13 +33,15 @@ demo-lab: lab ## The same nodes as virtual machines, with their data on a mirror
 lab-tests = $(patsubst %,tests/lab/test_%.py,$(1))
 ALONE := $(call lab-tests,quickstart replicated)
 FIRST := $(call lab-tests,mirror) tests/terraform/test_lab.py $(call lab-tests,encrypted behind)
-LONG := $(call lab-tests,postgresql gray three trio behind_trio fileserver left_alone lvm nights) $(patsubst %,tests/terraform/test_%.py,bare_roots existing_vpc second_interface)
+LONG := $(call lab-tests,postgresql replacing gray three trio behind_trio fileserver left_alone lvm nights) $(patsubst %,tests/terraform/test_%.py,bare_roots existing_vpc second_interface)
 PARTS := $(call lab-tests,lab array nbd)
 OTHERWISE := $(addprefix $(call lab-tests,quickstart)::test_, \
 	an_upgrade_restarts_the_agent_and_leaves_its_service_running \
 	clients_hardly_notice_that_systemd_networkd_is_restarted)
-# Five minutes: agents restart twice, one after the other.
-PATIENT := tests/cluster/test_replacing.py::test_another_arbiter_takes_the_place_of_the_one_before_by_one_command
+# Minutes each: agents restart twice, one after the other.
+PATIENT := tests/cluster/test_adding.py $(addprefix tests/cluster/test_replacing.py::test_, \
+	another_arbiter_takes_the_place_of_the_one_before_by_one_command \
+	an_instance_that_terraform_makes_anew_joins_without_a_command_on_the_other_node)
 PYTEST := $(PYTHON) -m pytest
 # More workers than processors, for tests also wait: small ones and clusters half of their time, machines a third.
 SMALL := --numprocesses $(shell expr 2 \* $$(nproc)) --dist
@@ -56,7 +58,7 @@ else
 	$(PRIORITY) $(PYTEST) --timeout 1800 --numprocesses $$(nproc) --dist worksteal --durations 10 $(CALCULATING) >$(CALCULATED) 2>&1 & \
 	$(PYTEST) $(SMALL) worksteal --durations 10 \
 		$(addprefix --ignore ,$(CALCULATING) tests/cluster tests/lab tests/terraform) || status=1; \
-	$(PYTEST) $(SMALL) loadfile --durations 10 tests/cluster --deselect $(PATIENT) || status=1; \
+	$(PYTEST) $(SMALL) loadfile --durations 10 tests/cluster $(addprefix --deselect ,$(PATIENT)) || status=1; \
 	wait $$! || status=1; cat $(CALCULATED); \
 	exit $$status
 endif
@@ -72,7 +74,7 @@ else
 	exit $$status
 endif
 
-test-long: lab setup-test ## What is too long for each change: 50 power cuts, PostgreSQL's page typed to the letter and 50 more, 20 killed targets, bad disks, three nodes, a file server, an upgrade, who goes on alone, power cuts in a full copy, every edit met by every restart, 50 changes amid failures, six kinds of servers, ten minutes of any requests, each state of the console in each width, first boots of bare systems, both comm paths by each network daemon, a cluster in an existing VPC; four to five hours
+test-long: lab setup-test ## What is too long for each change: 50 power cuts, PostgreSQL's page typed to the letter and 50 more, a machine replaced under load, 20 killed targets, bad disks, three nodes, a file server, an upgrade, who goes on alone, power cuts in a full copy, every edit met by every restart, 50 changes amid failures, six kinds of servers, ten minutes of any requests, each state of the console in each width, first boots of bare systems, both comm paths by each network daemon, a cluster in an existing VPC; four to five hours
 	$(PYTHON) -m tests.lab.debian database
 	$(PYTHON) -m tests.cluster.servers
 	KAGE_EDITS=all KAGE_CHANGES=50 KAGE_SERVERS=all $(PYTEST) $(PATIENT) \

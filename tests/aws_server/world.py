@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
 from tests.aws_server.metadata import Profile
@@ -83,7 +83,7 @@ def reference_world(client: EC2Client) -> World:
     """Make the reference cluster through `client`, whose region must be REGION."""
     vpc = client.create_vpc(CidrBlock="10.0.0.0/16")["Vpc"]["VpcId"]
     subnets = {name: _subnet(client, vpc, *where) for name, where in SUBNETS.items()}
-    nodes = tuple(_node(client, name, subnets) for name in ADDRESSES)
+    nodes = tuple(_node(client, name, subnets, addresses) for name, addresses in ADDRESSES.items())
     tables = tuple(_app_route_table(client, vpc, subnets[name]) for name in ("app-a", "app-c"))
     for table in tables:
         client.create_route(
@@ -92,6 +92,12 @@ def reference_world(client: EC2Client) -> World:
             NetworkInterfaceId=nodes[0].interfaces[0].id,
         )
     return World(REGION, vpc, subnets, tables, DESTINATION, nodes)
+
+
+def with_instance(client: EC2Client, world: World, name: str, addresses: Sequence[str]) -> World:
+    """The same with a new instance for that node, at other addresses of its subnets."""
+    new = _node(client, name, world.subnets, addresses)
+    return replace(world, nodes=tuple(new if each.name == name else each for each in world.nodes))
 
 
 def _subnet(client: EC2Client, vpc: str, cidr: str, zone: str) -> str:
@@ -105,10 +111,10 @@ def _app_route_table(client: EC2Client, vpc: str, subnet: str) -> str:
     return table
 
 
-def _node(client: EC2Client, name: str, subnets: Mapping[str, str]) -> WorldNode:
+def _node(client: EC2Client, name: str, subnets: Mapping[str, str], addresses: Sequence[str]) -> WorldNode:
     enis = [
         client.create_network_interface(SubnetId=subnets[f"{name}-{index}"], PrivateIpAddress=address)
-        for index, address in enumerate(ADDRESSES[name])
+        for index, address in enumerate(addresses)
     ]
     zone = f"{REGION}{SUBNETS[f'{name}-0'][1]}"
     ids = [each["NetworkInterface"]["NetworkInterfaceId"] for each in enis]
@@ -126,7 +132,7 @@ def _node(client: EC2Client, name: str, subnets: Mapping[str, str]) -> WorldNode
     for eni in ids:
         client.modify_network_interface_attribute(NetworkInterfaceId=eni, SourceDestCheck={"Value": False})
     interfaces = tuple(
-        WorldInterface(eni, f"eth{index}", made["NetworkInterface"]["MacAddress"], ADDRESSES[name][index])
+        WorldInterface(eni, f"eth{index}", made["NetworkInterface"]["MacAddress"], addresses[index])
         for index, (eni, made) in enumerate(zip(ids, enis, strict=True))
     )
     return WorldNode(name, instance["InstanceId"], zone, interfaces)

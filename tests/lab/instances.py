@@ -14,6 +14,7 @@ from tests.aws_server import World
 from tests.lab import debian
 from tests.lab.guest import Guest
 from tests.lab.lab import VmLab
+from tests.lab.qemu import Card
 from tests.lab.uml import UmlGuest
 from tests.machines import cloud
 from tests.machines.network import Device, Network
@@ -35,16 +36,29 @@ class Instances(VmLab):
 
     def _build(self) -> None:
         super()._build()
-        for name, guest in self.guests.items():
-            guest.state.replace(self._empty_mb << 20)
-            with TemporaryDirectory() as folder:
-                settings = Path(folder) / "aws.conf"
-                words = " ".join(f"{key}={value}" for key, value in environment(name).items())
-                settings.write_text(f"[Manager]\nDefaultEnvironment={words}\n")
-                files = {**self._files, "/etc/systemd/system.conf.d/aws.conf": settings}
-                debian.put(guest.data.image, files)
+        for guest in self.guests.values():
+            self._equip(guest)
         self.cloud.begin_routing()
         self.cloud.lead(self.vpc, VIRTUAL_ADDRESS)
+
+    def _equip(self, guest: Guest) -> None:
+        guest.state.replace(self._empty_mb << 20)
+        with TemporaryDirectory() as folder:
+            settings = Path(folder) / "aws.conf"
+            words = " ".join(f"{key}={value}" for key, value in environment(guest.name).items())
+            settings.write_text(f"[Manager]\nDefaultEnvironment={words}\n")
+            files = {**self._files, "/etc/systemd/system.conf.d/aws.conf": settings}
+            debian.put(guest.data.image, files)
+
+    def launch(self, node: str, further: int) -> None:
+        """A new instance in the place of one that is off, with addresses so much further on; off as well."""
+        assert not self.guests[node].on
+        addresses = [str(each.address.ip) for each in self.network.readdress(node, further)]
+        self.world = self.cloud.launch(node, addresses)
+        wires = zip(self._cards[node], self._devices(node), strict=True)
+        self._cards[node] = tuple(Card(card.device, card.tap, device.mac) for card, device in wires)
+        self.guests[node] = self._guest(node)
+        self._equip(self.guests[node])
 
     def _guest(self, name: str) -> Guest:
         return UmlGuest(name, self.vpc, self.directory, self._disk_mb, self._root)

@@ -14,6 +14,7 @@ import socket
 import sys
 import threading
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,8 @@ from werkzeug.serving import WSGIRequestHandler, make_server
 
 from tests.aws_server import REGION, AwsServer, Control, World
 from tests.aws_server.app import AwsApp
+from tests.aws_server.metadata import MetadataServer
+from tests.aws_server.world import with_instance
 from tests.machines.machine import Machine, Process, wait_until
 from tests.machines.network import METADATA_ADDRESS
 from tests.machines.router import FIRST_TABLE, Router, running, targets
@@ -70,6 +73,10 @@ class Cloud(Control):
     def adopt(self, world: World) -> None:
         """Tell a bare one what it was furnished with: each node finds its IMDS from now on."""
         self._ask("world", json.loads(world.to_json()))
+
+    def launch(self, node: str, addresses: Sequence[str]) -> World:
+        """A new instance for that node, whose IMDS is the node's from now on; the world with it."""
+        return msgspec.convert(self._ask("launch", [node, addresses]), World)
 
     def renew(self) -> None:
         """Put everything back as it was furnished; no call of before is applied any more."""
@@ -144,6 +151,7 @@ class _Furniture:
 
     def __init__(self, server: AwsServer) -> None:
         self._server = server
+        self._metadata: dict[str, MetadataServer] = {}
         self.world: World
 
     def adopt(self, world: World) -> None:
@@ -151,7 +159,16 @@ class _Furniture:
         self.world = world
         for index, node in enumerate(world.nodes):
             profile = replace(world.profile(node.name), left=())  # a released agent can't bear one that left
-            self._server.add_metadata(profile, METADATA_ADDRESS, FIRST_METADATA_PORT + index)
+            port = FIRST_METADATA_PORT + index
+            self._metadata[node.name] = self._server.add_metadata(profile, METADATA_ADDRESS, port)
+
+    def launch(self, body: bytes) -> object:
+        """What `/_test/launch` answers; the body has a node and its new instance's addresses."""
+        node, addresses = json.loads(body)
+        with closing(self._server.ec2()) as client:
+            self.world = with_instance(client, self.world, node, addresses)
+        self._metadata[node].profile = self.world.profile(node)
+        return json.loads(self.world.to_json())
 
     def answer(self, body: bytes) -> object:
         """What `/_test/world` answers; a body is the world to adopt."""
@@ -187,6 +204,7 @@ def main() -> None:
         app = server._app
         app.faults.forget()  # the journal begins with the agents' calls
         app._controls["/_test/world"] = furniture.answer
+        app._controls["/_test/launch"] = furniture.launch
         app._controls["/_test/renew"] = lambda _body: _renew(furniture, router)
         app._controls["/_test/router"] = lambda _body: _follow(app, router)
         app._controls["/_test/routes"] = lambda _body: targets(furniture.world)

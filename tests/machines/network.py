@@ -109,18 +109,22 @@ class Network:
                 f"rule add from {device.address.ip} lookup {table}",
             )
 
-    @contextmanager
-    def readdressed(self, machine: str, by: int) -> Iterator[None]:
-        """What boots by that name meanwhile has other addresses on the same subnets."""
-        before = self._devices[machine]
+    def readdress(self, machine: str, by: int) -> tuple[Device, ...]:
+        """What boots by that name from now on has these devices: other addresses on the same subnets."""
         self._devices[machine] = tuple(
             replace(each, address=IPv4Interface(f"{each.address.ip + by}/{each.address.network.prefixlen}"))
-            for each in before
+            for each in self._devices[machine]
         )
+        return self._devices[machine]
+
+    @contextmanager
+    def readdressed(self, machine: str, by: int) -> Iterator[None]:
+        """The same for a while."""
+        self.readdress(machine, by)
         try:
             yield
         finally:
-            self._devices[machine] = before
+            self.readdress(machine, -by)
 
     @property
     def faults(self) -> tuple[Fault, ...]:

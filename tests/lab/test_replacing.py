@@ -1,0 +1,114 @@
+"""A client writes to a mirror while machines are replaced, as the manual says.
+
+The tests follow each other, on one cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from tests.lab import image
+from tests.lab.disk import some
+from tests.lab.instances import DISK
+from tests.lab.replaceable import HIERARCHY, INSTALL, TAG, WITHIN_S, Replaceable
+from tests.machines.client import now_s
+from tests.machines.records import Records
+from tests.packaging import made
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(3_000)]  # minutes on a quiet machine
+
+FURTHER = 40  # the new machine's addresses, on the same subnets
+VOLUME = "/dev/disk/by-id/another-volume"  # a new one has another name
+NAME_IT = f"""
+echo 'KERNEL=="vda", SYMLINK="{VOLUME.removeprefix("/dev/")}"' >/etc/udev/rules.d/99-volume.rules
+udevadm control --reload
+udevadm trigger --settle /dev/vda
+"""
+SERVER = ("systemctl", "show", "--property", "InvocationID,ActiveState", "recorder")
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replaceable]:
+    """In service on db-01, both copies whole."""
+    (package,) = made.current().glob("*.deb")
+    (empty := tmp_path_factory.mktemp("files") / "empty").touch()
+    try:
+        lab = Replaceable(package, empty)
+    except image.NotBuilt as exc:
+        pytest.skip(str(exc))
+    with lab:
+        lab.begin()
+        yield lab
+
+
+@pytest.fixture
+def records(shop: Replaceable) -> Iterator[Records]:
+    """A client that writes all the while."""
+    records = shop.start_records()
+    yield records
+    records.stop()
+
+
+def test_a_machine_with_other_addresses_and_an_empty_disk_takes_the_place_of_a_lost_one(
+    shop: Replaceable, records: Records
+) -> None:
+    shop.power_cut("db-01", some(seed=1))
+    shop.wait_in_service("db-02")
+    with _undisturbed(shop, records, "db-02"):
+        shop.launch("db-01", FURTHER)
+        one, other = (each.address for each in shop.world.node("db-01").interfaces)
+        shop.type("db-02", f"kage node replace db-01 eni-0={one} eni-1={other} --set {TAG}.disk={VOLUME}")
+        shop.start("db-01", within_s=WITHIN_S)
+        shop.type("db-01", INSTALL + NAME_IT)
+        shop.join("db-01", invited_by="db-02")
+        shop.wait_whole("db-02")
+    assert shop.last_copy("db-02", "db-01") == "full"
+    _move(shop, records, "db-01")
+
+
+def test_the_leg_of_a_node_that_leaves_the_hierarchy_is_detached_and_it_may_come_again(
+    shop: Replaceable, records: Records
+) -> None:
+    """A mirror has two nodes at least: the one that takes its place has no machine yet."""
+    with _undisturbed(shop, records, "db-01"):
+        shop.type("db-01", "kage node add db-03 eni-0=10.0.7.4 eni-1=10.0.15.4")
+        shop.wait(lambda: len(shop.api("db-01").status().nodes) == 3, "the owner has restarted for it")
+        shop.wait_in_service("db-01")
+        shop.wait(lambda: shop.hears("db-01", "db-02"), "it hears the other node")
+        shop.type("db-01", f"kage extend {HIERARCHY} db-03 --set {TAG}.disk={DISK}")
+        shop.type("db-01", f"kage unextend {HIERARCHY} db-02")
+        shop.wait(lambda: "nbd" not in shop.guests["db-01"].read("/proc/mdstat"), "its leg is detached")
+        assert shop.hierarchy("db-01").in_sync == ["db-01"]
+        records.wait_more(100, WITHIN_S)
+        shop.type("db-01", f"kage extend {HIERARCHY} db-02 --set {TAG}.disk={DISK}")
+        shop.type("db-01", f"kage unextend {HIERARCHY} db-03")
+        shop.wait_whole("db-01")
+    _move(shop, records, "db-02")
+
+
+@contextmanager
+def _undisturbed(shop: Replaceable, records: Records, owner: str) -> Iterator[None]:
+    """No resource is touched meanwhile, and writes go on; how long they wait is a busy machine's."""
+    records.wait_more(20, WITHIN_S)
+    since, server = now_s(), shop.guests[owner].run(*SERVER)
+    mark = shop.api(owner).events(1)[-1].id
+    yield
+    records.wait_more(20, WITHIN_S)
+    assert shop.guests[owner].run(*SERVER) == server
+    told = [each for each in shop.api(owner).events(1_000) if each.id > mark]
+    assert [each for each in told if each.action in {"restore", "remove", "recover"}] == []
+    print(f"undisturbed for {now_s() - since:.0f} s: longest wait {records.longest_wait_s(since):.1f} s")
+
+
+def _move(shop: Replaceable, records: Records, node: str) -> None:
+    """All that was acknowledged is there then."""
+    since = now_s()
+    shop.type(node, f"kage in-service {HIERARCHY} --node {node}")
+    shop.wait_in_service(node)
+    records.wait_more(20, WITHIN_S)
+    assert shop.missing(records, node) == []
+    print(f"move: longest wait {records.longest_wait_s(since):.1f} s; {len(records.acknowledged())} records")
+    shop.wait_whole(node)
