@@ -8,13 +8,13 @@ from dataclasses import replace
 import pytest
 
 from agent.core.authority import arbitration
-from agent.core.effects import Durable
+from agent.core.effects import Durable, Kind
 from agent.core.ids import NodeId
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.core.model import Cluster
 from tests.simulated.arbiter import FIRST
 from tests.simulation.directed import ARBITRATED, CANDIDATE, GRANT_MS, OWNER, SERVICE
-from tests.simulation.directed_voters import FIVE, MORE, SECOND, Staffed
+from tests.simulation.directed_voters import FIVE, MORE, SECOND, Staffed, the_replaced_machine_returns
 from tests.simulation.voters import live
 
 A_NEW_VOTER_WAITS_FOR_ONE_THAT_GOES = 50
@@ -54,6 +54,24 @@ def test_a_new_machine_votes_soon_after_the_arbiter_knows_of_it() -> None:
     assert scene.run_until(
         lambda: new.may_vote, arbitration.RETRY_CALMLY_MS + ARBITRATED.heartbeat.interval_ms
     )
+
+
+def test_a_newer_list_at_the_arbiter_is_an_alarm_for_a_machine_that_went_and_none_for_one_that_stays() -> (
+    None
+):
+    def alarmed(scene: Staffed, since: int = 0) -> list[str]:
+        return [
+            each.text for at, _, each in scene.notices if each.kind is Kind.ARBITER_TROUBLE and at >= since
+        ]
+
+    scene = Staffed(ARBITRATED)
+    assert scene.takes_up(OWNER, scene.with_arbiters(FIRST, mark="1"))
+    scene.run(2 * arbitration.READ_EVERY_MS)
+    assert scene.node(CANDIDATE).state.quorum.seats[SERVICE].arbiter.record.voter_list.mark == "1"
+    assert alarmed(scene) == []
+    scene = the_replaced_machine_returns()
+    (text,) = alarmed(scene, since=scene.now - 10 * GRANT_MS)
+    assert "newer list of voters" in text
 
 
 def test_a_change_of_the_voters_rests_on_what_is_on_disk() -> None:

@@ -37,12 +37,6 @@ from agent.core.model import Cluster, VoterList
 from agent.core.state import OwnershipLife, PeerLife
 from agent.core.wait import Wait
 
-_OUTDATED = (
-    "the arbiter's record has a newer list of voters than this node's configuration, so this node can't "
-    "have its vote. If another machine has replaced this one, stop this agent: systemctl disable --now "
-    "kagemusha. Otherwise copy the configuration of another node here, and restart the agent"
-)
-
 
 class QuorumBased(Authority):
     """A node owns a hierarchy while a majority's grants to it last."""
@@ -290,7 +284,7 @@ class QuorumBased(Authority):
             elif trouble and not seat.arbiter.trouble:
                 effects.append(seat.tell(Kind.ARBITER_MENDED, event.at, "the arbiter answers again"))
             if seat.arbiter.is_ahead and not was_ahead:
-                effects.append(seat.tell(Kind.ARBITER_TROUBLE, event.at, _OUTDATED, Severity.ALARM))
+                effects += voter_change.tell_outdated(seat, event.at)
         return effects
 
     def _hear_voter_list(self, other: VoterList | None) -> list[Effect]:

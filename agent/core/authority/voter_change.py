@@ -27,10 +27,18 @@ from collections import Counter
 from collections.abc import Iterable
 
 from agent.core.authority.seat import Seat, Table
+from agent.core.effects import Effect, Kind, Severity
 from agent.core.enums import PeerStanding
-from agent.core.ids import NodeId
+from agent.core.ids import Instant, NodeId
 from agent.core.model import FIRST_VOTERS, Cluster, VoterList
 from agent.core.vocabulary import VOTER_LISTS
+
+_OUTDATED = (
+    "the arbiter's record has a newer list of voters than this node's configuration, so this node can't "
+    "have its vote. If another machine has replaced this one, stop this agent: systemctl disable --now "
+    "kagemusha. Otherwise copy the newest configuration here, from another node or a backup, and restart "
+    "the agent"
+)
 
 
 def why_not(table: Table, seats: Iterable[Seat], after: Cluster) -> str:
@@ -66,6 +74,16 @@ def why_not(table: Table, seats: Iterable[Seat], after: Cluster) -> str:
         elif is_first_without_one and seat.arbiter is not None and not seat.arbiter.shares_voter_list:
             whys.append(f"the arbiters don't all know of the previous change yet ({seat.name})")
     return next(filter(None, whys), "")
+
+
+def tell_outdated(seat: Seat, at: Instant) -> list[Effect]:
+    """The arbiter knows a newer list. No alarm if a peer that is heard has it: this node restarts soon."""
+    assert seat.arbiter is not None, seat.name
+    assert seat.arbiter.record is not None, seat.name
+    newer = seat.arbiter.record.voter_list.mark
+    if any(_list_of(seat.table, name).mark == newer for name in seat.table.alive()):
+        return []
+    return [seat.tell(Kind.ARBITER_TROUBLE, at, _OUTDATED, Severity.ALARM)]
 
 
 def _is_everybodys(table: Table, after: Cluster) -> bool:
