@@ -38,9 +38,10 @@ def changed(parts: Parts, event: ReplicasChanged) -> list[Effect]:
     if not after or after == before:
         return []
     effects = parts.authority.amend(replace(parts.authority.register(name), in_sync=after))
-    dropped, added = set(before) - set(after), set(after) - set(before)
+    dropped, added = set(before).intersection(spec.nodes) - set(after), set(after) - set(before)
     changes = [f"{node} is in sync again" for node in spec.nodes if node in added]
     changes += [f"writes continue without {node}" for node in spec.nodes if node in dropped]
+    changes += [f"{node} keeps no copy any more" for node in before if node not in spec.nodes]
     if not life.arrived and any(parts.standing_of(node) is PeerStanding.LOST for node in dropped):
         changes += [f"{each.tag}: {each.may_lose}" for each in spec.resources if each.may_lose]
     severity = Severity.ALARM if dropped else Severity.INFO

@@ -74,6 +74,15 @@ def test_a_dropped_copy_is_an_alarm_and_a_whole_one_again_is_told() -> None:
     assert (added.text, added.severity) == ("db-02 is in sync again", Severity.INFO)
 
 
+def test_a_node_that_was_taken_from_the_hierarchy_is_told_and_no_alarm() -> None:
+    world = begun()
+    (spec,) = world.cluster.hierarchies
+    world.reload(replace(world.cluster, hierarchies=(replace(spec, nodes=(A,)),)), A, B)
+    say(world, A, A)
+    (told,) = of_kind(world, Kind.REPLICAS_CHANGED)[-1:]
+    assert (told.text, told.severity) == ("db-02 keeps no copy any more", Severity.INFO)
+
+
 @pytest.mark.parametrize("lost", [True, False])
 def test_what_may_be_lost_is_told_when_a_lost_owner_is_replaced_and_not_else(lost: bool) -> None:
     world = begun(may_lose="the last 5 s")
