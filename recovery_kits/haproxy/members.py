@@ -121,8 +121,8 @@ def news(pool: str, before: SeenPool, now: SeenPool) -> Iterator[tuple[PoolEvent
     """What people are told; who wasn't seen before counts as up."""
     were_down = {each.name for each in before.members if each.state == "down"}
     down = {each.name: each for each in now.members if each.state == "down"}
-    serves, served = len(down) < len(now.members), len(were_down) < max(len(before.members), 1)
-    left = f"{len(now.members) - len(down)} of {len(now.members)} work"
+    serves, served = not _is_down(now), not _is_down(before)
+    left = f"{_working(now)} of {len(now.members)} work"
     for name, member in down.items():
         if name not in were_down:
             yield "member-down", f"{name} of {pool} gets no requests ({member.why}); {left}"
@@ -133,6 +133,15 @@ def news(pool: str, before: SeenPool, now: SeenPool) -> Iterator[tuple[PoolEvent
         yield "pool-down", f"no member of {pool} works: clients get an error, or the sorry page"
     elif serves and not served:
         yield "pool-up", f"{pool} answers again; {left}"
+
+
+def _working(seen: SeenPool) -> int:
+    """One that is drained may be stopped, as is the member of a worker without an instance."""
+    return sum(each.state not in {"down", "drained"} for each in seen.members)
+
+
+def _is_down(seen: SeenPool) -> bool:
+    return not _working(seen) and any(each.state == "down" for each in seen.members)
 
 
 def orders(pool: str, seen: SeenPool, drains: Mapping[str, MemberState]) -> Sequence[str]:

@@ -187,7 +187,7 @@ def test_a_worker_that_never_answered_is_left_out_until_an_instance_is_said_to_b
         members[0].shutdown()
         members[0].server_close()
         await until(kit.attend(), lambda: told)
-        assert (states(), told) == (["down", "drained"], ["member-down"]), "it did answer"
+        assert (states(), told) == (["down", "drained"], ["member-down", "pool-down"]), "it did answer"
 
         await kit.control("placed", both)
         await until(kit.attend(), lambda: len(told) > 1)

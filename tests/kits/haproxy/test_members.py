@@ -60,6 +60,20 @@ def test_a_member_that_is_drained_and_stopped_is_no_news() -> None:
     assert told(seen(), seen(a="NOLB")) == []
 
 
+def test_a_pool_is_down_when_all_members_fail_but_those_that_are_stopped() -> None:
+    spare: Mapping[str, MemberState] = {"c": "draining"}
+    well, ill = seen(spare, c="DOWN"), seen(spare, **dict.fromkeys(ABC, "DOWN"))
+    better = seen(spare, b="DOWN", c="DOWN")
+    assert told(well, ill, better) == [
+        "member-down a",
+        "member-down b",
+        "pool-down no",
+        "member-up a",
+        "pool-up shop",
+    ]
+    assert [text.rpartition("; ")[2] for _, text in news("shop", well, better)] == ["1 of 3 work"]
+
+
 def test_a_member_that_failed_works_again_once_it_does_and_not_when_it_is_drained() -> None:
     drains: Mapping[str, MemberState] = {"a": "draining"}
     steps = [seen(), seen(a="DOWN"), seen(drains, a="DOWN"), seen(drains, a="MAINT")]
