@@ -21,7 +21,7 @@ from recovery_kits.haproxy.finding import WAITS, Found
 from recovery_kits.haproxy.members import SeenMember
 from recovery_kits.haproxy.parameters import HaproxyParameters
 
-QUIET_S: float = REPLACED_ENDS_S  # nobody counts the requests of a worker that a reload has replaced
+QUIET_S: float = REPLACED_ENDS_S  # a worker that a reload has replaced may not tell of its requests
 SESSION_IDLE_S = 600.0  # with affinity: then its clients are taken to have gone
 _TERMINATING = "autoscaling:EC2_INSTANCE_TERMINATING"
 _GROUP = "arn:{partition}:autoscaling:{region}:{account}:autoScalingGroup:*:autoScalingGroupName/"

@@ -7,6 +7,7 @@ Source: HAProxy 2.6, management guide, section 9.1, "Statistics and monitoring".
 from __future__ import annotations
 
 import csv
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
@@ -59,6 +60,16 @@ def read(pool: str, told: str, drains: Mapping[str, MemberState]) -> SeenPool:
     rows = [row for row in csv.DictReader(told.lstrip("# ").splitlines()) if row["pxname"] == pool]
     members = tuple(_member(row, drains) for row in rows if row["svname"] not in _SECTIONS)
     return SeenPool(members, next((_number(row["qcur"]) for row in rows if row["svname"] == "BACKEND"), 0))
+
+
+def with_replaced(pool: str, seen: SeenPool, told: Sequence[str]) -> SeenPool:
+    """With the requests that workers from before a reload have under way, by their `show stat`."""
+    earlier = Counter[str]()
+    for answer in told:
+        if answer.startswith("# pxname") and answer.endswith("\n\n"):  # else that worker has ended meanwhile
+            earlier.update({each.name: each.under_way for each in read(pool, answer, {}).members})
+    members = (replace(each, under_way=each.under_way + earlier[each.name]) for each in seen.members)
+    return replace(seen, members=tuple(members))
 
 
 def _member(row: Mapping[str, str], drains: Mapping[str, MemberState]) -> SeenMember:

@@ -27,11 +27,13 @@ from recovery_kits.ports import listening
 PROGRAM = "haproxy"
 _END_LIMIT_S = 5.0
 _RELOAD_LIMIT_S = 10.0
+_REPLACED_LIMIT_S = 1.0
 _LOOK_S = 0.02
 _TRIES = 3  # HAProxy 2.6 says that a port is closed, and answers on it, about once in 800 times
 _NO_STATE = "1\n"  # the file's version, and no member
 _MARK = re.compile(r"^description: (.*)$", re.MULTILINE)  # in its answer
 _WRITTEN = re.compile(r"^    description '(.*)'$", re.MULTILINE)  # in the file
+_WORKER = re.compile(r"^(\d+)\s+worker\s", re.MULTILINE)
 
 
 class Proxy:
@@ -53,6 +55,19 @@ class Proxy:
     async def order(self, line: str) -> str:
         """Have it done by the worker that serves; what it answers."""
         return await _tell(self._place.runtime, line)
+
+    async def order_replaced(self, line: str) -> list[str]:
+        """Have it done by the workers that reloads have replaced, which end with their last connection.
+
+        What they answer; nothing of those that can't be asked, as amid a reload.
+        """
+        master, told = self._place.master, list[str]()
+        with suppress(OSError):
+            async with asyncio.timeout(_REPLACED_LIMIT_S):
+                _, _, replaced = (await _tell(master, "show proc")).partition("# old workers")
+                for process in _WORKER.findall(replaced):
+                    told.append(await _tell(master, f"@!{process} {line}"))
+        return told
 
     async def start(self, setup: ProxySetup) -> None:
         """Return when it listens. Raises CommandFailed, with HAProxy's reasons, and OSError."""

@@ -24,6 +24,7 @@ from recovery_kits.haproxy.members import (
     orders,
     reached,
     read,
+    with_replaced,
 )
 from recovery_kits.haproxy.proxy import Proxy
 from recovery_kits.haproxy.requests import counts_of
@@ -55,6 +56,7 @@ class PoolWatch:
         self._drains, self._placed = drains, placed
         self.finder = Finder(pool, tools)
         self._seen = SeenPool()
+        self._replaced: Sequence[str] = ()  # what workers from before a reload told then
         self._known = SeenPool()  # as people know it
         self._answered = set[str]()  # members that did at some time
         self._fared = Fared()
@@ -87,7 +89,7 @@ class PoolWatch:
                 await self._proxy.order(order)
             seen = read(name, await self._proxy.order("show stat"), drains)  # whom it sent there meanwhile
         if seen.members:
-            self._seen = seen
+            self._seen, self._replaced = seen, await self._proxy.order_replaced("show stat")
         return bool(seen.members)
 
     async def _adapt(self, now_s: float) -> None:
@@ -107,12 +109,12 @@ class PoolWatch:
     @property
     def members(self) -> Sequence[SeenMember]:
         """As they were seen last."""
-        return self._seen.members
+        return with_replaced(self._pool.name, self._seen, self._replaced).members
 
     def details(self) -> Mapping[str, Any]:
         """As it was seen last."""
         classes = [asdict(each) for each in self._classes]
-        seen = self._seen
+        seen = replace(self._seen, members=tuple(self.members))
         if self._weights is not None:
             seen = replace(seen, members=tuple(map(self._weights.shown, seen.members)))
         return {"pool": self._pool.name, "classes": classes, **asdict(seen)}

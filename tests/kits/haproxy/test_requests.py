@@ -91,6 +91,35 @@ def test_a_rule_is_switched_while_clients_come_and_stays_as_it_was_switched(
     asyncio.run(serve())
 
 
+def test_a_request_from_before_a_reload_is_under_way_until_it_is_answered(
+    members: tuple[Member, Member], tools: Tools
+) -> None:
+    member, at = members[0], free_place()
+    tables = (
+        PoolTable(members=(member.at,), check="tcp", balance=each) for each in ("client", "round-robin")
+    )
+    before, after = (HaproxyKit(HaproxyParameters(listen=(at,), pool=Pool("shop", t)), tools) for t in tables)
+
+    def under_way() -> int:
+        asyncio.run(after.control("drain", {"name": member.at}))
+        return int(after.details()["members"][0]["under_way"])
+
+    member.answers.clear()
+    asyncio.run(before.restore())
+    try:
+        with ThreadPoolExecutor() as clients:
+            asked = clients.submit(ask, at)
+            wait_until(lambda: member.asked, 20, "the member has the request")
+            asyncio.run(after.restore())
+            assert seen(tools).members[0].total == 0, "the new worker knows nothing of it"
+            wait_until(lambda: under_way() == 1, 5, "it is counted")
+            member.answers.set()
+            assert asked.result() == member.name
+        wait_until(lambda: under_way() == 0, 20, "it is over")
+    finally:
+        asyncio.run(after.force_remove())
+
+
 def test_haproxy_takes_every_kind_of_pool_and_rule(tools: Tools) -> None:
     answers = ("sorry", "status 403", "redirect https://example.com/?a=100%")
     rules = tuple(
