@@ -184,6 +184,9 @@ class PoolTable:
         Line,
         Meta(description="What an HTTP check asks for. Any status below 400 is right.", examples=["/health"]),
     ] = "/"
+    check_host: Annotated[
+        HostName | None, Meta(description="The `Host` header of an HTTP check; without it there is none.")
+    ] = None
     check_body: Annotated[
         Line | None, Meta(description="What an HTTP check sends; then it is a POST, not a GET.")
     ] = None
@@ -246,7 +249,7 @@ class PoolTable:
         yield "affinity", http or self.affinity == "client", 'protocol = "http"'
         for key in ("sorry_page", "error_pages"):
             yield key, http, 'protocol = "http"'
-        for key in ("check_body", "check_expect", "check_closing"):
+        for key in ("check_host", "check_body", "check_expect", "check_closing"):
             yield key, self.checks_by == "http", 'check = "http"'
         yield "check_user", self.checks_by in _ASK_AS, 'check = "mysql" or "pgsql"'
         yield "affinity_cookie", self.affinity in _COOKIES, 'an affinity by cookie, such as "active"'

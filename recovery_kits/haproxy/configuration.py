@@ -233,7 +233,8 @@ def _check(pool: PoolTable) -> Iterator[str]:
         return
     yield "option httpchk"
     body = "" if pool.check_body is None else f" body {quoted(pool.check_body)}"
-    yield f"http-check send meth {'POST' if body else 'GET'} uri {quoted(pool.check_path)}{body}"
+    host = "" if pool.check_host is None else f" ver HTTP/1.1 hdr Host {pool.check_host}"
+    yield f"http-check send meth {'POST' if body else 'GET'} uri {quoted(pool.check_path)}{host}{body}"
     yield "http-check expect status 200-399"
     if pool.check_closing is not None:
         yield f"http-check expect error-status L7OKC ! rstring {quoted(pool.check_closing)}"

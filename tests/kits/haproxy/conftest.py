@@ -47,6 +47,8 @@ class _Answers(http.server.BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         if self.path == "/health":
             body = self.server.health.encode()
+        elif self.path == "/host":
+            body = f"{self.request_version} {self.headers['Host']}".encode()
         else:
             self.server.asked.append(self.path)
             self.server.answers.wait(20)

@@ -120,6 +120,17 @@ def test_a_request_from_before_a_reload_is_under_way_until_it_is_answered(
         asyncio.run(after.force_remove())
 
 
+def test_a_check_names_the_host_that_the_file_gives(members: tuple[Member, Member], tools: Tools) -> None:
+    table = PoolTable(
+        members=(members[0].at,),
+        check_path="/host",
+        check_host="shop.example.com",
+        check_expect="^HTTP/1.1 shop.example.com$",
+    )
+    with serving(tools, Pool("shop", table)):
+        wait_until(lambda: seen(tools).members[0].answers, 20, "the member passes its check")
+
+
 def test_haproxy_takes_every_kind_of_pool_and_rule(tools: Tools) -> None:
     answers = ("sorry", "status 403", "redirect https://example.com/?a=100%")
     rules = tuple(
