@@ -1,14 +1,15 @@
 """A change that goes through a pool, one instance after the other: stop, run a program there, start, settle.
 
-Keeps: never fewer than `least` instances are up for it, by one more elsewhere if need be; it halts at the
-first failure, and says where. A program runs on every node of the pool, or a later instance would be of the
-version before; nodes without one come last, for they may have to take the place of one that it breaks.
+Keeps: never fewer than `least` instances are up for it, by one more elsewhere if need be; one that fails its
+load balancer's check isn't up, and comes first. It halts at the first failure, and says where.
+A program runs on every node of the pool, or a later instance would be of the version before; nodes without
+one come last, for they may have to take the place of one that it breaks.
 What is done and left is on the page: whoever plans next goes on with it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from agent.core.ids import NodeId
@@ -26,6 +27,7 @@ class Look:
     at_ms: int
     workers: Mapping[NodeId, Worker]
     free: Sequence[NodeId]  # that could take one instance more
+    down: Collection[NodeId] = ()  # whose instance runs, and fails a load balancer's check
 
 
 def go_on(spec: PoolSpec, page: Page, look: Look) -> Page:
@@ -86,11 +88,14 @@ def _next_turn(spec: PoolSpec, page: Page, roll: Roll, look: Look) -> Page:
     if InstanceState.FAILED in states:
         return _halted(page, roll, f"it has failed on {known[states.index(InstanceState.FAILED)].node}")
     up = [state for state in states if state is InstanceState.UP]
-    if len(up) < len(page.runs):
+    heard = {each.node for each in known if each.heard}
+    unused = [node for node in turns if node in look.down and node in heard]  # the change may repair them
+    if not unused and len(up) < len(page.runs):
         return replace(page, roll=roll)  # not all are up yet
-    if len(up) > spec.least:
-        rest = tuple(node for node in page.runs if node != turns[0])
-        return _step(replace(page, runs=rest), replace(roll, now=turns[0]), Step.STOP, look.at_ms)
+    if unused or len(up) > spec.least:
+        now = (unused or turns)[0]
+        rest = tuple(node for node in page.runs if node != now)
+        return _step(replace(page, runs=rest), replace(roll, now=now), Step.STOP, look.at_ms)
     if look.free:
         return replace(page, runs=(*page.runs, look.free[0]), roll=replace(roll, extra=look.free[0]))
     cure = "add one to `nodes`, or lower `least`"

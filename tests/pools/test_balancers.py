@@ -111,6 +111,16 @@ def test_it_counts_as_up_only_once_it_gets_clients(monkeypatch: pytest.MonkeyPat
         assert balanced.all.as_served(up).instances[SHOP].value == counts
 
 
+def test_an_instance_is_down_only_by_a_check_that_failed_lately(monkeypatch: pytest.MonkeyPatch) -> None:
+    balanced = Balanced(monkeypatch)
+    assert balanced.all.down(SHOP, AT) == []
+    balanced.members = {W1: {"state": "draining"}, W2: {"state": "down"}}
+    balanced.look(W1, W2)
+    assert balanced.all.down(SHOP, AT) == [W2]
+    balanced.now_s += balancers.NEW_FOR_S
+    assert balanced.all.down(SHOP, AT) == []
+
+
 def test_one_that_has_to_go_answers_its_clients_first(monkeypatch: pytest.MonkeyPatch) -> None:
     balanced = Balanced(monkeypatch)
     assert balanced.all.still_serves(SHOP, W1), "no balancer was asked yet"

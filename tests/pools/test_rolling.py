@@ -11,6 +11,7 @@ from agent.core.model import Hierarchy
 from agent.pools.model import InstanceState, PoolSpec, Worker
 from agent.pools.page import Page, Roll, Step
 from agent.pools.rolling import AWAY_FOR_MS, Look, go_on, ran
+from agent.runtime.pools.orders import progress
 
 SHOP = HierarchyId("shop")
 ONE, TWO, THREE = NODES = tuple(NodeId(f"app-0{i}") for i in (1, 2, 3))
@@ -92,6 +93,24 @@ def test_a_version_that_is_broken_stops_at_the_first_node() -> None:
     assert roll is not None
     assert roll.halted == f"it failed on {ONE}"
     assert shop.stopped == [ONE]
+
+
+def test_an_instance_that_fails_its_balancers_check_has_its_turn_first() -> None:
+    page = Page(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE, TWO)))
+    up, ill = ({SHOP: state} for state in (InstanceState.UP, InstanceState.STARTING))
+
+    def after(page: Page, first: Worker, *down: NodeId, heard: bool = True) -> tuple[NodeId, ...]:
+        workers = {ONE: first, TWO: Worker(node=TWO, instances=ill, heard=heard)}
+        return go_on(SPEC, page, Look(at_ms=0, workers=workers, free=(), down=down)).runs
+
+    well = Worker(node=ONE, instances=up)
+    assert after(page, well, TWO) == (ONE,)
+    assert after(page, Worker(node=ONE, instances=ill), ONE, TWO) == (TWO,), "though none is up"
+    assert after(page, well) == (ONE, TWO), "one that only starts is waited for"
+    assert after(page, well, TWO, heard=False) == (ONE, TWO)
+    changed = replace(page, roll=Roll(number=1, left=(ONE,)))
+    assert after(changed, well, TWO) == (ONE, TWO), "the change may have broken it"
+    assert progress(changed, unready=[TWO]) == f"waits until {TWO} can take clients, 1 left"
 
 
 def test_a_program_that_fails_halts_it_and_one_whose_turn_it_isnt_changes_nothing() -> None:

@@ -190,6 +190,17 @@ class Balancers:
         }
         return replace(worker, instances={**worker.instances, **kept}) if kept else worker
 
+    def down(self, name: HierarchyId, nodes: Iterable[NodeId]) -> list[NodeId]:
+        """Those of them whose member fails the check of every balancer that serves the pool."""
+        now, seen = time.monotonic(), self._seen_of(name)
+        if any(now - each.begun_at >= NEW_FOR_S for each in seen):
+            return []
+        return [
+            node
+            for node in nodes
+            if {member.state for each in seen for member in self._members_on(name, node, each)} == {"down"}
+        ]
+
     def _is_kept_from_clients(self, name: HierarchyId, node: NodeId) -> bool:
         """By other things than the hours that the file names: then it works, and waits for nobody."""
         return any(

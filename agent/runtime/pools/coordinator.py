@@ -225,8 +225,10 @@ class Coordinator:
             done = self._heard.ran(spec.name, node)
             if done is not None and done.roll == roll.number:
                 page = rolling.ran(page, node, done.trouble, view.at_ms)
-        look = rolling.Look(at_ms=view.at_ms, workers=view.workers, free=free_nodes(spec, page, view))
-        return rolling.go_on(spec, page, look)
+        free, down = free_nodes(spec, page, view), self._balancers.down(spec.name, page.runs)
+        return rolling.go_on(
+            spec, page, rolling.Look(at_ms=view.at_ms, workers=view.workers, free=free, down=down)
+        )
 
     def _spares(self, _policy: Policy, thing: PolicySubject) -> bool:
         """Do operators want that instance left alone?"""

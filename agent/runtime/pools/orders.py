@@ -104,8 +104,8 @@ def _roll(spec: PoolSpec, page: Page, order: Order, at_ms: int) -> _Answer:
     return replace(page, roll=roll), text
 
 
-def progress(page: Page, silent: Collection[NodeId] = ()) -> str:
-    """How far a rolling change is; `silent`: workers that aren't heard."""
+def progress(page: Page, silent: Collection[NodeId] = (), unready: Sequence[NodeId] = ()) -> str:
+    """How far a rolling change is; `silent`: workers that aren't heard; `unready`: without clients."""
     roll = page.roll
     if roll is None:
         return ""
@@ -114,7 +114,9 @@ def progress(page: Page, silent: Collection[NodeId] = ()) -> str:
     left = f"{len(roll.left)} left"
     if roll.now in silent:
         return f"{roll.now} isn't heard: waits for it at {roll.step.value}, {left}"
-    return f"{roll.step.value} on {roll.now}, {left}" if roll.now else left
+    if roll.now is None:
+        return f"waits until {', '.join(unready)} can take clients, {left}" if unready else left
+    return f"{roll.step.value} on {roll.now}, {left}"
 
 
 def told(change: Change) -> str:

@@ -39,12 +39,22 @@ class Views:
                 instances=[self._instance(spec, page, node, hears_all=hears_all) for node in spec.nodes],
                 stopped=page.stopped,
                 load=loads.get(spec.name),
-                rolling=progress(page, silent),
+                rolling=progress(page, silent, self._unready(spec, page) if hears_all else ()),
                 left=len(page.roll.left) if page.roll is not None else 0,
                 halted=page.roll is not None and not page.is_rolling,
                 planned_by=planner or "",
             )
             for spec in self._agent.config.pools
+        ]
+
+    def _unready(self, spec: PoolSpec, page: Page) -> list[NodeId]:
+        served = (
+            self._balancers.as_served(self._heard.worker(node)) for node in page.runs if node in spec.nodes
+        )
+        return [
+            each.node
+            for each in served
+            if not each.heard or each.instances.get(spec.name) is not InstanceState.UP
         ]
 
     def _instance(self, spec: PoolSpec, page: Page, node: NodeId, *, hears_all: bool) -> InstanceView:
