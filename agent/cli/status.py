@@ -19,7 +19,7 @@ from agent.cli.output import complain, print_json, say
 from agent.cli.remarks import lacks_copies
 from agent.cli.screen import Cell, Page, Row, Screen, drawing
 from agent.cli.status_view import nodes_page, status_page
-from agent.cli.troubles import run_pools, troubles, whole
+from agent.cli.troubles import of_balancers, run_pools, troubles, whole
 from agent.text import plain
 
 REFRESH_S = 0.25
@@ -35,7 +35,7 @@ def show_status(options: Namespace) -> int:
     if options.json:
         print_json(report)
         return exits.OK
-    others = [] if options.name else [*troubles(report)]
+    others = [] if options.name else [*of_balancers(client, report), *troubles(report)]
     page = status_page(report, terminal=screen.terminal, mirrors=_incomplete(client, report), troubles=others)
     screen.show([*page, *_in_full(client, screen, report.hierarchies[0])] if options.name else page)
     return exits.OK

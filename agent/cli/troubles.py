@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
+from agent.api.pools import BALANCERS
 from agent.api.reports import StatusReport, TaskView, WholeStatus
 from agent.cli.screen import Cell, Row
 from agent.pools.shown import PoolShown
@@ -48,6 +49,22 @@ def troubles(report: WholeStatus) -> Iterator[Row]:
         if task.confirms is None:  # the hierarchy's own line asks that
             how = f"kage accept {task.number}, or kage deny {task.number}"
             yield Row((Cell(f"{task.question} {how}", "yellow"),))
+
+
+def of_balancers(client: AgentClient, report: StatusReport) -> Iterator[Row]:
+    """A line for each pool in service that has members down, or none for new clients."""
+    served = (resource.kit for each in report.hierarchies if each.owner for resource in each.resources)
+    try:
+        found = client.pools() if any(kit in BALANCERS for kit in served) else []
+    except ApiError:
+        return
+    for seen in (pool.nodes[pool.owner] for pool in found if pool.owner in pool.nodes):
+        down = [each.name for each in seen.members if each.state == "down"]
+        if seen.members and all(each.state != "up" for each in seen.members):
+            yield Row((Cell(f"{seen.pool}: no member takes new clients (kage pools)", "bold red"),))
+        elif down:
+            text = f"{seen.pool}: {', '.join(down)} {'is' if len(down) == 1 else 'are'} down (kage pools)"
+            yield Row((Cell(text, "yellow"),))
 
 
 def _of_pool(pool: PoolShown) -> Iterator[Row]:

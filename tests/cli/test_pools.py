@@ -188,6 +188,20 @@ def test_status_begins_with_pools_and_workers_in_trouble_and_with_open_questions
     assert (report.instances, report.tasks) == ([ill], agent.tasks_kept)
 
 
+def test_status_says_that_members_are_down_or_that_none_takes_clients(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def said(first: str, second: str) -> list[str]:
+        members = [{"name": FIRST, "state": first}, {"name": SECOND, "state": second}]
+        agent.details["db-01"] = told(pool="shop", members=members)
+        assert kage("status") == 0
+        return [line for line in capsys.readouterr().out.splitlines() if line.startswith("shop")]
+
+    assert said("up", "drained") == []
+    assert said("up", "down") == [f"shop: {SECOND} is down (kage pools)"]
+    assert said("draining", "down") == ["shop: no member takes new clients (kage pools)"]
+
+
 def test_a_worker_leaves_its_instance_to_whoever_plans(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
