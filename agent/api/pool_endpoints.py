@@ -60,7 +60,11 @@ class PoolEndpoints:
         member = _member(found, wanted.member)
         arguments = {"name": member, "now": "yes" if wanted.now else "no"}
         having = [pool for pool in found if member in _members(pool)]
-        return await self._ask(having, "end-drain" if wanted.end else "drain", arguments, wanted.for_s)
+        answer = await self._ask(having, "end-drain" if wanted.end else "drain", arguments, wanted.for_s)
+        if answer.accepted and not wanted.end:
+            text = "\n".join([answer.text, *_left_without(having, member)])
+            answer = msgspec.structs.replace(answer, text=text)
+        return to_answer(answer)
 
     async def switch(self, request: Request) -> Response:
         """Have a rule hold or not, on every node."""
@@ -70,13 +74,12 @@ class PoolEndpoints:
         if not having:
             there = sorted({rule for pool in found for seen in pool.nodes.values() for rule in seen.rules})
             raise HttpError(404, f'no rule is called "{name[:60]}"', f"there is {', '.join(there) or 'none'}")
-        return await self._ask(
-            having, "rule", {"name": name, "on": "yes" if wanted.on else "no"}, wanted.for_s
-        )
+        arguments = {"name": name, "on": "yes" if wanted.on else "no"}
+        return to_answer(await self._ask(having, "rule", arguments, wanted.for_s))
 
     async def _ask(
         self, found: Sequence[PoolReport], verb: str, arguments: dict[str, str], for_s: float | None
-    ) -> Response:
+    ) -> AnswerReport:
         """The kits of these pools, each once on all its nodes."""
         if for_s is not None:
             if not 0 < for_s <= LONGEST_S:
@@ -97,8 +100,22 @@ class PoolEndpoints:
         told = zip(asked, answers, strict=True)
         if refused := [f"{each.node}: {answer.text}" for each, answer in told if not answer.accepted]:
             text = f"not done on every node; repeat the command later: {'; '.join(refused)}"
-            return to_answer(AnswerReport(accepted=False, text=text))
-        return to_answer(answers[0])
+            return AnswerReport(accepted=False, text=text)
+        return answers[0]
+
+
+def _left_without(found: Sequence[PoolReport], member: str) -> list[str]:
+    """A warning for each pool in service in which no other member is up."""
+    served = [pool.nodes[pool.owner] for pool in found if pool.owner in pool.nodes]
+    empty = {
+        seen.pool
+        for seen in served
+        if all(each.state != "up" or each.name == member for each in seen.members)
+    }
+    return [
+        f"no other member of {name} is up, so new clients get an error: `kage drain {member} --end` ends that"
+        for name in sorted(empty)
+    ]
 
 
 def _members(pool: PoolReport) -> set[str]:

@@ -109,6 +109,15 @@ def test_a_pool_that_a_rule_names_is_shown_and_drained_as_the_balancers_own(
         ]
 
 
+@pytest.mark.usefixtures("agent")
+def test_who_drains_the_last_member_that_is_up_is_warned(
+    kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for arguments, warns in (((FIRST,), True), ((SECOND,), False), ((FIRST, "--end"), False)):
+        assert kage("drain", *arguments) == 0
+        assert ("no other member of shop is up" in capsys.readouterr().out) is warns
+
+
 def test_a_rule_is_switched_on_every_node(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
