@@ -36,7 +36,7 @@ def show(lab: ClusterLab, _figures: Measured) -> None:
     with Consoles(lab) as consoles:
         tell_doors(lab, consoles)
         client = door(lab.directory / "as-client", lab.vpc, {"PATH": PATH})
-        say(f"as a client: {client} curl http://{VIRTUAL_ADDRESS}/")
+        say(f"as a client: {client} curl --interface {CLIENTS[0]} http://{VIRTUAL_ADDRESS}/")
         say(f"Type {', '.join([*lab.nodes, *MEMBERS])} here to pull its plug, and again to switch it on.")
         say(f"Visitors ask {RATE:.0f} times a second; what they got follows. Ctrl-C ends everything.")
         servers = {name: partial(_switch, members, name) for name in MEMBERS}
