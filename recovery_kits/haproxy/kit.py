@@ -3,8 +3,8 @@
 Invariants:
 - a takeover starts nothing: on a standby HAProxy runs, checks its members, and has its ports closed;
 - `remove` returns only when no port is open, and HAProxy is ended where that can't be told;
-- a change in the file or in a certificate replaces HAProxy's workers without losing a connection, and what
-  HAProxy refuses changes nothing;
+- a change in the file or in a certificate replaces HAProxy's workers, which have a minute for the connections
+  that are open, and what HAProxy refuses changes nothing;
 - members that don't answer are no failure of the balancer: another node would find the same.
 """
 

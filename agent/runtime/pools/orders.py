@@ -55,10 +55,11 @@ def _start_on(spec: PoolSpec, page: Page, node: NodeId, lost: Sequence[NodeId]) 
         runs = tuple(each for each in page.runs if each != lost[0])
         text = f"{spec.name} starts on {node}, in the place of the one on {lost[0]}, which isn't there"
         return replace(page, runs=(*runs, node)), text
+    full = f"{spec.most} {'instance runs' if spec.most == 1 else 'instances run'} already, the most"
     if len(page.runs) >= spec.most and was_stopped:
-        return page, f"{spec.name} may run on {node} again; {spec.most} instances run already, the most"
+        return page, f"{spec.name} may run on {node} again; {full}"
     if len(page.runs) >= spec.most:
-        return None, f"{spec.most} instances run already, the most: stop one first, or raise `most`"
+        return None, f"{full}: stop one first, or raise `most`"
     return replace(page, runs=(*page.runs, node)), f"{spec.name} starts on {node}"
 
 
