@@ -187,6 +187,9 @@ def _running(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verd
         {"stopped": start, "unwatched": Advice(id="unwatched", values=each.values)}.get(each.id, LOOK)
         for each in why
     ]
+    if hierarchy.name in status.pools:  # a worker's instance: whoever plans knows what could replace it
+        tone = "warning" if why else "ok"
+        return Verdict(id="in-service", tone=tone, values={"node": owner}, why=why, advice=looks)
     obstacles, cut_off = _obstacles(status, hierarchy), list(_cut_off(hierarchy))
     fit = [name for name, on in hierarchy.nodes.items() if name != owner and on.eligible]
     succession = (

@@ -211,6 +211,14 @@ def test_status_says_that_members_are_down_or_that_none_takes_clients(
     assert said("draining", "down") == ["shop: no member takes new clients (kage pools)"]
 
 
+def test_a_worker_doesnt_say_what_can_take_over_from_its_instance(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    agent.then = [structs.replace(status(), pools=["groupware"])]
+    assert kage("status") == 0
+    assert capsys.readouterr().out.splitlines()[0] == "groupware is in service on db-01"
+
+
 def test_a_worker_leaves_its_instance_to_whoever_plans(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
