@@ -5,7 +5,8 @@ Keeps:
   such as a check that runs every few seconds. For any other it executes setpriv(1), which is in the page
   cache, and setpriv executes the program: that takes more than twice the processor time;
 - a command doesn't outlive an agent that was killed: its work would go on behind the next one's back;
-- a command, and what it leaves behind, isn't protected from the OOM killer as the agent is.
+- an application isn't protected from the OOM killer as the agent is, from its first moment on. Nor is any
+  other command once it is started; a process that it has made by then stays protected.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ _SETPRIV = shutil.which("setpriv", path=ENVIRONMENT["PATH"]) or "setpriv"  # so 
 _LAUNCHER = (_SETPRIV, "--pdeathsig", "KILL", "--")
 _ENTER = '{ [ -d "$0" ] || mkdir "$0"; echo 0 >"$0/cgroup.procs"; } 2>/dev/null; exec "$@"'
 _UNPROTECTED = "echo 0 >/proc/$$/oom_score_adj; "  # before an application is begun, not a moment later
+_CHOOM = ("choom", "-n", "0", "--")  # the same without a shell
 
 # openat2(2): the path crosses no mount point, and the kernel knows all of it without asking a disk.
 _OPENAT2, _RESOLVE_NO_XDEV, _RESOLVE_CACHED = 437, 0x01, 0x20
@@ -43,7 +45,9 @@ _libc = ctypes.CDLL(None)
 class Launcher:
     """Of one agent."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_groups: bool) -> None:
+        """`has_groups`: applications are started in control groups; else any command may start one."""
+        self._has_groups = has_groups
         self._protected = int(Path("/proc/self/oom_score_adj").read_text()) < 0  # and so its children are
         self._direct = 0
 
@@ -57,10 +61,12 @@ class Launcher:
         if group is not None:
             enter = ("sh", "-c", _UNPROTECTED * self._protected + _ENTER, str(group))
             return execute((*enter, *_LAUNCHER, *argv))
+        if self._protected and not self._has_groups:
+            return execute((*_CHOOM, *_LAUNCHER, *argv))
         child = self._directly(execute, argv) or execute((*_LAUNCHER, *argv))
         if self._protected:
             with suppress(OSError):  # it has ended
-                # Mostly before the program is loaded; choom(1) would cost as much as setpriv.
+                # choom(1) would cost as much as setpriv.
                 Path(f"/proc/{child.pid}/oom_score_adj").write_bytes(b"0")
         return child
 

@@ -53,7 +53,8 @@ class Runner:
     def __init__(
         self, directory: Path, *, grace_ms: int = 500, abandon_ms: int = 2_000, apart: Apart | None = None
     ) -> None:
-        self._spool, self._launcher, self._apart = Spool(directory), Launcher(), apart
+        self._spool, self._apart = Spool(directory), apart
+        self._launcher = Launcher(has_groups=apart is not None)
         self._grace_s, self._abandon_s = grace_ms / 1000, abandon_ms / 1000
         self._environment = {**ENVIRONMENT, "HOME": os.environ.get("HOME", "/")}
         self._scanner = ThreadPoolExecutor(1, "processes")  # its own: others may be full of slow calls

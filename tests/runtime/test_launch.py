@@ -116,6 +116,7 @@ def test_a_command_has_not_its_agents_place_before_the_out_of_memory_killer(
     own = Path("/proc/self/oom_score_adj")
     before = own.read_text()
     monkeypatch.setattr(run._launcher, "_protected", True)
+    monkeypatch.setattr(run._launcher, "_has_groups", True)
     own.write_text("100")  # only root may go below 0, and not everywhere
     try:
         # Its agent says so once it has started it.
@@ -123,5 +124,9 @@ def test_a_command_has_not_its_agents_place_before_the_out_of_memory_killer(
         asyncio.run(asyncio.wait_for(command, 20))
         application = run(shell, "-c", "cat /proc/self/oom_score_adj", group=tmp_path / "group")
         assert asyncio.run(application) == "0\n", "from its first moment on"
+        monkeypatch.setattr(run._launcher, "_has_groups", False)
+        with monkeypatch.context() as late:  # an agent that doesn't get the processor back in time
+            late.setattr(Path, "write_bytes", lambda *_: 0)
+            assert asyncio.run(run(shell, "-c", "cat /proc/self/oom_score_adj")) == "0\n", "without groups"
     finally:
         own.write_text(before)
