@@ -29,11 +29,10 @@ def load_file(path: Path, socket: Path) -> Config:
         return load(path, kits())
     except ConfigError:
         text = read_text(path)
-        config = parse(text, path, kits(), None)
         try:
             in_force = AgentClient(socket, ASK_S).config().text
         except ApiError:
             in_force = None
         if text != in_force:
             raise
-        return config
+        return parse(text, path, kits(), None)

@@ -40,6 +40,16 @@ class Clash:
     where: Where
 
 
+@dataclass(frozen=True)
+class Excess:
+    """There is more of something than is supported, however much more."""
+
+    what: str
+
+
+Borne = Clash | Excess  # refused in a new file; no reason to refuse one that is in force with it
+
+
 class ConfigError(Exception):
     """A configuration that can't be used; `problems` are all of them, by line."""
 

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from agent.config import authority, comm_paths, hierarchies, instances, order, reach, voters, workers
 from agent.config.arbiter import ArbiterParameters, read_arbiter, read_former
 from agent.config.console import ConsoleSetup, read_console
-from agent.config.errors import Clash, ConfigError, Problem
+from agent.config.errors import Borne, ConfigError, Excess, Problem
 from agent.config.fencing import FencingDraft, read_fencing
 from agent.config.health import HealthSetup, read_health
 from agent.config.lines import Where, find_lines, show_key
@@ -33,9 +33,11 @@ from agent.core.model import Cluster, CommPath
 from agent.text import decoded
 
 T = TypeVar("T")
+_Faults = dict[Borne, tuple[Where, str]]  # each with its place, and what to do
 
 MAX_BYTES = 1 << 20  # a thousand resources fit in a tenth of it
 MOST_RESOURCES, MOST_HIERARCHIES, MOST_VOTING = 1_000, 100, 32  # as docs/benchmarks.md measures them
+_SPLIT = "split them into two clusters"
 _TOP_KEYS = (
     *("cluster", "comm_path", "hierarchy", "arbiter", "fencing", "watchdog", "aws", "self_fence"),
     *("notify", "console", "pool", "rule", "class", "health"),
@@ -56,7 +58,7 @@ _REMEDIES = (  # how tomllib's messages begin, and what to do
 )
 
 
-def load(path: Path, kits: Kits, borne: Collection[Clash] | None = ()) -> Config:
+def load(path: Path, kits: Kits, borne: Collection[Borne] | None = ()) -> Config:
     """Read and check the file at `path`; raises ConfigError, also for a file that can't be read.
 
     `borne`: as for `parse`.
@@ -89,21 +91,23 @@ def read_text(path: Path) -> str:
         raise ConfigError(path, [Problem(line, "", "is not UTF-8 text; save the file as UTF-8")]) from error
 
 
-def parse(text: str, source: Path, kits: Kits, borne: Collection[Clash] | None = ()) -> Config:
+def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None = ()) -> Config:
     """Check the text of a configuration file; raises ConfigError. `source` is named in its messages.
 
-    `borne` are clashes that are in force since before they were looked for: they are told as notes. None:
-    the whole file is, so all of its clashes are borne.
+    `borne` is what has been in force since before it was refused: it is told as notes. None: the whole file
+    is in force, so all of that is borne.
     """
     document, lines = _decode(text, source)
-    _refuse_too_many(document, source)
+    large = _too_large(document)  # before each is read, which would take long
+    if refused := _not_borne(large, borne):
+        raise ConfigError(source, [Problem(0, show_key(where), why) for where, why in refused])
     problems = Problems(lines)
     draft = _read_all(document, kits, problems)
     run = [*draft.hierarchies, *(pool.instance for pool in draft.pools)]
-    clashes = tuple(find_clashes(draft.paths, run))
-    for clash in clashes:
-        if borne is not None and clash not in borne:
-            problems.add(clash.where, clash_text(clash, problems))
+    faults = large | _too_many_voting(draft.nodes)
+    faults |= {each: (each.where, clash_text(each, problems)) for each in find_clashes(draft.paths, run)}
+    for where, why in _not_borne(faults, borne):
+        problems.add(where, why)
     if found := problems.sorted():
         raise ConfigError(source, found)
     assert draft.cluster is not None, "a refused table has a problem"
@@ -114,9 +118,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Clash] | None =
     return Config(
         source=source,
         text=text,
-        digest=digest_of(
-            json.dumps([document, draft.nodes], sort_keys=True)
-        ),  # their order is the nodes' own
+        digest=digest_of(json.dumps([document, draft.nodes], sort_keys=True)),  # the nodes' order counts
         text_digest=digest_of(text),
         cluster=cluster,
         key_file=draft.cluster.key_file,
@@ -143,24 +145,40 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Clash] | None =
             *authority.notes(cluster, draft.watchdog),
             *hierarchies.notes(run),
             *reach.notes(draft.hierarchies),
-            *(f"{show_key(clash.where)}: {clash_text(clash, problems)}." for clash in clashes),
+            *(f"{show_key(where)}: {why}." for where, why in faults.values()),
         ),
-        clashes=clashes,
+        borne=tuple(faults),
     )
 
 
-def _refuse_too_many(document: Table, source: Path) -> None:
-    """Before each is read, which would take long; what isn't a table is refused there."""
+def _not_borne(faults: _Faults, borne: Collection[Borne] | None) -> list[tuple[Where, str]]:
+    return [told for each, told in faults.items() if borne is not None and each not in borne]
+
+
+def _too_large(document: Table) -> _Faults:
+    """What isn't a table is refused where it is read."""
     hierarchies = document.get("hierarchy")
     tables = hierarchies.values() if isinstance(hierarchies, dict) else ()
     resources = [each.get("resource") for each in tables if isinstance(each, dict)]
-    for count, what, most in (
+    sizes = (
         (sum(len(each) for each in resources if isinstance(each, dict)), "resources", MOST_RESOURCES),
         (len(resources), "hierarchies", MOST_HIERARCHIES),
-    ):
-        if count > most:
-            text = f"there are {count:,} {what}, and an agent supports at most {most:,}"
-            raise ConfigError(source, [Problem(0, "hierarchy", f"{text}: split them into two clusters")])
+    )
+    return {
+        Excess(what): (
+            ("hierarchy",),
+            f"there are {count:,} {what}, and an agent supports at most {most:,}: {_SPLIT}",
+        )
+        for count, what, most in sizes
+        if count > most
+    }
+
+
+def _too_many_voting(nodes: Collection[NodeId]) -> _Faults:
+    if len(nodes) <= MOST_VOTING:
+        return {}
+    why = f"there are {len(nodes)} nodes that vote, and a cluster supports at most {MOST_VOTING}"
+    return {Excess("nodes"): (("comm_path",), f"{why}: {_SPLIT}, or name some in cluster.workers")}
 
 
 def digest_of(text: str) -> str:
@@ -199,9 +217,6 @@ def _read_all(document: Table, kits: Kits, problems: Problems) -> _Draft:
     everybody = comm_paths.nodes_of(paths)
     working = workers.read_workers(document, everybody, problems)
     nodes = [node for node in everybody if node not in working]
-    if len(nodes) > MOST_VOTING:
-        text = f"there are {len(nodes)} nodes that vote, and a cluster supports at most {MOST_VOTING}"
-        problems.add(("comm_path",), f"{text}: split them into two clusters, or name some in cluster.workers")
     voting = authority.read_authority(document, nodes, problems)
     drafts = hierarchies.read_hierarchies(
         instances.for_balancers(document, paths),

@@ -12,7 +12,7 @@ from msgspec import Meta
 
 from agent.config.arbiter import ArbiterParameters
 from agent.config.console import ConsoleSetup
-from agent.config.errors import BadParameter, Clash
+from agent.config.errors import BadParameter, Borne
 from agent.config.fencing import FencingLevel
 from agent.config.health import HealthSetup
 from agent.config.hostports import HostPort
@@ -134,7 +134,7 @@ class Config:
     compare: Mapping[HierarchyId, tuple[Path, ...]] = field(default_factory=dict)  # files, between its nodes
     after: Mapping[HierarchyId, tuple[HierarchyId, ...]] = field(default_factory=dict)  # `agent.config.order`
     notes: tuple[str, ...] = ()  # what is allowed but not wise, one sentence each
-    clashes: tuple[Clash, ...] = ()  # in force since before they were looked for; else they are refused
+    borne: tuple[Borne, ...] = ()  # in force since before they were looked for; else they are refused
 
     @property
     def arbiters(self) -> tuple[ArbiterParameters, ...]:

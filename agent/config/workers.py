@@ -87,7 +87,7 @@ def seen_by(me: NodeId, config: Config) -> Config:
         watchdog=None,
         isolation_check=(),
         compare={},
-        clashes=(),
+        borne=(),
     )
 
 

@@ -54,7 +54,7 @@ class Judge:
 
     async def read(self, text: str | None = None, name: str = "") -> Config:
         """The file, or a text that could stand there, from a file of that name; raises Refusal."""
-        borne = self._agent.config.clashes
+        borne = self._agent.config.borne
         source = Path(name) if name else self._agent.config.source
 
         def load() -> Config:

@@ -64,7 +64,7 @@ def begin_with(path: Path, state_dir: Path, version: str, seen: Seen = lambda co
     if before is None or _lacking(before, known):  # an older agent, which keeps nothing, has run since
         return Beginning(_first(path, known, seen))
     try:
-        new = seen(load(path, kits(), before.clashes))
+        new = seen(load(path, kits(), before.borne))
     except ConfigError as error:
         return Beginning(before, str(error))
     if new.digest == before.digest:

@@ -35,7 +35,7 @@ class Unlike:
 
     async def hear(self, peer: NodeId, digest: str, text: str) -> None:
         """A peer that is apart has this one."""
-        source, borne = self._agent.config.source, self._agent.config.clashes
+        source, borne = self._agent.config.source, self._agent.config.borne
         try:
             theirs = await self._disk.do(lambda: parse(text, source, kits(), borne))
         except (ConfigError, OSError):

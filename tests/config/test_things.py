@@ -47,7 +47,7 @@ def test_a_block_that_was_copied_within_a_hierarchy_is_refused() -> None:
 def test_what_each_node_has_for_itself_collides_only_on_a_node_that_runs_both() -> None:
     apart = OTHER.replace('"db-01", "db-02"', '"db-02"')
     only_first = ('nodes = ["db-01", "db-02"]', 'nodes = ["db-01"]')
-    assert parsed(only_first, append=apart + SCRIPT).clashes == ()
+    assert parsed(only_first, append=apart + SCRIPT).borne == ()
     with pytest.raises(ConfigError, match=r"address 10\.1\.0\.10 belongs to"):
         parsed(only_first, append=apart + ADDRESS)
 
@@ -77,12 +77,12 @@ def test_a_nodes_own_address_is_no_virtual_one(own: str) -> None:
 def test_what_is_in_force_since_before_is_a_warning_and_something_new_is_not() -> None:
     old = GOOD + OTHER + ADDRESS
     before = parse(old, SOURCE, KITS, None)
-    (clash,) = before.clashes
+    (clash,) = before.borne
     assert clash.thing == "address 10.1.0.10"
     assert any(note.startswith("hierarchy.other.resource.again: address 10.1.0.10") for note in before.notes)
-    moved = parse("# a line more\n" + old, SOURCE, KITS, before.clashes)
-    assert moved.clashes == before.clashes
+    moved = parse("# a line more\n" + old, SOURCE, KITS, before.borne)
+    assert moved.borne == before.borne
     worse = old + "[hierarchy.other.resource.third]\n" + SCRIPT
     with pytest.raises(ConfigError) as refused:
-        parse(worse, SOURCE, KITS, before.clashes)
+        parse(worse, SOURCE, KITS, before.borne)
     assert [problem.key for problem in refused.value.problems] == ["hierarchy.other.resource.third"]

@@ -11,6 +11,7 @@ import pytest
 
 from agent.config.errors import ConfigError
 from agent.config.load import load, parse
+from recovery_kits.registry import kits
 from tests.config.fakes import GOOD, KITS, SOURCE
 
 
@@ -61,6 +62,28 @@ def test_at_most_32_nodes_vote(workers: str, refused: bool) -> None:
     with pytest.raises(ConfigError) as found:  # it lacks other things
         parse(f"[cluster]\n{workers}\n[comm_path.lan]\n{nodes}", SOURCE, KITS)
     assert ("nodes that vote, and a cluster supports at most 32" in str(found.value)) is refused
+
+
+def _cluster_of(nodes: int, hierarchies: int) -> str:
+    head = '[cluster]\nname = "c"\nkey_file = "/key"\nquorum = "none"\n[comm_path.lan]\npriority = 1\n'
+    addresses = [f'n{number} = "10.0.0.{number + 1}"\n' for number in range(nodes)]
+    table = '[hierarchy.h{0}]\nnodes = ["n0", "n1"]\n[hierarchy.h{0}.resource.r{0}]\n'
+    table += 'kit = "generic"\nid = "r{0}"\nrestore = "/r{0}"\nremove = "/s{0}"\n'
+    return "".join([head, *addresses, *map(table.format, range(hierarchies))])
+
+
+@pytest.mark.parametrize(("nodes", "hierarchies"), [(33, 1), (2, 101)])
+def test_a_larger_cluster_that_an_earlier_version_ran_is_read_and_can_be_changed(
+    nodes: int, hierarchies: int
+) -> None:
+    text = _cluster_of(nodes, hierarchies)
+    with pytest.raises(ConfigError, match="supports at most"):
+        parse(text, SOURCE, kits())
+    before = parse(text, SOURCE, kits(), None)
+    changed = parse(text.replace("/r0", "/other"), SOURCE, kits(), before.borne)
+    assert any("supports at most" in note for note in changed.notes)
+    with pytest.raises(ConfigError, match="supports at most"):
+        parse(_cluster_of(33, 101), SOURCE, kits(), before.borne)
 
 
 def test_a_file_that_is_too_large(tmp_path: Path) -> None:

@@ -68,7 +68,7 @@ def resource(tag: str, kit: str, **parameters: str) -> str:
 
 def clashes(*resources: str) -> bool:
     text = f'{CLUSTER}[hierarchy.shop]\nnodes = ["db-01", "db-02"]\n{"".join(resources)}'
-    return bool(parse(text, Path("cluster.toml"), kits(), None).clashes)
+    return bool(parse(text, Path("cluster.toml"), kits(), None).borne)
 
 
 def test_two_services_may_need_the_same_server() -> None:
