@@ -103,7 +103,7 @@ def _verbs(name: str, parser: ArgumentParser) -> Iterator[tuple[str, Tree]]:
             "takes a value": action.nargs != 0,
             "choices": _names(map(str, action.choices or ())),
         }
-        if action.default not in {None, argparse.SUPPRESS, False}:
+        if action.default not in (None, argparse.SUPPRESS, False):  # it may be a list
             about["default"] = str(action.default)
         for word in action.option_strings or [f"{len(words)}: {action.dest}"]:  # the place of a name counts
             words[word] = about
