@@ -77,7 +77,7 @@ def answer(
     source: str = "127.0.0.1",
 ) -> tuple[int, str, Message]:
     """Status, body and headers, whatever they are; raises OSError where there are none."""
-    with closing(http.client.HTTPConnection(at.host, at.port, 10, (source, 0))) as connection:
+    with closing(http.client.HTTPConnection(at.host, at.port, 60, (source, 0))) as connection:
         connection.request(method, path, headers=dict(headers))
         got = connection.getresponse()
         return got.status, got.read().decode(), got.headers

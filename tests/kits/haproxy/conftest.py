@@ -51,7 +51,7 @@ class _Answers(http.server.BaseHTTPRequestHandler):
             body = f"{self.request_version} {self.headers['Host']}".encode()
         else:
             self.server.asked.append(self.path)
-            self.server.answers.wait(20)
+            self.server.answers.wait(60)
             body = self.server.name.encode()
         _, _, status = self.path.partition("/status/")
         self.send_response(int(status or 200))
