@@ -2,8 +2,8 @@
 
 Keeps:
 - the last members that work are neither drained nor let go: the hook's own time limit ends them;
-- only the hook that the file names is completed, only by the balancer in service, and only once the member
-  has had no request for a while. Where that isn't certain, the time begins again.
+- only the hook that the file names is completed, only by the balancer in service, and only once the
+  instance has had no request in any pool for a while. Where that isn't certain, the time begins again.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from agent.aws import AwsError
-from agent.config.pools import PoolTable
 from recovery_kits.contract import Finding, Permission, Tools
 from recovery_kits.haproxy import finding
 from recovery_kits.haproxy.configuration import REPLACED_ENDS_S
@@ -51,44 +50,51 @@ def permissions(parameters: HaproxyParameters) -> Iterator[Permission]:
 
 
 class _Quiet(NamedTuple):
-    total: int  # of its requests, since HAProxy's last reload
+    totals: tuple[int, ...]  # of its members' requests, since HAProxy's last reload
     since_s: float
 
 
 class Hook:
-    """One balancer's lifecycle hook in one pool's group. Make another one after a break in `look`."""
+    """One balancer's lifecycle hook in one group. Make another one after a break in `look`."""
 
-    def __init__(self, name: str, pool: PoolTable, tools: Tools) -> None:
-        self._name, self._pool, self._tools = name, pool, tools
+    def __init__(self, name: str, group: str, tools: Tools, *, has_affinity: bool) -> None:
+        self._name, self._group, self._tools, self._has_affinity = name, group, tools, has_affinity
         self._quiet: dict[str, _Quiet] = {}  # by instance, as the next
         self._done = set[str]()
         self._again_s = 0.0
 
-    async def look(self, members: Sequence[SeenMember], found: Mapping[str, Found]) -> None:
-        """Let the first one go that is done; it may take as long as a call does."""
+    async def look(self, members: Sequence[tuple[Found, SeenMember]]) -> None:
+        """Let the first instance go that is done; it may take as long as a call does.
+
+        `members`: of all pools that this group is behind.
+        """
         now = time.monotonic()
         waiting = {
-            known.instance: each
-            for each in members
-            if (known := found.get(each.name)) is not None and known.state == WAITS
+            found.instance: [each for its, each in members if its.instance == found.instance]
+            for found, _ in members
+            if found.state == WAITS
         }
         self._done &= waiting.keys()
+        idle = {
+            instance: tuple(each.total for each in its)
+            for instance, its in waiting.items()
+            if all(map(_is_idle, its)) and instance not in self._done
+        }
         self._quiet = {
             instance: quiet
-            if (quiet := self._quiet.get(instance)) is not None and quiet.total == each.total
-            else _Quiet(each.total, now)
-            for instance, each in waiting.items()
-            if each.state != "up" and not each.under_way and not each.waiting and instance not in self._done
+            if (quiet := self._quiet.get(instance)) is not None and quiet.totals == totals
+            else _Quiet(totals, now)
+            for instance, totals in idle.items()
         }
         due = [
             each for each, quiet in self._quiet.items() if now - quiet.since_s >= self._needs_s(waiting[each])
         ]
         if due and now >= self._again_s:
-            await self._complete(due[0], waiting[due[0]].name)
+            await self._complete(due[0], waiting[due[0]][0].name)
 
     async def findings(self) -> list[Finding]:
         """What is wrong with it. Clients are served all the same, so these are notes."""
-        group = self._pool.group
+        group = self._group
         try:
             answer = await self._tools.aws.call(
                 "autoscaling", "describe_lifecycle_hooks", AutoScalingGroupName=group
@@ -98,7 +104,7 @@ class Hook:
             return [Finding(str(problem), remedy, certain=not problem.unanswered, note=True)]
         hooks = {each["LifecycleHookName"]: each for each in answer["LifecycleHooks"]}
         hook = hooks.get(self._name, {})
-        least_s = round(finding.EVERY_S + (SESSION_IDLE_S if self._pool.affinity else QUIET_S))
+        least_s = round(finding.EVERY_S + (SESSION_IDLE_S if self._has_affinity else QUIET_S))
         if hook.get("LifecycleTransition") != _TERMINATING:
             wrong = f"the group {group} has no hook {self._name} for instances that terminate"
         elif hook["HeartbeatTimeout"] < least_s:
@@ -112,9 +118,9 @@ class Hook:
         )
         return [Finding(wrong, remedy, note=True)]
 
-    def _needs_s(self, member: SeenMember) -> float:
-        """For how long it has to have no request."""
-        keeps_clients = self._pool.affinity is not None and member.state in {"draining", "closing"}
+    def _needs_s(self, members: Sequence[SeenMember]) -> float:
+        """For how long those of one instance have to have no request."""
+        keeps_clients = self._has_affinity and any(each.state in {"draining", "closing"} for each in members)
         return SESSION_IDLE_S if keeps_clients else QUIET_S
 
     async def _complete(self, instance: str, member: str) -> None:
@@ -123,7 +129,7 @@ class Hook:
                 "autoscaling",
                 "complete_lifecycle_action",
                 authority=self._tools.authority,
-                AutoScalingGroupName=self._pool.group,
+                AutoScalingGroupName=self._group,
                 LifecycleHookName=self._name,
                 InstanceId=instance,
                 LifecycleActionResult="CONTINUE",  # ABANDON would skip the group's other hooks
@@ -136,3 +142,7 @@ class Hook:
         else:
             self._tools.log(f"{member} is drained: {instance} may end")
         self._done.add(instance)
+
+
+def _is_idle(member: SeenMember) -> bool:
+    return member.state != "up" and not member.under_way and not member.waiting

@@ -16,7 +16,9 @@ from typing import Any
 from agent.config.pools import Pool
 from agent.core.command_routing import PLACED
 from recovery_kits.haproxy.configuration import ProxyPlace
+from recovery_kits.haproxy.finding import Found
 from recovery_kits.haproxy.leaving import Hook
+from recovery_kits.haproxy.members import SeenMember
 from recovery_kits.haproxy.proxy import Proxy
 from recovery_kits.haproxy.watch import Drain, Placed, PoolWatch
 from recovery_kits.haproxy.wishes import Wish, Wishes
@@ -71,15 +73,25 @@ class ServedPools:
             await self._switch(await asyncio.to_thread(self.rules))
 
     def hooks(self, name: str | None) -> Mapping[str, Hook]:
-        """The lifecycle hook of that name, for each pool that is an Auto Scaling group."""
-        groups = [each for each in self._pool.with_others if each.settings.group]
-        return {each.name: Hook(name, each.settings, self._tools) for each in groups} if name else {}
+        """The lifecycle hook of that name in each Auto Scaling group; several pools may share a group."""
+        pools = [each.settings for each in self._pool.with_others if each.settings.group]
+        with_affinity = {each.group for each in pools if each.affinity}
+        return {
+            each.group: Hook(name, each.group, self._tools, has_affinity=each.group in with_affinity)
+            for each in pools
+            if name
+        }
 
     async def let_go(self, hooks: Mapping[str, Hook]) -> None:
-        """Complete them for members that are drained."""
-        for name, hook in hooks.items():
-            watch = self._watches[name]
-            await hook.look(watch.members, await asyncio.to_thread(watch.finder.found))
+        """Complete them for instances whose members are drained."""
+        for group, hook in hooks.items():
+            members = list[tuple[Found, SeenMember]]()
+            for pool in self._pool.with_others:
+                if pool.settings.group == group:
+                    watch = self._watches[pool.name]
+                    found = await asyncio.to_thread(watch.finder.found)
+                    members += [(found[each.name], each) for each in watch.members if each.name in found]
+            await hook.look(members)
 
     async def reach(self) -> Mapping[str, bool] | None:
         """Which members answer this node's checks, in any of their pools; None: it isn't known yet."""

@@ -18,6 +18,8 @@ from agent.aws.policy import Home, document
 from agent.config.errors import BadParameter
 from agent.config.hostports import HostPort
 from agent.config.pools import Pool, PoolTable
+from agent.config.rules import Rule as RoutingRule
+from agent.config.rules import RuleTable
 from recovery_kits.contract import Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters, finding, leaving
 from recovery_kits.haproxy import kit as haproxy_kit
@@ -183,10 +185,34 @@ def test_the_last_member_serves_until_a_new_one_is_in_service_and_answers(group:
             assert group.has("app-01")
             group.set("app-02", "InService")
             await until(kit.attend(), lambda: not group.has("app-01"))
-            assert visitor.answers[-1] == "app-02"
+            await until(kit.attend(), lambda: visitor.answers[-1:] == ["app-02"])
         assert visitor.errors == []
 
     agent.run(serve())
+
+
+def test_an_instance_in_two_pools_ends_only_when_both_are_done_with_it(group: Group, agent: Agent) -> None:
+    goes, _ = group.add("app-01"), group.add("app-02")
+    given = group.kit().parameters
+    rule = RoutingRule("images", RuleTable(paths=("/images/*",), answer="pool images"))
+    pool = replace(given.pool, rules=(rule,), others=(replace(given.pool, name="images"),))
+    kit = HaproxyKit(replace(given, pool=pool), group.tools)
+
+    async def serve(clients: ThreadPoolExecutor) -> None:
+        await kit.restore()
+        goes.answers.clear()
+        slow = [clients.submit(ask, group.at, "/images/a") for _ in range(2)]
+        await until(kit.attend(), lambda: goes.asked)
+        group.scale_in("app-01")
+        await until(kit.attend(), group.are("draining", "up"))
+        await until(kit.attend(), group.looked(14))  # each look asks for both pools
+        assert group.has("app-01"), "a request of the other pool is under way"
+        goes.answers.set()
+        await until(kit.attend(), lambda: not group.has("app-01"))
+        assert {each.result() for each in slow} == {"app-01", "app-02"}
+
+    with ThreadPoolExecutor(2) as clients:
+        agent.run(serve(clients))
 
 
 def test_a_member_in_standby_is_drained_and_comes_back(group: Group, agent: Agent) -> None:
