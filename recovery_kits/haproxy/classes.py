@@ -77,7 +77,7 @@ class Fared:
         """Has it watched for long enough?"""
         return at_s - self._before[0][0] >= WINDOW_S
 
-    def news(self, classes: Sequence[SeenClass], at_s: float) -> Iterator[tuple[PoolEvent, str]]:
+    def news(self, pool: str, classes: Sequence[SeenClass], at_s: float) -> Iterator[tuple[PoolEvent, str]]:
         """What people are told of what was just seen."""
         if not self._knows(at_s):
             return
@@ -85,12 +85,10 @@ class Fared:
         late = frozenset(each.name for each in classes if each.is_late)
         before, self._late = self._late, late
         for name in sorted(late - before):
-            text = (
-                f"of the last 5 minutes' requests of the class {name}, {shares[name]} % were answered in time"
-            )
-            yield "class-late", text
+            requests = f"the last 5 minutes' requests of the class {name} for {pool}"
+            yield "class-late", f"of {requests}, {shares[name]} % were answered in time"
         for name in sorted(before - late):
-            yield "class-in-time", f"requests of the class {name} are answered in time again"
+            yield "class-in-time", f"requests of the class {name} for {pool} are answered in time again"
 
 
 def _began_anew(before: Mapping[str, Counts], now: Mapping[str, Counts]) -> bool:

@@ -75,7 +75,7 @@ class PoolWatch:
             counted = await self._proxy.order(f"show table {counts_of(self._pool)}")
             now = time.monotonic()
             self._classes = self._fared.see(self._pool, read_counts(counted), now)
-            told += self._fared.news(self._classes, now)
+            told += self._fared.news(name, self._classes, now)
         for event, text in told if tell else ():
             self._tools.tell_pool(event, text)
 

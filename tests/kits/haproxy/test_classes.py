@@ -43,7 +43,9 @@ def test_a_class_that_misses_its_goal_for_five_minutes_is_told_once() -> None:
     for minute in range(30):
         in_time += 90 if 4 <= minute < 11 else 100
         classes = fared.see(SHOP, {"orders": Counts(100 * (minute + 1), 0, in_time)}, minute * 60.0)
-        told += [(minute, event) for event, _ in fared.news(classes, minute * 60.0)]
+        for event, text in fared.news("shop", classes, minute * 60.0):
+            assert "the class orders for shop" in text, "each pool of a balancer has this class"
+            told.append((minute, event))
         assert classes[0].is_late is (len(told) == 1)
     (began, late), (ended, again) = told
     assert (late, again) == ("class-late", "class-in-time")
