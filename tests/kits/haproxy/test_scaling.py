@@ -34,6 +34,7 @@ from tests.ports import free_port
 
 HOOK = "lb-web"
 COMPLETE, FIND = "autoscaling:CompleteLifecycleAction", "ec2:DescribeInstances"
+STATES = "autoscaling:DescribeAutoScalingGroups"
 
 
 class Group:
@@ -262,7 +263,7 @@ def test_a_hook_is_completed_by_its_own_balancer_in_service_alone(group: Group, 
     assert [each.waits_for for each in _group().instance_states[:1]] == [{"save-logs"}]
 
 
-@pytest.mark.parametrize("silent", [FIND, "autoscaling:DescribeAutoScalingGroups"])
+@pytest.mark.parametrize("silent", [FIND, STATES])
 def test_nothing_changes_while_aws_doesnt_answer(silent: str, group: Group, agent: Agent) -> None:
     for name in ("app-01", "app-02", "app-03"):
         group.add(name)
@@ -280,6 +281,21 @@ def test_nothing_changes_while_aws_doesnt_answer(silent: str, group: Group, agen
             group.server.control.set_faults()
             await until(group.kit(hook=None).attend(), group.are("draining", "draining", "up"))
         assert (visitor.errors, group.told) == ([], [])
+
+    agent.run(serve())
+
+
+def test_a_group_grows_while_only_auto_scaling_doesnt_answer(group: Group, agent: Agent) -> None:
+    group.add("app-01")
+    kit = group.kit()
+
+    async def serve() -> None:
+        await kit.restore()
+        group.add("app-02", "Pending:Wait")
+        group.server.control.set_faults(Rule(operation=STATES, fault="error", status=503))
+        await until(kit.attend(), lambda: ask(group.at) == "app-02")
+        group.server.control.set_faults()
+        await until(kit.attend(), group.are("up", "draining"))
 
     agent.run(serve())
 
