@@ -40,39 +40,17 @@ from agent.comm.inbox import Inbox
 from agent.comm.keys import Keyring, objections
 from agent.comm.outbox import PeerOutbox
 from agent.comm.paths import PeerSession
+from agent.comm.shown import PathStats, PeerInfo
 from agent.comm.wire import INCARNATION_BITS, BadDatagram, DropReason, Opener, Sealer
 from agent.config.model import Address, PathAddresses
 from agent.core.events import Event, HeartbeatHeard, MessageHeard, PeerLeft, ReportHeard
 from agent.core.ids import Instant, NodeId, PathId, later
 from agent.core.messages import Aside, Message, Question, Reply, Report, Told
 from agent.core.model import Heartbeat
-from agent.core.vocabulary import FIRST, KINDS, NEWEST
+from agent.core.vocabulary import KINDS, NEWEST
 
 _GOODBYES = 3  # a goodbye isn't acknowledged: said so often, so far apart
 _GOODBYE_PAUSE_S = 0.02
-
-
-@dataclass(frozen=True, kw_only=True)
-class PathStats:
-    """One comm path to one peer, for people to look at."""
-
-    name: PathId
-    priority: int
-    local: str
-    remote: str
-    rtt_ms: float | None  # of the newest heartbeat that counted
-    loss_percent: float | None  # of the last hundred
-
-
-@dataclass(frozen=True, kw_only=True)
-class PeerInfo:
-    """What a peer says of its own agent."""
-
-    version: str
-    config_digest: str
-    incarnation: int
-    keys: tuple[bytes, ...]  # ids of the cluster keys that it holds; the first seals
-    vocabulary: int = FIRST  # that it speaks
 
 
 @dataclass

@@ -5,7 +5,7 @@ Keeps: a command is answered once, by the node that got it, within `FORWARD_LIMI
 
 from __future__ import annotations
 
-from agent.core.command_rules import CommandOutcome, HandOn, LetKitAnswer, carry_out
+from agent.core.command_rules import Decision, HandOn, LetKitAnswer, carry_out
 from agent.core.effects import Answer, ControlKit, Effect, Kind, Send, Severity, notify
 from agent.core.events import CommandGiven, KitAnswered
 from agent.core.ids import Instant, NodeId, RequestId, later
@@ -43,7 +43,7 @@ def given(parts: Parts, event: CommandGiven) -> list[Effect]:
     """A command came in here from an operator."""
     request, command, user, at = event.request, event.command, event.user, event.at
     match carry_out(parts, command, at):
-        case CommandOutcome(accepted, text, effects):
+        case Decision(accepted, text, effects):
             return [*effects, _told(command, text, at, user), Answer(request, accepted, text)]
         case LetKitAnswer(asked):
             return [_let_answer(parts, request, AskedKit(parts.state.me, asked, user))]
@@ -61,7 +61,7 @@ def given(parts: Parts, event: CommandGiven) -> list[Effect]:
 def forwarded(parts: Parts, sender: NodeId, message: Forward, at: Instant) -> list[Effect]:
     """A peer handed a command on to this node; it isn't handed on again."""
     match carry_out(parts, message.command, at):
-        case CommandOutcome(accepted, text, effects):
+        case Decision(accepted, text, effects):
             reply = Reply(request=message.request, accepted=accepted, text=text)
             return [*effects, _told(message.command, text, at, message.user), Send(sender, reply)]
         case LetKitAnswer(asked):

@@ -5,6 +5,7 @@ Keeps: a refusal says why and what to do; nothing is begun that couldn't be fini
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from agent.core import gates, maintenance, namesakes, reach, remedies, replicas, singles
@@ -36,7 +37,7 @@ WANTED_FOR_MS = 60_000  # a wish that can't be carried out at once is tried for 
 
 
 @dataclass(frozen=True)
-class CommandOutcome:
+class Decision:
     """What became of a command: said to whoever asked, with the effects it has here."""
 
     accepted: bool
@@ -58,12 +59,12 @@ class LetKitAnswer:
     command: AskKit
 
 
-def carry_out(parts: Parts, command: Command, at: Instant) -> CommandOutcome | HandOn | LetKitAnswer:
+def carry_out(parts: Parts, command: Command, at: Instant) -> Decision | HandOn | LetKitAnswer:
     """Do it here, or say who must."""
     if isinstance(command, Maintain):
         return _maintain(parts, command)
     if command.hierarchy not in parts.machines:
-        return CommandOutcome(accepted=False, text=f"there is no hierarchy called {command.hierarchy}")
+        return _refuse(f"there is no hierarchy called {command.hierarchy}")
     starts = isinstance(command, BringInService | TrustReplica)
     if starts and maintenance.stops(parts.state, command.hierarchy):
         name = command.hierarchy
@@ -83,7 +84,7 @@ def carry_out(parts: Parts, command: Command, at: Instant) -> CommandOutcome | H
             return _ask_kit(parts, command)
 
 
-def _bring_in_service(parts: Parts, command: BringInService, at: Instant) -> CommandOutcome | HandOn:
+def _bring_in_service(parts: Parts, command: BringInService, at: Instant) -> Decision | HandOn:
     name, node = command.hierarchy, command.node
     me, spec = parts.state.me, parts.machines[name].spec
     register = parts.authority.register(name)
@@ -100,7 +101,7 @@ def _bring_in_service(parts: Parts, command: BringInService, at: Instant) -> Com
         return _come_back(parts, name, at)
     if owner == me and node in {None, me} and parts.machines[name].life.trouble is not None:
         try_again(parts.machines[name])
-        return CommandOutcome(accepted=True, text=f"trying again what failed of {name} on {me}")
+        return _accept(f"trying again what failed of {name} on {me}")
     if owner is not None and (owner == me or _alive(parts, owner)):
         return _with_its_owner(parts, command, owner, at)
     if why := _may_still_run(parts, name):
@@ -116,15 +117,13 @@ def _bring_in_service(parts: Parts, command: BringInService, at: Instant) -> Com
     return _take_here(parts, name, at)
 
 
-def _with_its_owner(
-    parts: Parts, command: BringInService, owner: NodeId, at: Instant
-) -> CommandOutcome | HandOn:
+def _with_its_owner(parts: Parts, command: BringInService, owner: NodeId, at: Instant) -> Decision | HandOn:
     """The owner runs it, or is about to: it alone can move it."""
     name, node, me = command.hierarchy, command.node, parts.state.me
     if owner != me and command.owner_is_off in parts.authority.register(name).suspects:
         return HandOn(owner)  # it waits for this word
     if node in {None, owner}:
-        return CommandOutcome(accepted=True, text=f"{owner} owns {name} already")
+        return _accept(f"{owner} owns {name} already")
     return _move_to(parts, name, node, at) if owner == me and node is not None else HandOn(owner)
 
 
@@ -154,7 +153,7 @@ def _may_still_run(parts: Parts, name: HierarchyId) -> str:
     )
 
 
-def _take_here(parts: Parts, name: HierarchyId, at: Instant) -> CommandOutcome:
+def _take_here(parts: Parts, name: HierarchyId, at: Instant) -> Decision:
     effects = forget_failures(parts, name, at, "an operator asked for it here")
     if why_not := why_not_fit(parts, name, at):
         return _refuse(f"{parts.state.me} can't: {why_not}")
@@ -170,23 +169,19 @@ def _take_here(parts: Parts, name: HierarchyId, at: Instant) -> CommandOutcome:
         parts.machines[name].life.candidacy.wanted_until = later(at, WANTED_FOR_MS)
     if not must_fence:
         effects += parts.authority.seek(name, at, trust(parts, name, at))
-    return CommandOutcome(
-        accepted=True, text=f"bringing {name} in service on {parts.state.me}", effects=tuple(effects)
-    )
+    return _accept(f"bringing {name} in service on {parts.state.me}", effects)
 
 
-def _come_back(parts: Parts, name: HierarchyId, at: Instant) -> CommandOutcome:
+def _come_back(parts: Parts, name: HierarchyId, at: Instant) -> Decision:
     machine, me = parts.machines[name], parts.state.me
     if why := remedies.why_stuck(machine, me):
         return _refuse(why)
     machine.life.leaving = None
     effects = forget_failures(parts, name, at, "an operator asked for it here")
-    return CommandOutcome(
-        accepted=True, text=f"bringing {name} in service on {me} again", effects=tuple(effects)
-    )
+    return _accept(f"bringing {name} in service on {me} again", effects)
 
 
-def _move_to(parts: Parts, name: HierarchyId, node: NodeId, at: Instant) -> CommandOutcome:
+def _move_to(parts: Parts, name: HierarchyId, node: NodeId, at: Instant) -> Decision:
     if not _alive(parts, node):
         return _refuse(_no_answer(parts, node))
     report = parts.reported(node, name)
@@ -200,29 +195,29 @@ def _move_to(parts: Parts, name: HierarchyId, node: NodeId, at: Instant) -> Comm
         remember(parts, reach.yielding(parts, name, f"an operator moved it, though {less}", at))
         text, effects = f"{text}, though {less}", [parts.authority.record()]
     effects += begin_move(parts, name, at, "an operator asked", to=node)
-    return CommandOutcome(accepted=True, text=text, effects=tuple(effects))
+    return _accept(text, effects)
 
 
-def _take_out(parts: Parts, name: HierarchyId, at: Instant) -> CommandOutcome | HandOn:
+def _take_out(parts: Parts, name: HierarchyId, at: Instant) -> Decision | HandOn:
     register = parts.authority.register(name)
     if register.owner == parts.state.me:
         if why := remedies.why_stuck(parts.machines[name], parts.state.me):
             return _refuse(why)
         effects = begin_move(parts, name, at, "an operator asked", to=None, held=True)
         text = f"taking {name} out of service on {parts.state.me}"
-        return CommandOutcome(accepted=True, text=text, effects=tuple(effects))
+        return _accept(text, effects)
     if register.owner is None:
         if register.held:
-            return CommandOutcome(accepted=True, text=f"{name} is out of service already")
+            return _accept(f"{name} is out of service already")
         parts.machines[name].life.candidacy.wanted_until = None
         effects = parts.authority.release(name, at, successor=None, held=True)
-        return CommandOutcome(accepted=True, text=f"{name} is held out of service", effects=tuple(effects))
+        return _accept(f"{name} is held out of service", effects)
     if _alive(parts, register.owner):
         return HandOn(register.owner)
     return _refuse(f"{register.owner} owns {name}, and {_no_answer(parts, register.owner)}")
 
 
-def _recover(parts: Parts, command: Recover, at: Instant) -> CommandOutcome | HandOn:
+def _recover(parts: Parts, command: Recover, at: Instant) -> Decision | HandOn:
     name, tag = command.hierarchy, command.tag
     machine, owner = parts.machines[name], parts.authority.register(name).owner
     if all(each.tag != tag for each in machine.spec.resources):
@@ -236,17 +231,17 @@ def _recover(parts: Parts, command: Recover, at: Instant) -> CommandOutcome | Ha
     text = f"failures of {name} are cleared" + (f" here and on {', '.join(others)}" if others else "")
     left = machine.life.unremoved
     if left is not None and remedies.try_again(machine):
-        return CommandOutcome(accepted=True, text=f"removing {left.tag} again", effects=tuple(effects))
+        return _accept(f"removing {left.tag} again", effects)
     if owner == parts.state.me:
         failed = [
             each.tag for each, life in machine.each() if life.failed_why and machine.life.goal is Goal.UP
         ]
         try_again(machine)
         text = f"repairing {', '.join(failed)}" if failed else f"nothing has failed here; {text}"
-    return CommandOutcome(accepted=True, text=text, effects=tuple(effects))
+    return _accept(text, effects)
 
 
-def _confirm(parts: Parts, command: Confirm, at: Instant) -> CommandOutcome | HandOn:
+def _confirm(parts: Parts, command: Confirm, at: Instant) -> Decision | HandOn:
     name = command.hierarchy
     asked = parts.machines[name].life.candidacy.confirming
     if asked is None:
@@ -255,10 +250,10 @@ def _confirm(parts: Parts, command: Confirm, at: Instant) -> CommandOutcome | Ha
     lost, me = asked.owner, parts.state.me
     effects = gates.confirmed(parts, name, at, take=command.take, by="an operator answered")
     text = f"{me} takes {name} over from {lost}" if command.take else f"{me} leaves {name} to {lost}"
-    return CommandOutcome(accepted=True, text=text, effects=tuple(effects))
+    return _accept(text, effects)
 
 
-def _trust(parts: Parts, command: TrustReplica, at: Instant) -> CommandOutcome | HandOn:
+def _trust(parts: Parts, command: TrustReplica, at: Instant) -> Decision | HandOn:
     name, node, me = command.hierarchy, command.node, parts.state.me
     machine, register = parts.machines[name], parts.authority.register(name)
     if not machine.spec.replicated:
@@ -279,7 +274,7 @@ def _trust(parts: Parts, command: TrustReplica, at: Instant) -> CommandOutcome |
     lost = "" if command.first else known.costs("force", me)
     text = f"the copy of {me} is the valid one from now on" + (f"; {lost} is lost" if lost else "")
     told = notify(at, Kind.REPLICA_TRUSTED, Severity.ALARM if lost else Severity.INFO, text, hierarchy=name)
-    return CommandOutcome(accepted=True, text=f"{text}; {done.text}", effects=(told, *done.effects))
+    return _accept(f"{text}; {done.text}", (told, *done.effects))
 
 
 def _against_trust(parts: Parts, register: Register, command: TrustReplica) -> str:
@@ -294,7 +289,7 @@ def _against_trust(parts: Parts, register: Register, command: TrustReplica) -> s
     return next(filter(None, (copies.why_not(verb, parts.state.me, lose=lose) for copies in known)), "")
 
 
-def _maintain(parts: Parts, command: Maintain) -> CommandOutcome:
+def _maintain(parts: Parts, command: Maintain) -> Decision:
     word, state = command.word, parts.state
     what = word.hierarchy or word.node
     if word.hierarchy not in {None, *parts.machines} or word.node not in {None, *state.cluster.nodes}:
@@ -309,14 +304,14 @@ def _maintain(parts: Parts, command: Maintain) -> CommandOutcome:
     effects = tuple(maintenance.given(parts, word))
     if not word.until_ms:
         text = f"the maintenance of {what} is over" if was_on else f"{what} isn't in maintenance"
-        return CommandOutcome(accepted=True, text=text, effects=effects)
+        return _accept(text, effects)
     why = f": {word.why}" if word.why else ""
     stopped = ", and out of service meanwhile" if word.stops else ""
     text = f"{what} is in maintenance for {maintenance.span(word.until_ms - word.since_ms)}{stopped}{why}"
-    return CommandOutcome(accepted=True, text=text, effects=effects)
+    return _accept(text, effects)
 
 
-def _ask_kit(parts: Parts, command: AskKit) -> CommandOutcome | HandOn | LetKitAnswer:
+def _ask_kit(parts: Parts, command: AskKit) -> Decision | HandOn | LetKitAnswer:
     name, me = command.hierarchy, parts.state.me
     spec, owner = parts.machines[name].spec, parts.authority.register(name).owner
     if all(each.tag != command.tag for each in spec.resources):
@@ -334,7 +329,7 @@ def _ask_kit(parts: Parts, command: AskKit) -> CommandOutcome | HandOn | LetKitA
     return _refuse(why) if why else LetKitAnswer(command)
 
 
-def _alone(parts: Parts, command: AskKit) -> CommandOutcome:
+def _alone(parts: Parts, command: AskKit) -> Decision:
     """One resource is stopped or started, and the rest of its hierarchy is left as it is."""
     machine, tag, me = parts.machines[command.hierarchy], command.tag, parts.state.me
     if command.verb == singles.START:
@@ -342,9 +337,7 @@ def _alone(parts: Parts, command: AskKit) -> CommandOutcome:
     else:
         above = dict(command.arguments).get("above") == "yes"
         why, text = singles.stop(machine, tag, above=above), f"stopping {tag} on {me}"
-    return (
-        _refuse(why) if why else CommandOutcome(accepted=True, text=text, effects=(parts.authority.record(),))
-    )
+    return _refuse(why) if why else _accept(text, (parts.authority.record(),))
 
 
 def _against_asking(parts: Parts, command: AskKit) -> str:
@@ -369,8 +362,12 @@ def _asks(parts: Parts, peer: NodeId, name: HierarchyId) -> bool:
     return _alive(parts, peer) and report is not None and report.waits_for is Reason.CONFIRMING
 
 
-def _refuse(text: str) -> CommandOutcome:
-    return CommandOutcome(accepted=False, text=text)
+def _accept(text: str, effects: Iterable[Effect] = ()) -> Decision:
+    return Decision(accepted=True, text=text, effects=tuple(effects))
+
+
+def _refuse(text: str) -> Decision:
+    return Decision(accepted=False, text=text)
 
 
 def _alive(parts: Parts, node: NodeId) -> bool:
@@ -399,6 +396,5 @@ def _failed_tag(report: HierarchyReport | None) -> str | None:
     """What has to be fixed there; None: it isn't for that."""
     if report is None:
         return None
-    if report.failed is not None:
-        return report.failed
-    return next((each.tag for each in report.resources if each.state is ResourceState.OSF), None)
+    failed = (each.tag for each in report.resources if each.state is ResourceState.OSF)
+    return report.failed or next(failed, None)
