@@ -13,11 +13,15 @@ from tests.machines.machine import PROJECT, Machine, wait_until
 from tests.systemd import box
 from tests.systemd.box import WITHIN_S, Box
 
-# Not the environment's own: that may be below a home, which the unit doesn't see.
+# The project and its environment may be below a home or /tmp, which the unit doesn't see.
 PYTHON = Path(f"/usr/bin/python3.{sys.version_info.minor}")
 KAGE = f"""#!/bin/sh
-PYTHONDONTWRITEBYTECODE=1 PYTHONPATH={PROJECT}:{sysconfig.get_path("purelib")} \\
-    exec {PYTHON} -m agent.cli.main "$@"
+PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=/run/project:/run/packages exec {PYTHON} -m agent.cli.main "$@"
+"""
+IN_THE_BOX = f"""[Service]
+BindReadOnlyPaths={PROJECT}:/run/project {sysconfig.get_path("purelib")}:/run/packages
+# No device can be made in a namespace.
+PrivateDevices=no
 """
 AGENT = """
 import asyncio, pathlib
@@ -59,8 +63,7 @@ def test_the_console_runs_without_privileges_and_reaches_the_agent(tmp_path: Pat
     units = tree / "usr/lib/systemd/system"
     shutil.copy(PROJECT / "systemd/kagemusha-console.service", units)
     (units / "kagemusha-console.service.d").mkdir()
-    # No device can be made in a namespace.
-    (units / "kagemusha-console.service.d/box.conf").write_text("[Service]\nPrivateDevices=no\n")
+    (units / "kagemusha-console.service.d/box.conf").write_text(IN_THE_BOX)
     (tree / "usr/bin/kage").write_text(KAGE)
     (tree / "usr/bin/kage").chmod(0o755)
     shutil.copy(PROJECT / "packages/scripts/common.sh", tree)
