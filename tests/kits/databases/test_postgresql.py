@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 import signal
 import subprocess
 import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -30,39 +34,48 @@ def test_backends_that_outlive_their_first_process_do_not_keep_it_from_starting(
     assert postgresql.query("SELECT 1") == "1"
 
 
+@contextmanager
+def held_at(segment: Path) -> Iterator[Callable[[], bool]]:
+    """Whoever opens that part of the log waits meanwhile, by a lease (fcntl(2)); gives whether one does."""
+    with segment.open("rb") as file:
+        fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # which is ignored
+        fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+        yield lambda: fcntl.fcntl(file, fcntl.F_GETLEASE) != fcntl.F_WRLCK
+
+
 def test_a_recovery_loses_nothing_also_when_it_is_removed_and_tells_how_it_goes_on_unless_it_hangs(
     postgresql: Postgresql,
 ) -> None:
-    postgresql.configure("max_wal_size = 4GB\ncheckpoint_timeout = 1h")
+    postgresql.configure("max_wal_size = 4GB\ncheckpoint_timeout = 1h\nrecovery_init_sync_method = syncfs")
     postgresql.restore()
     postgresql.query("CREATE TABLE t AS SELECT n, repeat('x', 200) FROM generate_series(1, 300000) n")
     postgresql.crash()
+    second, _, fourth, *_ = sorted(postgresql.data.glob("pg_wal/0*"))[1:]
 
     async def remove_halfway() -> None:
-        restoring = asyncio.create_task(postgresql.kit().restore())
-        await until(postgresql.recovering)
-        restoring.cancel()
-        await asyncio.gather(restoring, return_exceptions=True)
-        await postgresql.kit(SOON).remove()
+        with held_at(second) as is_reached:
+            restoring = asyncio.create_task(postgresql.kit().restore())
+            await until(is_reached)
+            restoring.cancel()
+            await asyncio.gather(restoring, return_exceptions=True)
+            await postgresql.kit(SOON).remove()
 
     asyncio.run(remove_halfway())
     assert postgresql.processes() == []
 
     async def stop_halfway() -> None:
-        restoring, found = asyncio.create_task(postgresql.kit().restore()), list[int]()
-        await until(lambda: found.append(postgresql.recovering()) or found[-1])
-        startup = found[-1]
-        os.kill(startup, signal.SIGSTOP)
-        await asyncio.sleep(1)
-        told = len(postgresql.progress)
-        await asyncio.sleep(2)
-        assert len(postgresql.progress) == told, "what stands still is no progress"
-        os.kill(startup, signal.SIGCONT)
+        with held_at(fourth):
+            with held_at(second) as is_reached:
+                restoring = asyncio.create_task(postgresql.kit().restore())
+                await until(is_reached)
+                told = len(postgresql.progress)
+                await asyncio.sleep(3)  # a look that was under way, and the next, may find what came before
+                assert len(postgresql.progress) <= told + 2, "what stands still is no progress"
+                told = len(postgresql.progress)
+            await until(lambda: any("recovering 0000" in each for each in postgresql.progress[told:]))
         await restoring
-        assert len(postgresql.progress) > told
 
     asyncio.run(stop_halfway())
-    assert any("recovering 0000" in each for each in postgresql.progress)
     assert postgresql.query("SELECT count(*) FROM t") == "300000"
 
 
