@@ -38,8 +38,8 @@ PARTS := $(call lab-tests,lab array nbd)
 OTHERWISE := $(addprefix $(call lab-tests,quickstart)::test_, \
 	an_upgrade_restarts_the_agent_and_leaves_its_service_running \
 	clients_hardly_notice_that_systemd_networkd_is_restarted)
-# Minutes each: agents restart twice, one after the other.
-PATIENT := tests/cluster/test_adding.py $(addprefix tests/cluster/test_replacing.py::test_, \
+# Minutes each: agents restart twice, one after the other, or there are 16 of them.
+PATIENT := tests/cluster/test_adding.py tests/cluster/test_crowd.py $(addprefix tests/cluster/test_replacing.py::test_, \
 	another_arbiter_takes_the_place_of_the_one_before_by_one_command \
 	an_instance_that_terraform_makes_anew_joins_without_a_command_on_the_other_node)
 PYTEST := $(PYTHON) -m pytest
@@ -80,7 +80,6 @@ test-long: lab setup-test ## What is too long for each change: 50 power cuts, Po
 	KAGE_EDITS=all KAGE_CHANGES=50 KAGE_SERVERS=all $(PYTEST) $(PATIENT) \
 		$(patsubst %,tests/cluster/test_%.py,edits many_changes servers)
 	KAGE_BALANCER=all $(PYTEST) $(patsubst %,tests/kits/haproxy/test_%.py,affinity haproxy requests)
-	KAGE_CROWD=all $(PYTEST) tests/cluster/test_crowd.py
 	KAGE_REQUESTS_S=150 $(PYTEST) tests/console/test_any_request.py
 	KAGE_PAGES=all $(PYTEST) $(SHARED) worksteal tests/console/test_pages.py -k every
 	KAGE_KILLS=50 KAGE_TARGET_KILLS=20 $(PYTEST) -s $(PARTS) $(LONG) $(call lab-tests,mirror quickstart replicated)

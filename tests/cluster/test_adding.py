@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tests.logs import LOGS, tails
-from tests.machines.crowd import ENVIRONMENT, START_S, VOTERS, Crowd
+from tests.machines.crowd import VOTERS, Crowd
 from tests.machines.machine import CommandFailed, wait_until
+from tests.machines.plain import ENVIRONMENT, START_S
 from tests.machines.reference import CONFIG, KAGE, RUNTIME, answered
 from tests.machines.settings import Settings
 
@@ -31,13 +32,12 @@ class Three(Crowd):
         for each in ("cluster.toml", "cluster.key"):
             (self.directory / NEW / "etc" / each).unlink()
 
+    def _basics(self) -> Settings:
+        return {key: value for key, value in super()._basics().items() if not key.endswith(NEW)}
+
     def _settings(self) -> Settings:
         left_out = ("pool.", "hierarchy.web.", "cluster.workers")
-        kept = {
-            key: value
-            for key, value in super()._settings().items()
-            if not key.startswith(left_out) and not key.endswith(NEW)
-        }
+        kept = {key: value for key, value in super()._settings().items() if not key.startswith(left_out)}
         own = f"hierarchy.database.resource.db.node.{FIRST}.info"
         return {**kept, "cluster.dead_after": "8s", own: "first"}  # for agents to restart on a busy machine
 

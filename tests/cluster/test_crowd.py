@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
 from tests.machines.client import now_s
@@ -12,10 +10,7 @@ from tests.machines.machine import wait_until
 from tests.machines.plain import START_S
 from tests.machines.visitors import Visitors, summary
 
-pytestmark = [
-    pytest.mark.cluster,
-    pytest.mark.skipif(os.environ.get("KAGE_CROWD") != "all", reason="takes minutes: make test-long"),
-]
+pytestmark = pytest.mark.cluster
 
 
 def test_no_visitor_notices_that_an_application_is_rolled_on_twelve_workers() -> None:
