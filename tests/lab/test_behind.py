@@ -30,7 +30,7 @@ def mirror(built: None) -> Iterator[MirrorLab]:
             mirror.start_hands(node)
         first, second = NODES
         mirror.control(first, "create", mkfs="ext4")
-        assert mirror.job(first)["state"] == "done"
+        assert (job := mirror.job(first))["state"] == "done", job
         mirror.ask(second, "stand_by")
         mirror.promote(first, in_sync=(first,))
         mirror.wait_leg(first, "in-sync")

@@ -40,7 +40,7 @@ def mirror(lab: VmLab) -> MirrorLab:
     for node in BOTH:
         mirror.start_hands(node)
     mirror.control(SOURCE, "create", mkfs="ext4")
-    assert mirror.job(SOURCE)["state"] == "done"
+    assert (job := mirror.job(SOURCE))["state"] == "done", job
     mirror.ask(TARGET, "stand_by")
     mirror.promote(SOURCE, in_sync=(SOURCE,))
     mirror.wait_leg(SOURCE, "in-sync")
