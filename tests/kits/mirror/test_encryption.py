@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import signal
 import socket
 import struct
 import sys
@@ -325,14 +326,20 @@ async def read_by_hand(leg: Export, within_s: float = 2.0) -> bytes:
     words = "".join(f"\\x{byte:02x}" for byte in go + read)
     script = f"exec 3<>/dev/tcp/127.0.0.1/{leg.port}; printf '{words}' >&3; exec timeout {within_s} cat <&3"
     process = await asyncio.create_subprocess_exec(
-        *("bash", "-c", script), stdout=asyncio.subprocess.PIPE, user=NOBODY, group=NOBODY, extra_groups=()
+        *("bash", "-c", script),
+        stdout=asyncio.subprocess.PIPE,
+        user=NOBODY,
+        group=NOBODY,
+        extra_groups=(),
+        process_group=0,
     )
     assert process.stdout is not None
     heard = b""
     while SECRET[:28] not in heard and (piece := await process.stdout.read(65_536)):
         heard += piece
     with contextlib.suppress(ProcessLookupError):
-        process.terminate()
+        # timeout(1) passes on no signal that comes right after its fork.
+        os.killpg(process.pid, signal.SIGKILL)
     await process.wait()
     assert heard.startswith(GREETING), "it did reach the server"
     return heard
