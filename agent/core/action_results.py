@@ -19,6 +19,7 @@ from agent.core.events import ActionFinished
 from agent.core.hierarchy import REASSERT_AFTER_MS, HierarchyMachine
 from agent.core.ids import Instant, Tag, later
 from agent.core.model import Resource
+from agent.core.phrases import say
 from agent.core.state import Activity, Goal, ResourceLife, RunningAction, Trouble, Unremoved
 
 # Between tries of an action that nobody answers. A service may wait for the API alone, so that one that is
@@ -78,7 +79,8 @@ def _tell_end(machine: HierarchyMachine, tag: Tag, ended: RunningAction, end: Ac
     """Every action is worth telling but those that, when all is well, change nothing."""
     if ended.action in {Action.CHECK, Action.REASSERT}:
         return []
-    text = f"{ended.action.value}: {end.outcome.value}" + (f": {end.detail}" if end.detail else "")
+    ending = say("action-ended", action=ended.action.value, outcome=say(f"outcome-{end.outcome.value}"))
+    text = say("about", what=ending, why=end.detail) if end.detail else ending
     severity = Severity.INFO if end.outcome in {Outcome.OK, Outcome.CANCELLED} else Severity.WARNING
     return [
         machine.notify(
@@ -144,7 +146,7 @@ def _doubted(machine: HierarchyMachine, spec: Resource, why: str, at: Instant) -
     known, life.unknown_why = bool(life.unknown_why), why
     if known:
         return []
-    text = f"its state is unknown, so nothing is moved: {why}"
+    text = say("state-unknown", why=why)
     return [machine.notify(at, Kind.RESOURCE_UNKNOWN, Severity.ALARM, text, tag=spec.tag)]
 
 
@@ -157,11 +159,8 @@ def _fine(machine: HierarchyMachine, spec: Resource, life: ResourceLife, at: Ins
         machine.life.trouble = None
     if not ailing:
         return []
-    return [
-        machine.notify(
-            at, Kind.RESOURCE_RECOVERED, Severity.INFO, f"works again; was: {ailing}", tag=spec.tag
-        )
-    ]
+    text = say("works-again", why=ailing)
+    return [machine.notify(at, Kind.RESOURCE_RECOVERED, Severity.INFO, text, tag=spec.tag)]
 
 
 def _broken(machine: HierarchyMachine, spec: Resource, why: str, at: Instant) -> list[Effect]:
@@ -192,7 +191,7 @@ def _shown(machine: HierarchyMachine, spec: Resource, why: str, at: Instant) -> 
     """In maintenance it may well be stopped: it is told once, and checked on."""
     life = machine.life.resources[spec.tag]
     known, life.failed_why, life.unknown_why, life.timeouts = bool(life.failed_why), why, "", 0
-    text = f"{why}; nothing is done, as {machine.spec.name} is in maintenance"
+    text = say("failed-in-maintenance", why=why, hierarchy=machine.spec.name)
     return [] if known else [machine.notify(at, Kind.RESOURCE_FAILED, Severity.INFO, text, tag=spec.tag)]
 
 
@@ -262,7 +261,7 @@ def _retry_later(machine: HierarchyMachine, spec: Resource, detail: str, at: Ins
     life.unknown_why = detail or "no answer"
     if life.retries > 1:
         return []
-    text = f"no answer, trying again: {life.unknown_why}"
+    text = say("no-answer", why=life.unknown_why)
     return [machine.notify(at, Kind.RESOURCE_UNKNOWN, Severity.ALARM, text, tag=spec.tag)]
 
 

@@ -22,6 +22,7 @@ from agent.core.messages import (
     TrustReplica,
 )
 from agent.core.parts import Parts
+from agent.core.phrases import Words, say
 from agent.core.state import AskedKit, ForwardedCommand
 from agent.core.vocabulary import said_to
 
@@ -44,7 +45,7 @@ def given(parts: Parts, event: CommandGiven) -> list[Effect]:
     request, command, user, at = event.request, event.command, event.user, event.at
     match carry_out(parts, command, at):
         case Decision(accepted, text, effects):
-            return [*effects, _told(command, text, at, user), Answer(request, accepted, text)]
+            return [*effects, *_told(command, text, at, user), Answer(request, accepted, text)]
         case LetKitAnswer(asked):
             return [_let_answer(parts, request, AskedKit(parts.state.me, asked, user))]
         case HandOn(to):
@@ -63,7 +64,7 @@ def forwarded(parts: Parts, sender: NodeId, message: Forward, at: Instant) -> li
     match carry_out(parts, message.command, at):
         case Decision(accepted, text, effects):
             reply = Reply(request=message.request, accepted=accepted, text=text)
-            return [*effects, _told(message.command, text, at, message.user), Send(sender, reply)]
+            return [*effects, *_told(message.command, text, at, message.user), Send(sender, reply)]
         case LetKitAnswer(asked):
             return [_let_answer(parts, message.request, AskedKit(sender, asked, message.user))]
         case HandOn(to):
@@ -75,9 +76,7 @@ def kit_answered(parts: Parts, event: KitAnswered) -> list[Effect]:
     """A kit here answered an operator of this node, or of another."""
     asked = parts.state.asked_kits.pop(event.request)
     command, accepted, text = asked.command, event.accepted, event.text
-    told = list[Effect]()
-    if command.verb not in {DETAILS, PLACED}:
-        told.append(_told(command, f"{command.verb} {command.tag}: {text}", event.at, asked.user))
+    told = _told(command, f"{command.verb} {command.tag}: {text}", event.at, asked.user)
     if asked.by == parts.state.me:
         return [*told, Answer(event.request, accepted, text)]
     return [*told, Send(asked.by, Reply(request=event.request, accepted=accepted, text=text))]
@@ -107,9 +106,13 @@ def _let_answer(parts: Parts, request: RequestId, asked: AskedKit) -> Effect:
     return ControlKit(request, command.tag, command.verb, command.arguments)
 
 
-def _told(command: Command, text: str, at: Instant, user: str) -> Effect:
-    by = f", asked for by {user}" if user else ""
-    if isinstance(command, Maintain):  # which takes protection away for a time, or gives it back
-        return notify(at, Kind.MAINTENANCE, Severity.WARNING, text + by, hierarchy=command.hierarchy)
-    text = f"{_VERBS[type(command)]}{by}: {text}"
-    return notify(at, Kind.COMMAND, Severity.INFO, text, hierarchy=command.hierarchy)
+def _told(command: Command, text: str, at: Instant, user: str) -> list[Effect]:
+    if isinstance(command, AskKit) and command.verb in {DETAILS, PLACED}:
+        return []
+    is_maintenance = isinstance(command, Maintain)
+    what = text if is_maintenance else _VERBS[type(command)]
+    asked: Words = say("asked-by", what=what, user=user) if user else what
+    if is_maintenance:  # which takes protection away for a time, or gives it back
+        return [notify(at, Kind.MAINTENANCE, Severity.WARNING, asked, hierarchy=command.hierarchy)]
+    told = say("about", what=asked, why=text)
+    return [notify(at, Kind.COMMAND, Severity.INFO, told, hierarchy=command.hierarchy)]

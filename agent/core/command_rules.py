@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from agent.core import gates, maintenance, namesakes, reach, remedies, replicas, singles
+from agent.core import gates, maintenance, owner_is_off, reach, remedies, replicas, singles
 from agent.core.copies import STOPS_COUNTING
 from agent.core.effects import Effect, Kind, Send, Severity, notify
 from agent.core.enums import Fencing, PeerStanding, Quorum, Reason, ResourceState, Trust
@@ -28,7 +28,8 @@ from agent.core.messages import (
     TrustReplica,
 )
 from agent.core.parts import Parts
-from agent.core.placement import UNREPORTED, WHY_AWAY
+from agent.core.phrases import say
+from agent.core.placement import UNREPORTED, no_answer
 from agent.core.reconcile import begin_move, forget_failures, remember, try_again
 from agent.core.state import Goal, Trusting
 from agent.core.vocabulary import MAINTENANCE
@@ -89,12 +90,8 @@ def _bring_in_service(parts: Parts, command: BringInService, at: Instant) -> Dec
     me, spec = parts.state.me, parts.machines[name].spec
     register = parts.authority.register(name)
     owner = register.owner
-    if command.owner_is_off is not None:
-        if why := _contradiction(parts, register, command.owner_is_off):
-            return _refuse(why)
-        candidacy = parts.machines[name].life.candidacy
-        candidacy.vouched_off = (*candidacy.vouched_off, command.owner_is_off)
-        parts.authority.confirm_off(command.owner_is_off)
+    if (off := command.owner_is_off) is not None and (answer := _take_word(parts, name, off)) is not None:
+        return answer
     if node is not None and node not in spec.nodes:
         return _refuse(f"{node} isn't one of its nodes: {', '.join(spec.nodes)}")
     if owner == me and node in {None, me} and parts.machines[name].life.leaving is not None:
@@ -104,17 +101,27 @@ def _bring_in_service(parts: Parts, command: BringInService, at: Instant) -> Dec
         return _accept(f"trying again what failed of {name} on {me}")
     if owner is not None and (owner == me or _alive(parts, owner)):
         return _with_its_owner(parts, command, owner, at)
-    if why := _may_still_run(parts, name):
+    if why := owner_is_off.why_needed(parts, name):
         return _refuse(why)
     target = node or _first_fit(parts, name, at)
     if target is None:
-        off = command.owner_is_off
         noted = f"{me} has recorded that {off} is off, but " if off is not None else ""
         see = "kage mirror status" if spec.replicated else "kage status"
         return _refuse(f"{noted}no node can run it; `{see}` shows why")
     if target != me:
         return HandOn(target) if _alive(parts, target) else _refuse(_no_answer(parts, target))
     return _take_here(parts, name, at)
+
+
+def _take_word(parts: Parts, name: HierarchyId, off: NodeId) -> Decision | None:
+    """That a machine is off; the answer, if nothing else is done here."""
+    if others := ", ".join(owner_is_off.needed_elsewhere(parts, name, off)):
+        text = f"{name} starts when these nodes have recorded that the former {off} is off: {others}"
+        return _accept(f"{text}. Run this command once on each of them")
+    if why := owner_is_off.why_not(parts, name, off):
+        return _refuse(why)
+    owner_is_off.take(parts, name, off)
+    return None
 
 
 def _with_its_owner(parts: Parts, command: BringInService, owner: NodeId, at: Instant) -> Decision | HandOn:
@@ -127,37 +134,11 @@ def _with_its_owner(parts: Parts, command: BringInService, owner: NodeId, at: In
     return _move_to(parts, name, node, at) if owner == me and node is not None else HandOn(owner)
 
 
-def _contradiction(parts: Parts, register: Register, said_off: NodeId) -> str:
-    """What speaks against the operator's word that a machine, which may run it, is off."""
-    waits_for = parts.machines[register.hierarchy].life.candidacy.waits_for
-    nobodys = register.owner is None and waits_for is Reason.FENCING
-    asked_about = {register.owner, *register.suspects, *parts.authority.unheard_voters()}
-    if namesakes.is_new(parts.state, register.hierarchy):
-        asked_about |= parts.state.peers.keys()
-    if said_off not in asked_about and not nobodys:
-        return f"{said_off} doesn't own it; {register.owner or 'nobody'} does"
-    if said_off == parts.state.me or _alive(parts, said_off):
-        return f"{said_off} isn't off: its agent answers"
-    return ""
-
-
-def _may_still_run(parts: Parts, name: HierarchyId) -> str:
-    """What an owner that doesn't answer may do; empty if it is lost, or off by the operator's word."""
-    if (owner := gates.may_still_run(parts, name)) is None:
-        return ""
-    stopped = parts.authority.register(name).unattended
-    silent = "its agent was stopped" if stopped else _no_answer(parts, owner)
-    return (
-        f"{owner} owns it and may still run it, but {silent}. Start the agent there; if that machine is "
-        f"certainly off, run on {parts.state.me}: kage in-service {name} --owner-is-off {owner}"
-    )
-
-
 def _take_here(parts: Parts, name: HierarchyId, at: Instant) -> Decision:
-    effects = forget_failures(parts, name, at, "an operator asked for it here")
+    effects = forget_failures(parts, name, at, say("reason-asked"))
     if why_not := why_not_fit(parts, name, at):
         return _refuse(f"{parts.state.me} can't: {why_not}")
-    text, owner = f"taking it: {Reason.ASKED.value}", parts.authority.register(name).owner
+    text, owner = say("taking", why=say("reason-asked")), parts.authority.register(name).owner
     effects.append(
         notify(
             at, Kind.OWNERSHIP_SOUGHT, Severity.INFO, text, hierarchy=name, peer=owner, reason=Reason.ASKED
@@ -177,7 +158,7 @@ def _come_back(parts: Parts, name: HierarchyId, at: Instant) -> Decision:
     if why := remedies.why_stuck(machine, me):
         return _refuse(why)
     machine.life.leaving = None
-    effects = forget_failures(parts, name, at, "an operator asked for it here")
+    effects = forget_failures(parts, name, at, say("reason-asked"))
     return _accept(f"bringing {name} in service on {me} again", effects)
 
 
@@ -194,7 +175,7 @@ def _move_to(parts: Parts, name: HierarchyId, node: NodeId, at: Instant) -> Deci
         less = reach.difference(parts, name, node)
         remember(parts, reach.yielding(parts, name, f"an operator moved it, though {less}", at))
         text, effects = f"{text}, though {less}", [parts.authority.record()]
-    effects += begin_move(parts, name, at, "an operator asked", to=node)
+    effects += begin_move(parts, name, at, say("operator-asked"), to=node)
     return _accept(text, effects)
 
 
@@ -203,7 +184,7 @@ def _take_out(parts: Parts, name: HierarchyId, at: Instant) -> Decision | HandOn
     if register.owner == parts.state.me:
         if why := remedies.why_stuck(parts.machines[name], parts.state.me):
             return _refuse(why)
-        effects = begin_move(parts, name, at, "an operator asked", to=None, held=True)
+        effects = begin_move(parts, name, at, say("operator-asked"), to=None, held=True)
         text = f"taking {name} out of service on {parts.state.me}"
         return _accept(text, effects)
     if register.owner is None:
@@ -222,7 +203,7 @@ def _recover(parts: Parts, command: Recover, at: Instant) -> Decision | HandOn:
     machine, owner = parts.machines[name], parts.authority.register(name).owner
     if all(each.tag != tag for each in machine.spec.resources):
         return _refuse(f"{name} has no resource called {tag}")
-    effects = forget_failures(parts, name, at, "an operator cleared them")
+    effects = forget_failures(parts, name, at, say("operator-cleared"))
     for _, life in machine.each():
         life.recoveries.clear()
     others = [] if command.here_only else [peer for peer in parts.state.peers if _needs(parts, peer, name)]
@@ -248,7 +229,7 @@ def _confirm(parts: Parts, command: Confirm, at: Instant) -> Decision | HandOn:
         asker = next((peer for peer in parts.state.peers if _asks(parts, peer, name)), None)
         return _refuse(f"no node waits for an answer about {name}") if asker is None else HandOn(asker)
     lost, me = asked.owner, parts.state.me
-    effects = gates.confirmed(parts, name, at, take=command.take, by="an operator answered")
+    effects = gates.confirmed(parts, name, at, take=command.take, by=say("operator-answered"))
     text = f"{me} takes {name} over from {lost}" if command.take else f"{me} leaves {name} to {lost}"
     return _accept(text, effects)
 
@@ -273,7 +254,8 @@ def _trust(parts: Parts, command: TrustReplica, at: Instant) -> Decision | HandO
     known = replicas.copies(parts, name, machine.spec.replicated[0])
     lost = "" if command.first else known.costs("force", me)
     text = f"the copy of {me} is the valid one from now on" + (f"; {lost} is lost" if lost else "")
-    told = notify(at, Kind.REPLICA_TRUSTED, Severity.ALARM if lost else Severity.INFO, text, hierarchy=name)
+    says = say("copy-chosen-with-loss", node=me, lost=lost) if lost else say("copy-chosen", node=me)
+    told = notify(at, Kind.REPLICA_TRUSTED, Severity.ALARM if lost else Severity.INFO, says, hierarchy=name)
     return _accept(f"{text}; {done.text}", (told, *done.effects))
 
 
@@ -282,7 +264,7 @@ def _against_trust(parts: Parts, register: Register, command: TrustReplica) -> s
     name, owner = register.hierarchy, register.owner
     if owner is not None and (owner == parts.state.me or _alive(parts, owner)):
         return f"{owner} runs it; first: kage out-of-service {name}"
-    if why := _may_still_run(parts, name):
+    if why := owner_is_off.why_needed(parts, name):
         return why
     verb, each = "begin" if command.first else "force", parts.machines[name].spec.replicated
     known, lose = (replicas.copies(parts, name, tag) for tag in each), command.lose_writes_of
@@ -375,7 +357,7 @@ def _alive(parts: Parts, node: NodeId) -> bool:
 
 
 def _no_answer(parts: Parts, node: NodeId) -> str:
-    return f"{node} doesn't answer: {WHY_AWAY[parts.standing_of(node)]}"
+    return no_answer(node, parts.standing_of(node))
 
 
 def _first_fit(parts: Parts, name: HierarchyId, at: Instant) -> NodeId | None:

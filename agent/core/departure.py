@@ -13,6 +13,7 @@ from agent.core.effects import CancelAction, Effect, Kind, Severity, notify
 from agent.core.enums import Quorum
 from agent.core.ids import HierarchyId, Instant
 from agent.core.parts import Parts
+from agent.core.phrases import say
 
 
 def depart(parts: Parts, at: Instant) -> list[Effect]:
@@ -20,8 +21,7 @@ def depart(parts: Parts, at: Instant) -> list[Effect]:
     if parts.state.departing:
         return []
     parts.state.departing = True
-    text = "this machine is shutting down: what runs here moves to other nodes or is stopped"
-    return [notify(at, Kind.DEPARTING, Severity.WARNING, text)]
+    return [notify(at, Kind.DEPARTING, Severity.WARNING, say("departing"))]
 
 
 def stop(parts: Parts, at: Instant) -> list[Effect]:

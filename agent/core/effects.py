@@ -14,6 +14,7 @@ from agent.core.enums import Action, Outcome, Reason
 from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, RequestId, Tag
 from agent.core.messages import ArbiterRecord, Maintenance, Message, Register, Report, VoteRecord
 from agent.core.model import FIRST_VOTERS, VoterList
+from agent.core.phrases import Phrase, Words
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -244,7 +245,8 @@ class Notice:
     at: Instant
     kind: Kind
     severity: Severity
-    text: str
+    text: str = ""  # in English: made from `phrase` when it is logged, or the words of others as they are
+    phrase: Phrase | None = None
     hierarchy: HierarchyId | None = None
     tag: Tag | None = None
     peer: NodeId | None = None
@@ -265,7 +267,7 @@ def notify(
     at: Instant,
     kind: Kind,
     severity: Severity,
-    text: str,
+    says: Words,
     *,
     hierarchy: HierarchyId | None = None,
     tag: Tag | None = None,
@@ -281,7 +283,8 @@ def notify(
             at=at,
             kind=kind,
             severity=severity,
-            text=text,
+            text=says if isinstance(says, str) else "",
+            phrase=None if isinstance(says, str) else says,
             hierarchy=hierarchy,
             tag=tag,
             peer=peer,

@@ -43,6 +43,7 @@ def new_state(
 ) -> NodeState:
     """What a starting agent knows. After a reboot nothing runs here and no failure is held against it."""
     registers, gone = _registers(me, cluster, durable, same_boot=same_boot)
+    machine = _as_voter(machine, cluster.replaced.count(me))
     learning = _learning(durable, machine, cluster, at)
     peers = _peers(me, cluster, durable, at)
     votes = {name: VoteRecord(hierarchy=name) for name in (*registers, *gone)}
@@ -123,9 +124,21 @@ def _remedies(cluster: Cluster, durable: Durable, at: Instant, *, same_boot: boo
     ]
 
 
+def _as_voter(machine: str, replaced: int) -> str:
+    """A machine that was replaced and takes its own place is another voter: its successor may have voted."""
+    return f"{machine}/{replaced}" if replaced and machine else machine
+
+
+def _is_another(stored: str, voter: str) -> bool:
+    """Are they certainly two voters? That a node was replaced is known also where machines have no id."""
+    (was, _, was_replaced), (now, _, replaced) = stored.partition("/"), voter.partition("/")
+    differs = was != now and UNKNOWN_MACHINE not in {was, now}
+    return bool(stored and voter) and (differs or was_replaced != replaced)
+
+
 def _learning(durable: Durable, machine: str, cluster: Cluster, at: Instant) -> Learning | None:
     """Is what this node knows of its votes gone, or another machine's?"""
-    copied = durable.machine not in {"", UNKNOWN_MACHINE, machine} and machine not in {"", UNKNOWN_MACHINE}
+    copied = _is_another(durable.machine, machine)
     empty = bool(machine) and not durable.registers
     if not (durable.learning or copied or empty):
         return None

@@ -20,6 +20,7 @@ from agent.core.enums import Fencing, PeerStanding, Quorum, Reason
 from agent.core.events import FencingEnded, OutsideProbed
 from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId, later
 from agent.core.parts import Parts
+from agent.core.phrases import Phrase, say
 from agent.core.placement import why_it_stands
 from agent.core.state import Confirming, FenceLife
 from agent.core.wait import Wait
@@ -85,11 +86,10 @@ def outside_probed(parts: Parts, event: OutsideProbed) -> list[Effect]:
     was_cut_off, outside.cut_off = outside.cut_off, 2 * event.reached < event.asked
     if was_cut_off is outside.cut_off:
         return []
-    counts = f"{event.reached} of {event.asked} addresses of isolation_check"
+    counts = say("addresses-reached", reached=event.reached, asked=event.asked)
     if outside.cut_off:
-        text = f"this node reaches {counts}: it takes nothing over"
-        return [notify(event.at, Kind.ISOLATED, Severity.ALARM, text)]
-    return [notify(event.at, Kind.ISOLATED, Severity.INFO, f"this node reaches {counts} again")]
+        return [notify(event.at, Kind.ISOLATED, Severity.ALARM, say("isolated", counts=counts))]
+    return [notify(event.at, Kind.ISOLATED, Severity.INFO, say("not-isolated", counts=counts))]
 
 
 def fencing_ended(parts: Parts, event: FencingEnded) -> list[Effect]:
@@ -103,7 +103,7 @@ def fencing_ended(parts: Parts, event: FencingEnded) -> list[Effect]:
     life.failed_why = event.text
     if known == event.text:
         return []
-    text = f"{event.text}; trying again every {FENCE_AGAIN_MS // 1_000} s"
+    text = say("fencing-failed", why=event.text, seconds=FENCE_AGAIN_MS // 1_000)
     return [notify(event.at, Kind.FENCING_FAILED, Severity.ALARM, text, peer=event.node)]
 
 
@@ -129,12 +129,12 @@ def heard(parts: Parts, peer: NodeId) -> None:
         parts.deadlines.unsettle()
 
 
-def confirmed(parts: Parts, name: HierarchyId, at: Instant, *, take: bool, by: str) -> list[Effect]:
+def confirmed(parts: Parts, name: HierarchyId, at: Instant, *, take: bool, by: Phrase) -> list[Effect]:
     """The answer to a question that this node asked."""
     asked = parts.machines[name].life.candidacy.confirming
     assert asked is not None, name
     asked.answer = take
-    text = f"{by}: take it over" if take else f"{by}: leave it until its owner is back"
+    text = say("answer-take", by=by) if take else say("answer-leave", by=by)
     return [notify(at, Kind.CONFIRMATION, Severity.INFO, text, hierarchy=name)]
 
 
@@ -158,7 +158,7 @@ def answer_in_time(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]
     known = question(parts, name)
     if known is None or known.asked.answer is not None or not parts.deadlines.passed(known.until, at):
         return []
-    return confirmed(parts, name, at, take=known.default, by="nobody answered in time")
+    return confirmed(parts, name, at, take=known.default, by=say("nobody-answered"))
 
 
 def _confirmed_by(parts: Parts, name: HierarchyId) -> Instant:
@@ -181,11 +181,11 @@ def _ask_operator(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]:
     if candidacy.confirming is not None and candidacy.confirming.owner == owner:
         return []
     candidacy.confirming = Confirming(owner=owner, since=at)
-    default = "it is taken over" if rule.default else "it stays as it is"
-    text = (
-        f"{owner} is lost. Shall {parts.state.me} take it over? kage confirm {name} yes (or no); "
-        f"without an answer {default} in {rule.within_ms / 1_000:g} s"
+    default, seconds = (
+        say("default-take") if rule.default else say("default-leave"),
+        f"{rule.within_ms / 1_000:g}",
     )
+    text = say("question", owner=owner, node=parts.state.me, hierarchy=name, default=default, seconds=seconds)
     return [notify(at, Kind.CONFIRMATION, Severity.ALARM, text, hierarchy=name)]
 
 
@@ -235,8 +235,9 @@ def _fence(parts: Parts, name: HierarchyId, nodes: tuple[NodeId, ...], at: Insta
         life = parts.state.fences.setdefault(node, FenceLife())
         if not life.under_way and parts.deadlines.passed(life.retry_at, at):
             life.under_way = True
-            told = notify(
-                at, Kind.FENCING_PEER, Severity.WARNING, f"fencing {node}", hierarchy=name, peer=node
-            )
-            effects += [Fence(node), told]
+            text = say("fencing", node=node)
+            effects += [
+                Fence(node),
+                notify(at, Kind.FENCING_PEER, Severity.WARNING, text, hierarchy=name, peer=node),
+            ]
     return effects

@@ -21,6 +21,7 @@ from agent.core.enums import REMOVALS, Action, Outcome, Phase
 from agent.core.ids import FOREVER, ActionId, Instant, Tag, later
 from agent.core.messages import ResourceReport
 from agent.core.model import Hierarchy, Limits, Resource
+from agent.core.phrases import Words, say
 from agent.core.resource_reports import ResourceReports
 from agent.core.state import Activity, Goal, HierarchyLife, ResourceLife, RunningAction
 
@@ -266,7 +267,7 @@ class HierarchyMachine:
             return []
         self.life.arrived, self.life.tries, self.life.trouble = True, 0, None
         took_ms = at - self.life.goal_since
-        return [self.notify(at, Kind.IN_SERVICE, Severity.INFO, "in service here", took_ms=took_ms)]
+        return [self.notify(at, Kind.IN_SERVICE, Severity.INFO, say("in-service"), took_ms=took_ms)]
 
     def _down(self, at: Instant) -> list[Effect]:
         effects = list[Effect]()
@@ -283,7 +284,7 @@ class HierarchyMachine:
             self.life.arrived, self.life.past.in_part = True, False
             took_ms = at - self.life.goal_since
             effects.append(
-                self.notify(at, Kind.OUT_OF_SERVICE, Severity.INFO, "out of service here", took_ms=took_ms)
+                self.notify(at, Kind.OUT_OF_SERVICE, Severity.INFO, say("out-of-service"), took_ms=took_ms)
             )
         return effects
 
@@ -322,7 +323,7 @@ class HierarchyMachine:
         at: Instant,
         kind: Kind,
         severity: Severity,
-        text: str,
+        says: Words,
         *,
         tag: Tag | None = None,
         action: Action | None = None,
@@ -334,7 +335,7 @@ class HierarchyMachine:
             at,
             kind,
             severity,
-            text,
+            says,
             hierarchy=self.spec.name,
             tag=tag,
             action=action,

@@ -42,6 +42,7 @@ from agent.core.events import (
 )
 from agent.core.messages import Forward, Reply, VoteReply, VoteRequest
 from agent.core.parts import Parts
+from agent.core.phrases import say
 from agent.core.reconcile import ask_anew, begin_anew
 from agent.core.state import Goal
 
@@ -177,9 +178,5 @@ def _address(parts: Parts, event: Addressed) -> list[Effect]:
     if had is event.own:
         return []
     if event.own:
-        return [notify(event.at, Kind.ISOLATED, Severity.INFO, "this machine has its comm addresses again")]
-    text = (
-        f"this machine has none of {parts.state.me}'s comm path addresses: it takes nothing over. If it "
-        "is a copy of that node, stop its agent: systemctl disable --now kagemusha"
-    )
-    return [notify(event.at, Kind.ISOLATED, Severity.ALARM, text)]
+        return [notify(event.at, Kind.ISOLATED, Severity.INFO, say("addressed"))]
+    return [notify(event.at, Kind.ISOLATED, Severity.ALARM, say("not-addressed", node=parts.state.me))]

@@ -14,6 +14,7 @@ from agent.core.enums import PathState, PeerStanding
 from agent.core.events import HeartbeatHeard, PeerLeft, ReportHeard
 from agent.core.ids import FOREVER, NEVER, Instant, NodeId, PathId, later
 from agent.core.model import Cluster
+from agent.core.phrases import say
 from agent.core.state import PathLife, PeerLife
 
 
@@ -50,15 +51,8 @@ class Liveness:
             peer.incarnation, peer.report = event.incarnation, None
         if peer.standing is not PeerStanding.ALIVE:
             before, peer.standing, peer.since = peer.standing, PeerStanding.ALIVE, event.at
-            effects.append(
-                notify(
-                    event.at,
-                    Kind.PEER_ALIVE,
-                    Severity.INFO,
-                    f"is heard (was {before.value})",
-                    peer=event.peer,
-                )
-            )
+            text = say("heard", before=say(f"was-{before.value}"))
+            effects.append(notify(event.at, Kind.PEER_ALIVE, Severity.INFO, text, peer=event.peer))
         return effects
 
     def reported(self, event: ReportHeard) -> bool:
@@ -80,8 +74,7 @@ class Liveness:
         peer.standing, peer.since = PeerStanding.LEFT, event.at
         for path in peer.paths.values():
             path.state = PathState.DOWN
-        text = "its agent was stopped cleanly; what runs there continues"
-        return [notify(event.at, Kind.PEER_LEFT, Severity.WARNING, text, peer=event.peer)]
+        return [notify(event.at, Kind.PEER_LEFT, Severity.WARNING, say("left"), peer=event.peer)]
 
     def tick(self, at: Instant) -> list[Effect]:
         """Notice silences."""
@@ -96,7 +89,7 @@ class Liveness:
             silent_ms = at - max(path.heard_at for path in peer.paths.values())
             if peer.standing is PeerStanding.ALIVE and silent_ms >= self._dead_after_ms:
                 peer.standing, peer.since = PeerStanding.LOST, at
-                text = f"silent on every comm path for {silent_ms} ms"
+                text = say("silent", ms=silent_ms)
                 effects.append(notify(at, Kind.PEER_LOST, Severity.ALARM, text, peer=name, took_ms=silent_ms))
         self._silence_at = self._next_silence()
         self._deadlines.passed(self._silence_at, at)
@@ -121,5 +114,5 @@ class Liveness:
     def _tell_path(self, at: Instant, peer: NodeId, path: PathId, *, up: bool) -> list[Effect]:
         kind = Kind.PATH_UP if up else Kind.PATH_DOWN
         severity = Severity.INFO if up else Severity.WARNING
-        text = f"comm path {path} to {peer} is {'up' if up else 'down'}"
+        text = say("path-up" if up else "path-down", path=path, peer=peer)
         return [notify(at, kind, severity, text, peer=peer)]

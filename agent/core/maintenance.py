@@ -21,6 +21,7 @@ from agent.core.hierarchy import HierarchyMachine
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import Maintenance
 from agent.core.parts import Parts
+from agent.core.phrases import say
 from agent.core.state import Activity, Goal, NodeState
 from agent.core.vocabulary import MAINTENANCE
 
@@ -90,8 +91,8 @@ def told_to_arbiter(state: NodeState, asked: AskArbiter) -> AskArbiter:
 
 def leaves(name: HierarchyId, owner: NodeId | None, at: Instant) -> Effect:
     """This node would take it now, were there no maintenance."""
-    state = f"{owner} is lost" if owner is not None else "it isn't in service"
-    text = f"{state}, and nothing happens automatically in maintenance; to start it: kage in-service {name}"
+    state = say("node-lost", node=owner) if owner is not None else say("not-in-service")
+    text = say("left-in-maintenance", state=state, hierarchy=name)
     return notify(at, Kind.MAINTENANCE, Severity.ALARM, text, hierarchy=name, peer=owner)
 
 
@@ -101,7 +102,7 @@ def pass_time(parts: Parts, at: Instant) -> list[Effect]:
     for word in tuple(state.maintenance):
         if _is_over(parts, word, at) and _ends(parts, word):
             effects += _keep(parts, replace(word, until_ms=0, why=""))
-            text = f"the maintenance of {word.hierarchy or word.node} is over"
+            text = say("maintenance-over", name=str(word.hierarchy or word.node))
             if word.hierarchy in {None, *parts.machines}:  # else it has another name
                 effects.append(notify(at, Kind.MAINTENANCE, Severity.WARNING, text, hierarchy=word.hierarchy))
     for name, machine in parts.machines.items():

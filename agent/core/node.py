@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from agent.core import maintenance, reach, remedies
+from agent.core import maintenance, owner_is_off, reach, remedies, replicas
 from agent.core.command_routing import expire
 from agent.core.departure import may_leave
 from agent.core.effects import (
@@ -36,6 +36,7 @@ from agent.core.ids import HierarchyId, Instant, NodeId, later
 from agent.core.intake import take_in
 from agent.core.model import Cluster
 from agent.core.parts import Parts
+from agent.core.phrases import say
 from agent.core.reconcile import end, forget_failures, reconcile
 from agent.core.reporting import report
 from agent.core.state import NodeState
@@ -133,6 +134,7 @@ class Node:
             *expire(parts, at),
             *remedies.tell_after_reboot(parts, at),
             *maintenance.pass_time(parts, at),
+            *replicas.pass_time(parts, at),
             *self._expire_failures(at),
         ]
 
@@ -144,6 +146,7 @@ class Node:
                 effects += end(self._parts, name, at)
             else:
                 self._settle(name, at)
+                owner_is_off.expire(self._parts, name)
                 effects += reconcile(self._parts, name, at)
         return effects
 
@@ -152,8 +155,8 @@ class Node:
         parts = self._parts
         if (grace_until := parts.grace_until(name)) is not None:
             waited = parts.deadlines.passed(grace_until, at)
-            all_spoke = waited or all(self._has_spoken(node, name) for node in self.state.peers)
-            parts.machines[name].life.settled = all_spoke
+            if waited or all(self._has_spoken(node, name) for node in self.state.peers):
+                parts.machines[name].life.settled_at = at
 
     def _has_spoken(self, node: NodeId, name: HierarchyId) -> bool:
         standing, report = self._parts.standing_of(node), self._parts.reported(node, name)
@@ -170,11 +173,7 @@ class Node:
             return []
         self._parts.liveness.forgive(gap_ms - interval_ms)
         reach.slept(self._parts)
-        text = (
-            f"this agent didn't run for {gap_ms} ms (suspended, stopped or without CPU time); no other "
-            "node is considered lost for it"
-        )
-        return [notify(at, Kind.PAUSED, Severity.WARNING, text)]
+        return [notify(at, Kind.PAUSED, Severity.WARNING, say("paused", ms=gap_ms))]
 
     def _expire_failures(self, at: Instant) -> list[Effect]:
         passed = self._parts.deadlines.passed
@@ -183,7 +182,7 @@ class Node:
             effect
             for name in over
             if name in self._parts.machines
-            for effect in forget_failures(self._parts, name, at, "failure_timeout is over")
+            for effect in forget_failures(self._parts, name, at, say("failure-timed-out"))
         ]
 
     def _publish(self, at: Instant) -> list[Effect]:

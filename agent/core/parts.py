@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from agent.core import namesakes
-from agent.core.authority.contract import Authority, Standing
+from agent.core.authority.contract import AuthorityMode, Standing
 from agent.core.authority.first_seat import begin_seat
 from agent.core.authority.liveness_based import LivenessBased
 from agent.core.authority.quorum import QuorumBased
@@ -96,7 +96,7 @@ class Parts:
             for spec in cluster.hierarchies
         }
 
-    def _mode(self, cluster: Cluster, votes: Mapping[HierarchyId, VoteRecord]) -> Authority:
+    def _mode(self, cluster: Cluster, votes: Mapping[HierarchyId, VoteRecord]) -> AuthorityMode:
         """`votes`: of hierarchies that are back."""
         state = self.state
         match cluster.quorum:
@@ -202,9 +202,10 @@ class Parts:
         return [self.authority.record()]
 
     def standing_of(self, node: NodeId) -> PeerStanding | None:
-        """None for this node itself."""
-        peer = self.state.peers.get(node)
-        return peer.standing if peer is not None else None
+        """None for this node itself. One that was removed has left: a register may still name it."""
+        if (peer := self.state.peers.get(node)) is not None:
+            return peer.standing
+        return None if node == self.state.me else PeerStanding.LEFT
 
     def has_majority(self, at: Instant) -> bool:
         """Can the nodes that aren't heard have none? Half of them might, unless this one owns something."""

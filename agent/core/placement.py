@@ -3,7 +3,7 @@
 The same rules on every node, over what each sees; a node acts on them only for itself. In order:
 held stays held; a living owner keeps it; whom a release named; the last owner; a node on which it
 already runs; priority. Those who aren't first wait one `dead_after` for each that is before them,
-so that a first that never takes it can't keep it down.
+so that a first that never takes it can't keep it down. That time counts from when the first can get votes.
 """
 
 from __future__ import annotations
@@ -57,6 +57,7 @@ class PlacementView:
     owner_standing: PeerStanding | None  # None: no owner, or this node
     grace_until: Instant | None  # until when peers' word on it is waited for; None: it isn't any more
     free_since: Instant  # since when this node could take it, were it its turn
+    votes_free_at: Instant  # agents that have just started vote for nobody until then
     patience_ms: int
 
 
@@ -75,9 +76,11 @@ def why_not_ours(view: PlacementView) -> Wait | None:
         return Wait(Reason.NOT_FIT)
     if view.grace_until is not None and register.successor != view.me:
         return Wait(Reason.WAITING, until=view.grace_until)
+    if register.term == 0 and view.at < view.votes_free_at:  # nor have all said by then that they are fit
+        return Wait(Reason.WAITING, until=view.votes_free_at)
     position = [each.node for each in ranked(view)].index(view.me)
-    turn_at = later(view.free_since, position * view.patience_ms)
-    return Wait(Reason.NOT_FIRST, until=turn_at) if view.at < turn_at else None
+    turn_at = later(max(view.free_since, view.votes_free_at), position * view.patience_ms)
+    return Wait(Reason.NOT_FIRST, until=turn_at) if position and view.at < turn_at else None
 
 
 def why(view: PlacementView) -> Reason:
@@ -126,6 +129,11 @@ def why_not_on(report: HierarchyReport | None) -> str:
     if report is None:
         return UNREPORTED
     return "" if report.eligible else report.why_not or "it can't"
+
+
+def no_answer(node: NodeId, standing: PeerStanding | None) -> str:
+    """Why a peer that isn't alive can't be asked."""
+    return f"{node} doesn't answer: {WHY_AWAY[standing]}"
 
 
 def why_nobody(candidates: Iterable[Candidate]) -> str:

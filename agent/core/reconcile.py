@@ -1,6 +1,6 @@
 """What this node does about each hierarchy, decided anew after every event from what it knows.
 
-Keeps: nothing of a hierarchy is started without authority over it (`Authority.standing`); what runs
+Keeps: nothing of a hierarchy is started without authority over it (`AuthorityMode.standing`); what runs
 without authority is stopped, or the node fences itself, before anybody else may start it; authority
 is given up only when everything is certainly down.
 """
@@ -27,6 +27,7 @@ from agent.core.hierarchy import HierarchyMachine
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
 from agent.core.model import Hierarchy
 from agent.core.parts import Parts
+from agent.core.phrases import Phrase, Words, say
 from agent.core.placement import why_nobody
 from agent.core.state import Activity, Candidacy, Goal, Leaving, Trouble
 
@@ -79,31 +80,33 @@ def fail_over(parts: Parts, machine: HierarchyMachine, trouble: Trouble, at: Ins
         return _stay(parts, machine, trouble, at=at, because=why)
     until = later(at, machine.spec.failure_timeout_ms)
     failure = Failure(hierarchy=name, tag=trouble.tag, until=until, why=trouble.why)
-    return _give(parts, machine, failure, at, to=successor, why=f"{trouble.tag}: {trouble.why}")
+    return _give(
+        parts, machine, failure, at, to=successor, why=say("about", what=trouble.tag, why=trouble.why)
+    )
 
 
 def _give(
-    parts: Parts, machine: HierarchyMachine, failure: Failure, at: Instant, *, to: NodeId | None, why: str
+    parts: Parts, machine: HierarchyMachine, failure: Failure, at: Instant, *, to: NodeId | None, why: Words
 ) -> list[Effect]:
     """Stop it here so that another node gets it, and remember why."""
     name = machine.spec.name
     remember(parts, failure)
-    machine.life.leaving = Leaving(why=why, successor=to)
-    text = f"failing over to {to}: {why}"
+    machine.life.leaving = Leaving(successor=to)
+    text = say("failing-over", to=str(to), why=why)
     told = notify(at, Kind.FAILOVER_BEGUN, Severity.ALARM, text, hierarchy=name)
     return [parts.authority.record(), told, *machine.begin(Goal.DOWN, at)]
 
 
 def begin_move(
-    parts: Parts, name: HierarchyId, at: Instant, why: str, *, to: NodeId | None, held: bool = False
+    parts: Parts, name: HierarchyId, at: Instant, why: Words, *, to: NodeId | None, held: bool = False
 ) -> list[Effect]:
     """Stop it here cleanly, then release it to `to` (None and not held: whoever fits)."""
     machine = parts.machines[name]
-    machine.life.leaving = Leaving(why=why, successor=to, held=held)
+    machine.life.leaving = Leaving(successor=to, held=held)
     is_stopped = held or (to is None and machine.life.hands_off)
-    begun = "taking it out of service" if is_stopped else f"moving it to {to or 'any other node'}"
-    begun = "stopping it, to start it here again" if to == parts.state.me else begun
-    told = notify(at, Kind.MOVE_BEGUN, Severity.INFO, f"{begun}: {why}", hierarchy=name)
+    begun = say("move-out", why=why) if is_stopped else say("move", to=to or say("any-node"), why=why)
+    begun = say("move-restart", why=why) if to == parts.state.me else begun
+    told = notify(at, Kind.MOVE_BEGUN, Severity.INFO, begun, hierarchy=name)
     return [told, *machine.begin(Goal.DOWN, at)]
 
 
@@ -133,7 +136,7 @@ def remember(parts: Parts, failure: Failure) -> None:
     parts.state.failures[:] = [*others, failure]
 
 
-def forget_failures(parts: Parts, name: HierarchyId, at: Instant, why: str) -> list[Effect]:
+def forget_failures(parts: Parts, name: HierarchyId, at: Instant, why: Phrase) -> list[Effect]:
     """Hold nothing against this node any more."""
     for each in parts.state.remedies:
         each.forgiven = each.forgiven or each.remedy.hierarchy == name
@@ -222,8 +225,7 @@ def _run(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
         why = reach.difference(parts, name, better)
         return _give(parts, machine, reach.yielding(parts, name, why, at), at, to=better, why=why)
     if (better := _switchback_to(parts, machine, at)) is not None:
-        why = f"switchback is automatic and {better} has a higher priority"
-        return begin_move(parts, name, at, why, to=better)
+        return begin_move(parts, name, at, say("switchback", node=better), to=better)
     return machine.advance(at)
 
 
@@ -246,17 +248,16 @@ def _empty(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]
     """Stop it, or give it away, where maintenance says so; None: it doesn't, or nobody can take it."""
     name, state = machine.spec.name, parts.state
     if maintenance.stops(state, name):
-        return begin_move(parts, name, at, "it is stopped for maintenance", to=None)
+        return begin_move(parts, name, at, say("stopped-for-maintenance"), to=None)
     if not maintenance.moves_away(state, name) or (to := next_node(parts, name, at)) is None:
         return None
-    return begin_move(parts, name, at, f"{state.me} is in maintenance", to=to)
+    return begin_move(parts, name, at, say("in-maintenance", node=state.me), to=to)
 
 
 def _take_up(machine: HierarchyMachine, at: Instant) -> list[Effect]:
     effects = list[Effect]()
     if machine.all_active:
-        text = "everything was running already; nothing was changed"
-        effects.append(notify(at, Kind.ADOPTED, Severity.INFO, text, hierarchy=machine.spec.name))
+        effects.append(notify(at, Kind.ADOPTED, Severity.INFO, say("adopted"), hierarchy=machine.spec.name))
     for spec, life in machine.each():
         life.failed_why = ""
         life.check_at = later(at, spec.check_interval_ms)
@@ -281,7 +282,7 @@ def _leave(parts: Parts, machine: HierarchyMachine, leaving: Leaving, at: Instan
         return effects + _depart(parts, machine, at)
     if successor is None and not leaving.held and not maintenance.stops(parts.state, name):
         yielded = [each for each in parts.state.failures if each.hierarchy == name and each.yielded]
-        effects += forget_failures(parts, name, at, "no other node can take it any more: trying again here")
+        effects += forget_failures(parts, name, at, say("trying-here-again"))
         parts.state.failures += yielded  # else it would be given away at once when another one can
         return effects + _take_up(machine, at)
     return effects + parts.authority.release(name, at, successor=successor, held=leaving.held)
@@ -292,8 +293,9 @@ def _depart(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect
     name, stays = machine.spec.name, machine.spec.on_shutdown is OnShutdown.STOP
     if not machine.is_down:
         to = None if stays else _heir(parts, machine, at)
-        text = "its machine is stopping" + (": it waits for this node's return" if stays else "")
-        return begin_move(parts, name, at, text, to=to)
+        return begin_move(
+            parts, name, at, say("machine-stops-and-returns" if stays else "machine-stops"), to=to
+        )
     if stays:
         return []
     return parts.authority.release(name, at, successor=_heir(parts, machine, at), held=False)
@@ -356,9 +358,9 @@ def _be_harmless(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[E
         if not parts.deadlines.passed(life.harmless_by, at):
             return machine.begin(Goal.DOWN, at)
     life.ending = True
-    reason = f"this node may no longer run {machine.spec.name}"
-    told = notify(at, Kind.FENCING_MYSELF, Severity.ALARM, reason, hierarchy=machine.spec.name)
-    return [told, FenceMyself(reason)]
+    name = machine.spec.name
+    told = notify(at, Kind.FENCING_MYSELF, Severity.ALARM, say("may-not-run", hierarchy=name), hierarchy=name)
+    return [told, FenceMyself(f"this node may no longer run {name}")]
 
 
 def _stay(
@@ -376,7 +378,7 @@ def _stay(
     wait_ms = min(TRY_AGAIN_FIRST_MS << min(machine.life.tries, 10), TRY_AGAIN_MOST_MS)
     machine.life.tries += 1
     machine.life.trouble = replace(trouble, told=True, retry_at=later(at, wait_ms))
-    text = f"{trouble.why}; it stays here because {because}; next try in {wait_ms // 1000} s"
+    text = say("stays-here", why=trouble.why, because=because, seconds=wait_ms // 1000)
     told = machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=trouble.tag)
     return [told, *machine.advance(at)]
 

@@ -21,6 +21,7 @@ from agent.core.fitness import failure
 from agent.core.hierarchy import HierarchyMachine
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
 from agent.core.parts import Parts
+from agent.core.phrases import Phrase, say
 from agent.core.state import RemedyLife, Unremoved
 
 RECORD_LIMIT_MS = 1_000  # a disk that hasn't taken the record by then doesn't keep the node alive
@@ -36,13 +37,11 @@ def go_on(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
         return []
     if left.serial is None:
         if not machine.life.past.was_up and not machine.life.past.unknown:
-            return _leave_it(machine, left, at, "No agent started it here, so this node isn't reset for it")
+            return _leave_it(machine, left, at, say("no-reset-not-started"))
         if not must_end and _never_worked(parts, machine, left.tag, at):
-            return _leave_it(machine, left, at, "It never worked, so this node isn't reset for it")
+            return _leave_it(machine, left, at, say("no-reset-never-worked"))
         if not must_end and _remembered(parts, name, left.tag, at):
-            return _leave_it(
-                machine, left, at, "This node was reset for it a short time ago, and isn't reset again"
-            )
+            return _leave_it(machine, left, at, say("no-reset-again"))
         return _remember(parts, machine, left, at)
     if parts.state.ownership.durable_serial < left.serial and not parts.deadlines.passed(
         later(left.since, RECORD_LIMIT_MS), at
@@ -68,11 +67,7 @@ def tell_after_reboot(parts: Parts, at: Instant) -> list[Effect]:
         if each.told or each.remedy.hierarchy not in parts.machines:
             continue
         each.told, remedy = True, each.remedy
-        text = (
-            f"this node was reset because {remedy.tag} couldn't be removed: {remedy.why}. "
-            f"{remedy.hierarchy} stays on the node that runs it. After you fix the problem: kage recover "
-            f"{remedy.tag}"
-        )
+        text = say("was-reset", tag=remedy.tag, why=remedy.why, hierarchy=remedy.hierarchy)
         effects.append(notify(at, Kind.RESOURCE_FAILED, Severity.ALARM, text, hierarchy=remedy.hierarchy))
     return effects
 
@@ -110,14 +105,11 @@ def _remember(parts: Parts, machine: HierarchyMachine, left: Unremoved, at: Inst
     parts.state.remedies[:] = [*others, RemedyLife(remedy, until, told=True)]
     record = parts.authority.record()
     left.serial = record.serial
-    text = f"{left.tag} can't be removed: {left.why}"
+    text = say("unremoved", tag=left.tag, why=left.why)
     return [record, machine.notify(at, Kind.FENCING_MYSELF, Severity.ALARM, text, tag=left.tag)]
 
 
-def _leave_it(machine: HierarchyMachine, left: Unremoved, at: Instant, why: str) -> list[Effect]:
+def _leave_it(machine: HierarchyMachine, left: Unremoved, at: Instant, why: Phrase) -> list[Effect]:
     left.stays = True
-    text = (
-        f"{left.tag} can't be removed: {left.why}. {why}: {machine.spec.name} stays down here. Stop "
-        f"{left.tag} manually, then: kage recover {left.tag}"
-    )
+    text = say("unremoved-stays", tag=left.tag, why=left.why, no_reset=why, hierarchy=machine.spec.name)
     return [machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=left.tag)]

@@ -6,7 +6,10 @@ Keeps:
   first half: they go on without a copy only when that is `agreed`;
 - with several replicated resources a node is in sync when its copy of each of them is;
 - a node outside `in_sync` takes nothing over. Only an operator's word sets that aside, for the one node that
-  he names, and that word is recorded with the takeover, by the same majority.
+  he names, and that word is recorded with the takeover, by the same majority;
+- a dropped copy is an alarm. An owner begins with its own copy alone, though: that of a node which is alive
+  has `BACK_WITHIN_MS` to be in sync again, so that a planned move wakes nobody. The next owner, and the
+  next agent, wait anew.
 """
 
 from __future__ import annotations
@@ -19,9 +22,13 @@ from agent.core.copies import Copies, Copy
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.enums import Holds, PeerStanding
 from agent.core.events import CopyFound, ReplicasChanged
-from agent.core.ids import HierarchyId, Instant, NodeId, Tag
+from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
 from agent.core.messages import CopyReport
 from agent.core.parts import Parts
+from agent.core.phrases import say
+from agent.core.state import Goal
+
+BACK_WITHIN_MS = 60_000
 
 
 def changed(parts: Parts, event: ReplicasChanged) -> list[Effect]:
@@ -30,8 +37,11 @@ def changed(parts: Parts, event: ReplicasChanged) -> list[Effect]:
     if name not in parts.machines or parts.authority.standing(name, at) is not Standing.HELD:
         return []
     spec, life = parts.machines[name].spec, parts.machines[name].life
-    life.replicas[event.tag] = event.in_sync
     before = parts.authority.register(name).in_sync
+    if not life.replicas and parts.authority.register(name).term > 1:  # the first fill has all the time
+        # An owner or an agent before this one may have waited for them.
+        life.awaited = {node: later(at, BACK_WITHIN_MS) for node in spec.nodes if node not in before}
+    life.replicas[event.tag] = event.in_sync
     # Of a resource whose kit hasn't spoken yet nothing better is known than what the register says.
     said = [set(life.replicas.get(tag, before)) for tag in spec.replicated]
     after = tuple(node for node in spec.nodes if all(node in each for each in said))
@@ -39,13 +49,37 @@ def changed(parts: Parts, event: ReplicasChanged) -> list[Effect]:
         return []
     effects = parts.authority.amend(replace(parts.authority.register(name), in_sync=after))
     dropped, added = set(before).intersection(spec.nodes) - set(after), set(after) - set(before)
-    changes = [f"{node} is in sync again" for node in spec.nodes if node in added]
-    changes += [f"writes continue without {node}" for node in spec.nodes if node in dropped]
-    changes += [f"{node} keeps no copy any more" for node in before if node not in spec.nodes]
+    is_starting = life.goal is Goal.UP and not life.arrived
+    awaited = {node for node in dropped if is_starting and parts.standing_of(node) is PeerStanding.ALIVE}
+    life.awaited |= {node: later(at, BACK_WITHIN_MS) for node in spec.nodes if node in awaited}
+    for node in added:
+        life.awaited.pop(node, None)
+    changes = [say("in-sync", node=node) for node in spec.nodes if node in added]
+    changes += [
+        say("awaited" if node in awaited else "dropped", node=node) for node in spec.nodes if node in dropped
+    ]
+    changes += [say("no-copy", node=node) for node in before if node not in spec.nodes]
     if not life.arrived and any(parts.standing_of(node) is PeerStanding.LOST for node in dropped):
-        changes += [f"{each.tag}: {each.may_lose}" for each in spec.resources if each.may_lose]
-    severity = Severity.ALARM if dropped else Severity.INFO
-    return [*effects, notify(at, Kind.REPLICAS_CHANGED, severity, "; ".join(changes), hierarchy=name)]
+        changes += [
+            say("about", what=each.tag, why=each.may_lose) for each in spec.resources if each.may_lose
+        ]
+    severity = Severity.ALARM if dropped - awaited else Severity.INFO
+    text = say("clauses", clauses=changes)
+    return [*effects, notify(at, Kind.REPLICAS_CHANGED, severity, text, hierarchy=name)]
+
+
+def pass_time(parts: Parts, at: Instant) -> list[Effect]:
+    """Raise the alarm for each copy that isn't back in time, where this node is still the owner."""
+    effects = list[Effect]()
+    for name, machine in parts.machines.items():
+        awaited = machine.life.awaited
+        for node in [each for each, until in awaited.items() if parts.deadlines.passed(until, at)]:
+            del awaited[node]
+            lacks = node in machine.spec.nodes and node not in parts.authority.register(name).in_sync
+            if lacks and parts.authority.standing(name, at) is Standing.HELD:
+                text = say("dropped", node=node)
+                effects.append(notify(at, Kind.REPLICAS_CHANGED, Severity.ALARM, text, hierarchy=name))
+    return effects
 
 
 def found(parts: Parts, event: CopyFound) -> list[Effect]:

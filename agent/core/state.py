@@ -124,9 +124,8 @@ class Trouble:
 
 @dataclass
 class Leaving:
-    """Why a running hierarchy is being stopped here, and who gets it."""
+    """A running hierarchy is being stopped here: who gets it."""
 
-    why: str
     successor: NodeId | None = None
     held: bool = False
 
@@ -156,6 +155,7 @@ class Candidacy:
     wanted_until: Instant | None = None  # an operator wants it here: seek it until then
     trusting: Trusting | None = None
     vouched_off: tuple[NodeId, ...] = ()  # an operator's word that these machines run nothing any more
+    vouched_term: int = 0  # of the register when the newest such word was given
     confirming: Confirming | None = None
     waits_for: Reason | None = None  # what keeps this node, whose turn it is, from taking or starting it
 
@@ -198,7 +198,7 @@ class HierarchyLife:
     tried_at: Instant = NEVER
     leaving: Leaving | None = None
     begun: Instant = NEVER  # when this node began to look after it
-    settled: bool = False  # every peer's word on it was heard, or the grace for that is over
+    settled_at: Instant | None = None  # when every peer's word on it was heard, or the grace for that ended
     told_at: Instant = NEVER  # when a peer last told a newer register
     candidacy: Candidacy = field(default_factory=Candidacy)
     better_since: Instant | None = None  # since when a node of higher priority is fit
@@ -206,7 +206,13 @@ class HierarchyLife:
     outreached: dict[NodeId, Instant] = field(default_factory=dict)  # which fit nodes reach more, since when
     harmless_by: Instant | None = None  # without authority: everything must be down here by then
     replicas: dict[Tag, tuple[NodeId, ...]] = field(default_factory=dict)  # as kits here last said
+    awaited: dict[NodeId, Instant] = field(default_factory=dict)  # until when their copies may be not in sync
     copies: dict[Tag, CopyReport] = field(default_factory=dict)  # this node's, as kits here found them last
+
+    @property
+    def settled(self) -> bool:
+        """Is no peer's word on it waited for?"""
+        return self.settled_at is not None
 
     @property
     def stuck(self) -> bool:

@@ -16,11 +16,12 @@ from typing import NamedTuple
 
 from agent.core import gates, maintenance
 from agent.core.effects import Effect, Kind, Severity, notify
-from agent.core.enums import REASONS, PeerStanding, Reason
+from agent.core.enums import PeerStanding, Quorum, Reason
 from agent.core.fitness import candidates, trust, why_not_fit
 from agent.core.hierarchy import HierarchyMachine
-from agent.core.ids import HierarchyId, Instant, NodeId
+from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.parts import Parts
+from agent.core.phrases import say
 from agent.core.placement import PlacementView, why, why_not_ours
 from agent.core.state import Candidacy
 from agent.core.wait import Wait
@@ -76,7 +77,7 @@ def go_on(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     effects += parts.authority.seek(name, at, trust(parts, name, at))  # which looks after votes that lack
     if wait is not None:
         return effects
-    text = f"taking it: {REASONS[reason]}"
+    text = say("taking", why=say(f"reason-{reason.word}"))
     told = notify(at, Kind.OWNERSHIP_SOUGHT, Severity.INFO, text, hierarchy=name, peer=owner, reason=reason)
     return [*effects, told]
 
@@ -92,7 +93,10 @@ def _is_wanted(parts: Parts, name: HierarchyId, at: Instant) -> bool:
 def _view(parts: Parts, name: HierarchyId, at: Instant) -> PlacementView:
     """What `placement` judges by."""
     register, life = parts.authority.register(name), parts.machines[name].life
-    owner, free_since = register.owner, life.candidacy.free_since if parts.authority.may_vote else None
+    owner, free_since = register.owner, life.candidacy.free_since
+    cluster, settled_at = parts.state.cluster, life.settled_at if life.settled_at is not None else at
+    # The longest, so that nodes whose files differ count their turns from the same moment.
+    runs_ms = max([cluster.runs_ms, *(peer.runs_ms for peer in parts.state.peers.values())])
     return PlacementView(
         me=parts.state.me,
         at=at,
@@ -102,7 +106,8 @@ def _view(parts: Parts, name: HierarchyId, at: Instant) -> PlacementView:
         owner_standing=_owner_standing(parts, owner, life.told_at, at) if owner is not None else None,
         grace_until=parts.grace_until(name),
         free_since=free_since if free_since is not None else at,
-        patience_ms=parts.state.cluster.heartbeat.dead_after_ms,
+        votes_free_at=later(settled_at, runs_ms) if cluster.quorum is Quorum.MAJORITY else NEVER,
+        patience_ms=cluster.heartbeat.dead_after_ms,
     )
 
 

@@ -14,7 +14,8 @@ import msgspec
 
 from agent.core.effects import Notice, Severity
 from agent.core.ids import NodeId
-from agent.notify.words import NOTHING, WORDS, left_to_do
+from agent.core.phrases import Phrase, say
+from agent.words import texts
 
 VERSION = 1  # of the JSON; keys may be added without another
 LONGEST_TEXT = 2_000  # characters of a notice's own text: a script may have printed any amount
@@ -66,6 +67,7 @@ class NoticeMessage:
     action: str | None = None
     took_ms: int | None = None
     reason: str | None = None
+    language: str = "en"  # of `happened`, `text`, `did` and `left`
 
     @property
     def once(self) -> str:
@@ -95,8 +97,8 @@ class NoticeMessage:
             self.happened,
             self.text,
             "",
-            f"What the cluster did: {self.did}",
-            f"What is left to do: {self.left}",
+            texts(self.language).tell(say("message-did", text=self.did)),
+            texts(self.language).tell(say("message-left", text=self.left)),
             "",
             f"{self.severity}, {self.kind}, no. {self.id}; {self.time}",
             f"cluster: {self.cluster}",
@@ -107,12 +109,14 @@ class NoticeMessage:
 
     def json(self) -> bytes:
         """The same for programs: one object, in which every key is there always."""
-        return msgspec.json.encode({"version": VERSION, **asdict(self)})
+        keys = {key: value for key, value in asdict(self).items() if key != "language"}
+        return msgspec.json.encode({"version": VERSION, **keys})
 
 
-def message_of(logged: Logged, cluster: str) -> NoticeMessage:
-    """A notice of the log as it is sent."""
-    notice, words = logged.notice, WORDS[logged.notice.kind]
+def message_of(logged: Logged, cluster: str, language: str = "en") -> NoticeMessage:
+    """A notice of the log as it is sent. Good news leaves nothing to do, whatever its kind."""
+    notice, words = logged.notice, texts(language)
+    meaning = words.notice[notice.kind.value]
     return NoticeMessage(
         cluster=cluster,
         node=logged.node,
@@ -120,21 +124,23 @@ def message_of(logged: Logged, cluster: str) -> NoticeMessage:
         time=iso_time(logged.time),
         severity=notice.severity.value,
         kind=logged.kind,
-        happened=words.happened,
-        text=one_line(notice.text),
-        did=words.did,
-        left=left_to_do(notice),
+        happened=meaning.happened,
+        text=one_line(words.event(notice.phrase, notice.text)),
+        did=meaning.did,
+        left=words.page["nothing"] if notice.severity is Severity.INFO else meaning.left,
         hierarchy=notice.hierarchy,
         resource=notice.tag,
         peer=notice.peer,
         action=notice.action.value if notice.action else None,
         took_ms=notice.took_ms,
         reason=notice.reason.word if notice.reason else None,
+        language=language,
     )
 
 
-def dropped_message(node: str, cluster: str, last_id: int, text: str) -> NoticeMessage:
+def dropped_message(node: str, cluster: str, last_id: int, says: Phrase, *, language: str) -> NoticeMessage:
     """Says in the place of what isn't kept any more, up to `last_id`, that it is missing."""
+    tell = texts(language).tell
     return NoticeMessage(
         cluster=cluster,
         node=node,
@@ -142,15 +148,17 @@ def dropped_message(node: str, cluster: str, last_id: int, text: str) -> NoticeM
         time=iso_time(time.time()),
         severity=Severity.WARNING.value,
         kind="notices-dropped",
-        happened="Notices were dropped before this destination got them.",
-        text=text,
-        did="The agent continues with the oldest that are kept.",
-        left="Check what happened in the meantime: `journalctl -u kagemusha` has the text of every notice.",
+        happened=tell(say("dropped-happened")),
+        text=tell(says),
+        did=tell(say("dropped-did")),
+        left=tell(say("dropped-left")),
+        language=language,
     )
 
 
-def sample_message(node: str, cluster: str) -> NoticeMessage:
+def sample_message(node: str, cluster: str, language: str = "en") -> NoticeMessage:
     """What `kage notify test` sends."""
+    words = texts(language)
     return NoticeMessage(
         cluster=cluster,
         node=node,
@@ -158,10 +166,11 @@ def sample_message(node: str, cluster: str) -> NoticeMessage:
         time=iso_time(time.time()),
         severity=Severity.INFO.value,
         kind="test",
-        happened="This is a test.",
-        text="an operator tests whether notices arrive: kage notify test",
-        did=NOTHING,
-        left=NOTHING,
+        happened=words.tell(say("test-happened")),
+        text=words.tell(say("test")),
+        did=words.page["nothing"],
+        left=words.page["nothing"],
+        language=language,
     )
 
 

@@ -115,6 +115,7 @@ class Notifier:
             cluster=cluster.name,
             node=self._me,
             tell=self._tell,
+            language=setup.table.language,
         )
 
     def _begin(

@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from typing import Protocol
 
 from agent.core.effects import Kind, Notice, Severity
+from agent.core.phrases import Words, say
 from agent.notify.contract import Destination, NotSent
 from agent.notify.message import Logged, NoticeMessage, dropped_message, message_of
 from agent.notify.position import Damaged, Position
@@ -28,7 +29,7 @@ WRITE_EVERY = 500  # ids, where nothing of it was for this destination
 
 _log = logging.getLogger(__name__)
 
-Tell = Callable[[Kind, Severity, str], None]
+Tell = Callable[[Kind, Severity, Words], None]
 
 
 class NoticeSource(Protocol):
@@ -56,7 +57,9 @@ class Outbox:
         cluster: str,
         node: str,
         tell: Tell,
+        language: str = "en",
     ) -> None:
+        self._language = language
         self._name, self._destination, self._wants, self._source = name, destination, wants, source
         self._position, self._cluster, self._node, self._tell = position, cluster, node, tell
         self._from = source.last_id  # where a new destination begins, and
@@ -121,14 +124,18 @@ class Outbox:
         kept = tuple(self._source.all())
         first = bisect_right(kept, self._at, key=lambda each: each.id)
         if self._unknown_before:
-            text = f"it is unknown which of the notices before no. {self._unknown_before} were sent"
-            yield self._at, dropped_message(self._node, self._cluster, self._at, text)
+            text = say("notices-unknown", before=self._unknown_before)
+            yield (
+                self._at,
+                dropped_message(self._node, self._cluster, self._at, text, language=self._language),
+            )
         elif first == 0 and kept and kept[0].id > self._at + 1:
             last = kept[0].id - 1
-            text = f"up to {last - self._at} notices were dropped: those from no. {self._at + 1} to {last}"
-            yield last, dropped_message(self._node, self._cluster, last, text)
+            text = say("notices-dropped", count=last - self._at, first=self._at + 1, last=last)
+            yield last, dropped_message(self._node, self._cluster, last, text, language=self._language)
         for logged in kept[first:]:
-            yield logged.id, message_of(logged, self._cluster) if self._wants(logged.notice) else None
+            is_wanted = self._wants(logged.notice)
+            yield logged.id, message_of(logged, self._cluster, self._language) if is_wanted else None
 
     async def _try(self, message: NoticeMessage) -> bool:
         try:
@@ -156,7 +163,7 @@ class Outbox:
         if self._failing_since is not None:
             _log.info("%s takes notices again", self._name)
         if self._told:
-            self._tell(Kind.DESTINATION_MENDED, Severity.INFO, f"{self._name} takes notices again")
+            self._tell(Kind.DESTINATION_MENDED, Severity.INFO, say("destination-works", name=self._name))
         self._failing_since, self._told = None, False
 
     async def _write(self) -> None:

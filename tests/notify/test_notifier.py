@@ -10,7 +10,9 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from agent.config.model import Config
-from agent.core.effects import Kind, Severity
+from agent.core.effects import Kind, Severity, notify
+from agent.core.ids import Instant
+from agent.core.phrases import Words
 from agent.notify.cloudwatch import NodeFigures
 from agent.notify.notifier import Notifier
 from agent.runtime.agent import Agent
@@ -56,8 +58,8 @@ async def notifying(home: Path, config: Config) -> AsyncIterator[tuple[Notifier,
     log = NoticeLog(home / "events.jsonl", ME)
     await log.load()
 
-    def tell(kind: Kind, severity: Severity, text: str) -> None:
-        log.add(notice(text, kind=kind, severity=severity))
+    def tell(kind: Kind, severity: Severity, says: Words) -> None:
+        log.add(notify(Instant(1), kind, severity, says).notice)
 
     notifier = Notifier(
         ME, config, log, directory=home / "notify", figures=lambda: NodeFigures(1, {}), tell=tell
@@ -195,6 +197,16 @@ async def test_a_running_agent_tells_and_reloads_without_a_restart(tmp_path: Pat
     lines = [json.loads(line) for line in (tmp_path / "ops.got").read_text().splitlines()]
     assert [each["id"] for each in lines] == sorted(each["id"] for each in lines)
     assert {each["node"] for each in lines} == {"a"}
+
+
+@on_loop
+async def test_each_destination_is_told_in_its_language(tmp_path: Path) -> None:
+    more = script(tmp_path, "en") + script(tmp_path, "ja") + 'language = "ja"\n'
+    async with running(make_agent(tmp_path, read_config(write_config(tmp_path, more=more)))):
+        await until(lambda: "in service here" in got(tmp_path, "en"))
+        await until(lambda: "このノードで稼働しています" in got(tmp_path, "ja"))
+    first = json.loads((tmp_path / "ja.got").read_text().splitlines()[0])
+    assert not any(first[key].isascii() for key in ("happened", "did", "left"))
 
 
 def test_a_node_that_has_not_begun_sees_itself() -> None:

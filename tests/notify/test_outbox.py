@@ -15,6 +15,7 @@ import pytest
 from agent.config.notify import NotifyTable
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, Tag
+from agent.core.phrases import say
 from agent.notify import outbox as module
 from agent.notify.contract import NotSent
 from agent.notify.message import NoticeMessage
@@ -328,7 +329,7 @@ async def test_people_are_told_by_the_others_of_one_that_doesnt_work(
         await until(lambda: len(ops.told) == 2)
     assert ops.told == [
         (Kind.DESTINATION_FAILED, Severity.WARNING, "ops: it is down"),
-        (Kind.DESTINATION_MENDED, Severity.INFO, "ops takes notices again"),
+        (Kind.DESTINATION_MENDED, Severity.INFO, say("destination-works", name="ops")),
     ]
     assert caplog.text.count("notices wait for ops: it is down") == 1, "not once for each try"
 

@@ -7,10 +7,17 @@ import json
 import pytest
 
 from agent.core.effects import Kind, Severity
+from agent.core.phrases import say
 from agent.notify.message import dropped_message, message_of, sample_message
-from agent.notify.words import NOTHING, WORDS, left_to_do
 from agent.runtime.noticelog import LoggedNotice
+from agent.words import texts
 from tests.notify.messages import ME, message, notice
+
+NOTHING, WORDS = texts().page["nothing"], {Kind(kind): words for kind, words in texts().notice.items()}
+
+
+def left_to_do(kind: Kind, severity: Severity) -> str:
+    return message_of(LoggedNotice(1, 0.0, ME, notice(kind=kind, severity=severity)), "shop").left
 
 
 def test_every_kind_has_its_words() -> None:
@@ -23,8 +30,8 @@ def test_every_kind_has_its_words() -> None:
 
 @pytest.mark.parametrize("kind", Kind)
 def test_good_news_leave_nothing_to_do_and_bad_ones_something(kind: Kind) -> None:
-    assert left_to_do(notice(kind=kind, severity=Severity.INFO)) == NOTHING
-    assert left_to_do(notice(kind=kind, severity=Severity.ALARM)) == WORDS[kind].left
+    assert left_to_do(kind, Severity.INFO) == NOTHING
+    assert left_to_do(kind, Severity.ALARM) == WORDS[kind].left
 
 
 def test_what_is_never_good_news_leaves_something_to_do() -> None:
@@ -54,7 +61,7 @@ def test_the_json_has_every_key_always() -> None:
     assert json.loads(message().json())["version"] == 1
     assert json.loads(message().json())["resource"] == "ip-vip"
     assert set(json.loads(sample_message("db-01", "shop").json())) == keys
-    assert set(json.loads(dropped_message("db-01", "shop", 5, "").json())) == keys
+    assert set(json.loads(dropped_message("db-01", "shop", 5, say("test"), language="ja").json())) == keys
 
 
 @pytest.mark.parametrize(

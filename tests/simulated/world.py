@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 
 from agent.core.effects import (
@@ -42,6 +43,7 @@ from agent.core.ids import HierarchyId, NodeId, RequestId, Tag
 from agent.core.messages import Command, Register
 from agent.core.model import Cluster
 from agent.core.node import Node
+from agent.words import texts
 from tests.simulated.arbiter import Arbiter
 from tests.simulated.at_the_end import AtTheEnd
 from tests.simulated.disks import Disks
@@ -333,7 +335,8 @@ class World(Machines):
                 self.answers[request] = effect
             case Notify(notice):
                 self.counts["takeovers"] += notice.kind is Kind.OWNERSHIP_TAKEN
-                self.notices.append((self.now, machine.name, notice))
+                text = texts().event(notice.phrase, notice.text)
+                self.notices.append((self.now, machine.name, replace(notice, text=text)))
 
     def _probed(self, machine: Machine, agent: Agent, reached: int) -> None:
         self.step(machine, agent, OutsideProbed(machine.clock(self.now), reached, OUTSIDE))

@@ -18,6 +18,7 @@ from agent.core.events import HeartbeatHeard
 from agent.core.ids import FOREVER, NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.messages import ArbiterRecord, Register, VoteRecord, VoteReply
 from agent.core.model import Cluster
+from agent.core.phrases import Phrase
 from agent.core.state import NodeState
 from agent.core.vocabulary import FIRST
 from agent.core.wait import Wait
@@ -133,7 +134,7 @@ def in_sync_is_ignored() -> list[Patch]:
     """A winner starts whatever replica it has."""
     forbidden = campaign._forbidden
 
-    def any_replica(newest: Register, claim: Claim, me: NodeId) -> str:
+    def any_replica(newest: Register, claim: Claim, me: NodeId) -> Phrase | None:
         return forbidden(replace(newest, in_sync=()), claim, me)
 
     return [
@@ -323,7 +324,7 @@ def a_stopped_agents_services_are_taken_over() -> list[Patch]:
     """A winner doesn't heed that the owner's agent was stopped and its services go on."""
     forbidden, why_not_ours = campaign._forbidden, placement.why_not_ours
 
-    def regardless(newest: Register, claim: Claim, me: NodeId) -> str:
+    def regardless(newest: Register, claim: Claim, me: NodeId) -> Phrase | None:
         return forbidden(replace(newest, unattended=False), claim, me)
 
     def soon(view: placement.PlacementView) -> Wait | None:

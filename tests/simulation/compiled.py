@@ -16,7 +16,14 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 INTO = ROOT / "build/compiled"
-PARTS = ("agent/__init__.py", "agent/core", "tests/__init__.py", "tests/simulated", "tests/simulation")
+PARTS = (
+    "agent/__init__.py",
+    "agent/core",
+    "agent/words",
+    "tests/__init__.py",
+    "tests/simulated",
+    "tests/simulation",
+)
 COMPILE_LIMIT_S, LIVE_LIMIT_S = 1_800.0, 600.0  # beside virtual machines, at a low priority
 COMPARED = ("--seeds", "10", "--scale", "100", "--jobs", "1")
 SETUP = """
@@ -57,7 +64,7 @@ def _digest() -> str:
 
 
 def _sources(part: Path) -> list[Path]:
-    return list(part.rglob("*.py")) if part.is_dir() else [part]
+    return [*part.rglob("*.py"), *part.glob("*.json")] if part.is_dir() else [part]
 
 
 def _make(place: Path) -> None:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from agent.core.enums import Quorum
 from agent.core.events import Event
 from agent.core.ids import HierarchyId, NodeId, Tag
-from agent.core.messages import BringInService, Maintain, Maintenance, TakeOutOfService
+from agent.core.messages import BringInService, Maintain, Maintenance, TakeOutOfService, VoteRequest
 from agent.core.model import Cluster, CommPath, Heartbeat, Hierarchy, Resource
 from agent.core.vocabulary import FIRST
 from tests.simulated.machine import Agent, Machine
@@ -317,9 +317,36 @@ def maintenance_ends_for_others() -> Scene:
     return scene
 
 
+def two_ask_for_the_same_term() -> Scene:
+    """They don't hear each other; the second one asks before the voter knows that the first one has won."""
+    scene = Scene()
+    scene.command(OWNER, TakeOutOfService(hierarchy=SERVICE))
+    scene.run(2 * GRANT_MS)
+    scene.network.part(OWNER, CANDIDATE)
+    for node in (OWNER, CANDIDATE):
+        scene.command(node, BringInService(hierarchy=SERVICE, node=node))
+        scene.run(2 * WAY_MS)
+    scene.wait_for(OWNER, GRANT_MS)
+    scene.run(GRANT_MS)
+    return scene
+
+
+def the_owner_is_asked_for_its_vote() -> Scene:
+    """By a candidate whose question, for a later term, was on its way for long."""
+    scene = Scene()
+    register, machine = scene.node(OWNER).parts.authority.register(SERVICE), scene.machines[CANDIDATE]
+    assert machine.agent is not None
+    question = VoteRequest(hierarchy=SERVICE, term=register.term + 1, register=register)
+    scene.network.send(machine, machine.agent, OWNER, question)
+    scene.run(4 * GRANT_MS)
+    return scene
+
+
 Schedule = Callable[[], Scene]
 SCHEDULES: dict[str, Schedule] = {  # by the breakage in `mutants` that each is made for
     "a_restarted_voter_is_free": a_voter_restarts,
+    "a_voter_votes_twice_in_a_term": two_ask_for_the_same_term,
+    "an_owner_votes_while_it_owns": the_owner_is_asked_for_its_vote,
     "no_allowance_for_drift": clocks_run_apart,
     "only_counted_heartbeats_bind": a_new_life_is_heard_once,
     "a_voter_knows_no_times_but_its_own": the_owner_counts_longer,

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 
 import pytest
 
+from agent.core.effects import Kind
 from agent.core.events import HeartbeatHeard, MessageHeard
 from agent.core.messages import VoteRecord, VoteRequest
-from tests.simulated.violation import Violation
 from tests.simulation import directed, mutants
 from tests.simulation.directed import CANDIDATE, GRANT_MS, MARGIN_MS, OWNER, SERVICE, VOTER, Heard, Scene
 
@@ -41,12 +42,19 @@ def test_a_heartbeat_that_echoes_nothing_binds_as_its_answer_is_counted() -> Non
     assert scene.holders(SERVICE) == [CANDIDATE]
 
 
+def test_only_the_first_node_asks_for_votes_at_first_though_the_others_count_half_as_long() -> None:
+    scene = Scene({}, CANDIDATE, VOTER)
+    assert {node for _, node, each in scene.notices if each.kind is Kind.OWNERSHIP_SOUGHT} == {OWNER}
+
+
 TWO_OWN_IT = rf"\(1\) {SERVICE} is owned by \['{OWNER}', '{CANDIDATE}'\]"
 OTHERWISE = {
+    "a_voter_votes_twice_in_a_term": rf"\(2b\) .* while it may run on .*{OWNER}",
     "maintenance_outranks_authority": rf"\(2b\) .* while it may run on .*{OWNER}",
     "a_guardian_waits_as_long_as_the_vote": rf"\(2b\) .* while it may run on .*{OWNER}",
     "what_ran_before_came_up_with_the_machine": rf"\(2b\) .* while it may run on .*{OWNER}",
     "a_long_vote_is_asked_for_whoever_can_read_it": f"{CANDIDATE} doesn't own it",
+    "an_owner_votes_while_it_owns": rf"on {OWNER}: \(5\) claimed .* there is .*candidate='{CANDIDATE}'",
     "an_owner_may_go": rf"{SERVICE} runs on \[\]",
     "a_moments_lead_is_enough": rf"\(r\) {SERVICE} goes to {CANDIDATE}, which didn't reach more",
     "a_break_is_none": rf"\(r\) {SERVICE} goes to {CANDIDATE}, which didn't reach more",
@@ -57,9 +65,9 @@ OTHERWISE = {
 
 @pytest.mark.parametrize("name", mutants.SCHEDULES)
 def test_without_the_rule_two_run_it_or_nobody(name: str) -> None:
-    with mutants.broken(name), pytest.raises(Violation, match=OTHERWISE.get(name, TWO_OWN_IT)):
-        mutants.SCHEDULES[name]()
-    assert mutants.find(name, seeds=()).startswith("schedule ")
+    found = mutants.find(name, seeds=())  # and with the rule nothing is violated
+    assert found.startswith("schedule ")
+    assert re.search(OTHERWISE.get(name, TWO_OWN_IT), found)
 
 
 def _asked(scene: Scene) -> list[Heard]:

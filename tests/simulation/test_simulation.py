@@ -24,7 +24,6 @@ KNOWN = {  # by which seed; `make mutants` looks for all of them, over many seed
     "votes_are_not_persisted": 0,
     "grants_count_from_receipt": 48,
     "promises_do_not_bind": 67,
-    "a_voter_votes_twice_in_a_term": 207,
     "in_sync_is_ignored": 48,
     "the_arbiter_is_taken_at_once": 43,
     "the_arbiter_is_written_unconditionally": 443,

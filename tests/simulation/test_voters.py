@@ -13,17 +13,23 @@ from agent.core.ids import NodeId
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.core.model import Cluster
 from tests.simulated.arbiter import FIRST
-from tests.simulation.directed import ARBITRATED, CANDIDATE, GRANT_MS, OWNER, SERVICE
+from tests.simulation.directed import ARBITRATED, CANDIDATE, CLUSTER, GRANT_MS, OWNER, SERVICE, VOTER
 from tests.simulation.directed_voters import FIVE, MORE, SECOND, Staffed, the_replaced_machine_returns
 from tests.simulation.voters import live
 
 A_NEW_VOTER_WAITS_FOR_ONE_THAT_GOES = 50
 TWO_LISTS_GET_ONE_NUMBER = 221
+A_MACHINE_THAT_GOES_WINS_A_TERM = (50000232, 50001691)  # one that is removed, one that is replaced
 SEEDS = (
     *range(int(os.environ.get("KAGE_VOTER_SEEDS", "12"))),
     A_NEW_VOTER_WAITS_FOR_ONE_THAT_GOES,
     TWO_LISTS_GET_ONE_NUMBER,
+    *A_MACHINE_THAT_GOES_WINS_A_TERM,
 )
+
+
+def votes(scene: Staffed, node: NodeId) -> bool:
+    return scene.node(node).state.quorum.learning is None
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -49,10 +55,9 @@ def test_a_new_machine_votes_soon_after_the_arbiter_knows_of_it() -> None:
     after = scene.replaced(CANDIDATE, "1")
     scene.run(8 * GRANT_MS)
     assert scene.takes_up(OWNER, after)
-    new = scene.node(CANDIDATE).parts.authority
-    assert not new.may_vote
+    assert not votes(scene, CANDIDATE)
     assert scene.run_until(
-        lambda: new.may_vote, arbitration.RETRY_CALMLY_MS + ARBITRATED.heartbeat.interval_ms
+        lambda: votes(scene, CANDIDATE), arbitration.RETRY_CALMLY_MS + ARBITRATED.heartbeat.interval_ms
     )
 
 
@@ -156,9 +161,9 @@ def test_a_machine_without_memory_that_begins_with_an_old_file_takes_up_the_list
     scene.boot(CANDIDATE)
     scene.start(CANDIDATE)
     scene.run(4 * GRANT_MS)
-    assert not scene.node(CANDIDATE).parts.authority.may_vote
+    assert not votes(scene, CANDIDATE)
     assert scene.takes_up(CANDIDATE, after)
-    assert scene.run_until(lambda: scene.node(CANDIDATE).parts.authority.may_vote, 20 * GRANT_MS)
+    assert scene.run_until(lambda: votes(scene, CANDIDATE), 20 * GRANT_MS)
 
 
 def test_it_learns_nothing_of_its_votes_from_machines_that_went_and_are_on_again() -> None:
@@ -167,4 +172,58 @@ def test_it_learns_nothing_of_its_votes_from_machines_that_went_and_are_on_again
         scene.boot(node)
         scene.start(node)
     scene.run(60 * GRANT_MS)
-    assert not scene.node(CANDIDATE).parts.authority.may_vote, "it would vote by a list that is overruled"
+    assert not votes(scene, CANDIDATE), "it would vote by a list that is overruled"
+
+
+def the_machine_that_goes_wins_a_term(*, replaced: bool) -> tuple[Staffed, Cluster]:
+    """One node has the new list; the old machine returns, takes over with the witness, and is off again."""
+    scene = Staffed(CLUSTER)
+    scene.power_off(CANDIDATE)
+    scene.run(4 * GRANT_MS)
+    after = scene.replaced(CANDIDATE, "1") if replaced else scene.without(CANDIDATE, mark="1")
+    assert scene.takes_up(OWNER, after)
+    scene.run(4 * GRANT_MS)
+    scene.power_off(OWNER)
+    old = NodeId("old") if replaced else CANDIDATE
+    scene.boot(old)
+    assert scene.run_until(lambda: scene.in_service(SERVICE), 20 * GRANT_MS)
+    scene.run(GRANT_MS)
+    scene.power_off(old)
+    scene.boot(OWNER)
+    scene.run(20 * GRANT_MS)
+    assert not scene.in_service(SERVICE)
+    return scene, after
+
+
+@pytest.mark.parametrize("replaced", [True, False])
+def test_a_change_goes_on_when_an_operator_confirms_that_an_owner_that_goes_is_off(replaced: bool) -> None:
+    scene, after = the_machine_that_goes_wins_a_term(replaced=replaced)
+    why = scene.node(VOTER).parts.authority.why_no_change(after)
+    assert f"run on {VOTER}: kage in-service {SERVICE} --owner-is-off {CANDIDATE}" in why
+    request = scene.command(VOTER, BringInService(hierarchy=SERVICE, owner_is_off=CANDIDATE))
+    scene.run(4 * GRANT_MS)
+    assert scene.answers[request].accepted, scene.answers[request]
+    assert scene.takes_up(VOTER, after)
+    assert scene.run_until(lambda: len(scene.in_service(SERVICE)) == 1, 20 * GRANT_MS)
+
+
+def test_that_an_owner_is_off_is_forgotten_when_it_is_heard_again() -> None:
+    scene, after = the_machine_that_goes_wins_a_term(replaced=True)
+    scene.command(VOTER, BringInService(hierarchy=SERVICE, owner_is_off=CANDIDATE))
+    scene.power_off(OWNER)
+    scene.boot(NodeId("old"))
+    assert scene.run_until(lambda: scene.in_service(SERVICE), 20 * GRANT_MS)
+    scene.run(GRANT_MS)
+    scene.power_off(NodeId("old"))
+    scene.boot(OWNER)
+    scene.run(20 * GRANT_MS)
+    assert "--owner-is-off" in scene.node(VOTER).parts.authority.why_no_change(after)
+
+
+def test_a_command_for_what_a_removed_machine_owns_says_what_to_do() -> None:
+    scene, _ = the_machine_that_goes_wins_a_term(replaced=False)
+    for command in (BringInService(hierarchy=SERVICE), TakeOutOfService(hierarchy=SERVICE)):
+        assert not scene.answers[scene.command(OWNER, command)].accepted
+    answer = scene.answers[scene.command(OWNER, BringInService(hierarchy=SERVICE))]
+    assert "it was removed from the cluster" in answer.text
+    assert f"--owner-is-off {CANDIDATE}" in answer.text

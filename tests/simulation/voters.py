@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from agent.core.ids import NodeId
+from agent.core.messages import BringInService
 from agent.core.model import Cluster, Hierarchy
 from agent.core.node import Node
 from agent.core.vocabulary import NEWEST
@@ -25,6 +26,7 @@ from tests.simulation.run import begun, lived
 KINDS = ("replace", "replace", "replace", "add", "remove", "arbiter")
 ARBITERS_TOO = (*KINDS, *["another arbiter"] * 4)  # the kinds in each fifth world
 AGAIN = 0.3  # times G, until an agent looks again whether it may
+PATIENCE = 8  # times G, until the operator looks at the status again
 OLD_ONES_RETURN = 8  # times G, until a machine that went comes back, if it is off
 
 
@@ -123,7 +125,7 @@ class VoterChanges:
         if machine.agent is agent:
             world.at(world.now + self._span(AGAIN), self._await_end, step, name, machine, agent)
             return
-        if machine.powered and machine.agent is None and self._may(step, agent.node):
+        if step is self._step and machine.powered and machine.agent is None and self._may(step, agent.node):
             machine.cluster, machine.knows = step.after, step.knows
             world.counts["voters: taken up"] += 1
             self._finish(step)
@@ -159,6 +161,19 @@ class VoterChanges:
                 world.machines[machine.name], world.machines[key] = machine, world.machines[machine.name]
         for key in self.retired:
             self._scrap(key)
+        if step is not None and begun and step.gone:
+            self._confirm_off(step, step.gone[0].name)
+
+    def _confirm_off(self, step: Step, gone: NodeId) -> None:
+        """As nodes ask for if the machine that went, which is off for good, has won a term meanwhile."""
+        world = self._world
+        for name, machine in step.knows.items():
+            if machine.agent is None or (gone in step.knows and machine.knows is step.knows):
+                continue  # where it has the new list, that name is the new machine's
+            for hierarchy, register in machine.agent.node.state.ownership.registers.items():
+                if register.owner == gone:
+                    world.command(name, BringInService(hierarchy=hierarchy, owner_is_off=gone))
+        world.at(world.now + self._span(PATIENCE), self._confirm_off, step, gone)
 
     def _scrap(self, key: NodeId) -> None:
         self._world.power_off(key)

@@ -29,6 +29,7 @@ from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, PathId, Reque
 from agent.core.messages import Command, Report
 from agent.core.model import Cluster, CommPath, Hierarchy, Resource
 from agent.core.node import Node
+from agent.words import texts
 
 ME, PEER, ETH0 = NodeId("a"), NodeId("b"), PathId("eth0")
 DB = HierarchyId("db")
@@ -129,7 +130,7 @@ class Host:
                 case FenceMyself(reason):
                     self.ended.append(reason)
                 case Notify(notice):
-                    self.notices.append(notice)
+                    self.notices.append(replace(notice, text=texts().event(notice.phrase, notice.text)))
                 case CancelAction(id=action) if action in self._under_way:
                     del self._under_way[action]
                     self.happens(ActionFinished(at, action, Outcome.CANCELLED))

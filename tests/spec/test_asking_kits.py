@@ -32,6 +32,9 @@ def test_what_was_done_is_told_and_what_was_only_looked_at_is_not() -> None:
     told = [each.text for each in of_kind(world, Kind.COMMAND)]
     assert told == ["kit: pause fs-dir1: pause of fs-dir1 on db-01"]
     ask(world, B, A, verb="details")
+    world.power_off(B)
+    world.run(5_000)
+    assert not ask(world, A, B, verb="details").accepted
     assert [each.text for each in of_kind(world, Kind.COMMAND)] == told
 
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from agent.core.effects import Kind
 from agent.core.enums import Action, Outcome, Quorum
+from agent.core.ids import NodeId
 from tests.simulated.script import FAILS, HANGS, Turn
 from tests.simulated.world import World
 from tests.spec.reference import (
@@ -29,6 +32,22 @@ def test_the_first_start_is_on_the_node_of_highest_priority() -> None:
     world.start()
     world.run(2_000)
     assert world.in_service(GROUPWARE) == [B]
+
+
+@pytest.mark.parametrize("late_ms", [0, 1_000, 3_000, 10_000])
+@pytest.mark.parametrize("count", [3, 8])
+def test_where_nodes_vote_only_that_node_asks_for_votes_however_late_it_starts(
+    count: int, late_ms: int
+) -> None:
+    first, *others = nodes = tuple(NodeId(f"db-0{number + 1}") for number in range(count))
+    world = World(cluster(groupware(nodes=nodes), nodes=nodes, quorum=Quorum.MAJORITY))
+    for node in others:
+        world.start(node)
+    world.run(late_ms)
+    world.start(first)
+    world.run(10_000)
+    assert world.in_service(GROUPWARE) == [first]
+    assert {node for _, node, each in world.notices if each.kind is Kind.OWNERSHIP_SOUGHT} == {first}
 
 
 def test_the_node_that_ran_it_last_comes_first() -> None:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from agent.core.effects import Durable
 from agent.core.enums import Phase, Quorum
 from agent.core.events import Addressed
-from agent.core.ids import Instant
+from agent.core.first_state import UNKNOWN_MACHINE
+from agent.core.ids import Instant, NodeId
 from agent.core.messages import BringInService, HierarchyReport, Register, Report, Stance, VoteRecord
 from agent.core.node import Node
 from tests.simulated.world import World
@@ -45,6 +48,23 @@ def test_it_grants_nobody_before_it_has_heard_every_other_voter() -> None:
     assert vote(host) is None
     (alarm,) = host.told("the state directory is empty, or another machine's")
     assert "kage in-service NAME --owner-is-off b" in alarm.text
+
+
+@pytest.mark.parametrize("machine", ["i-1", UNKNOWN_MACHINE])
+def test_a_replaced_machine_that_takes_its_own_place_learns_once_what_its_successor_voted(
+    machine: str,
+) -> None:
+    def starts(replaced: tuple[NodeId, ...], disk: Durable) -> tuple[bool, Durable]:
+        node = Node.starting(
+            ME, replace(MAJORITY, replaced=replaced), disk, Instant(1), same_boot=False, machine=machine
+        )
+        return node.state.quorum.learning is not None, replace(disk, machine=node.state.machine)
+
+    disk = Durable(registers=(Register(hierarchy=DB, term=3),), machine=machine)
+    assert starts((PEER,), disk) == (False, disk)
+    learns, disk = starts((ME,), disk)
+    assert learns
+    assert starts((ME,), disk) == (False, disk)
 
 
 def test_then_it_votes_in_later_terms_only() -> None:
@@ -105,7 +125,10 @@ def test_two_nodes_that_need_the_word_each_name_the_command_that_gives_it() -> N
     for node in (A, B):
         assert world.in_service(GROUPWARE) == []
         word = f"if db-03 is off permanently, run on {node}: kage in-service groupware --owner-is-off db-03"
-        assert why_not(world, node) == f"its stored state is lost, and it must first hear from db-03; {word}"
+        assert (
+            why_not(world, node)
+            == f"its stored state is new or lost, so it must first hear from db-03; {word}"
+        )
         world.command(node, BringInService(hierarchy=GROUPWARE, owner_is_off=C))
         world.run(10_000)
     assert world.in_service(GROUPWARE) != []

@@ -96,8 +96,46 @@ def test_what_may_be_lost_is_told_when_a_lost_owner_is_replaced_and_not_else(los
     assert not taken_up.arrived
     say(world, B, B)
     (told,) = of_kind(world, Kind.REPLICAS_CHANGED, B)[-1:]
-    costs = "; fs-dir1: the last 5 s" if lost else ""
-    assert (told.text, told.severity) == (f"writes continue without db-01{costs}", Severity.ALARM)
+    assert told.text.endswith("db-01; fs-dir1: the last 5 s") is lost
+    assert told.severity is (Severity.ALARM if lost else Severity.INFO)
+
+
+@pytest.mark.parametrize("restarts", [True, False])
+@pytest.mark.parametrize("is_back", [True, False])
+def test_a_move_raises_an_alarm_only_if_the_other_copy_is_not_back_within_a_minute(
+    is_back: bool, restarts: bool
+) -> None:
+    world = begun()
+    world.script.once(B, FS, Action.RESTORE, Turn(takes_ms=5_000))  # in which its kit speaks
+    world.command(A, bring(B))
+    assert world.run_until(lambda: world.node(B).parts.machines[GROUPWARE].life.goal is Goal.UP, 20_000)
+    say(world, B, B)
+
+    def alarms() -> list[str]:
+        told = of_kind(world, Kind.REPLICAS_CHANGED, B)
+        return [each.text for each in told if each.severity is Severity.ALARM]
+
+    world.run(50_000)
+    assert alarms() == []
+    if restarts:
+        world.crash(B)
+        world.start(B)
+        world.run(3_000)
+        say(world, B, B)
+    if is_back:
+        say(world, B, A, B)
+    world.run(120_000)
+    assert alarms() == ([] if is_back else ["writes continue without db-01"])
+
+
+def test_a_copy_that_is_dropped_while_the_hierarchy_stops_is_an_alarm_at_once() -> None:
+    world = begun()
+    world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=5_000))
+    world.command(A, take_out())
+    world.run(1_000)
+    say(world, A, A)
+    (told,) = of_kind(world, Kind.REPLICAS_CHANGED)[-1:]
+    assert (told.text, told.severity) == ("writes continue without db-02", Severity.ALARM)
 
 
 def test_only_the_owners_kit_is_believed() -> None:

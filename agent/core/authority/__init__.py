@@ -1,6 +1,6 @@
 """Who may run a hierarchy.
 
-`contract.Authority` is what the rest of the core asks; `liveness_based` answers it in the mode
+`contract.AuthorityMode` is what the rest of the core asks; `liveness_based` answers it in the mode
 `quorum = "none"`, `quorum` in the mode `quorum = "majority"`: as an owner (`tenure`), a candidate
 (`campaign`) and a voter (`voting`), over what a node promised (`voter`), holds (`lease`), sees of the
 arbiter (`arbitration`) and has on disk (`ledger`). Registers, and which of two is the newer, are the

@@ -15,6 +15,7 @@ from agent.core.effects import Effect, Kind, Send, Severity
 from agent.core.enums import Fencing, Reason, Trust
 from agent.core.ids import Instant, NodeId, later
 from agent.core.messages import Register, VoteReply, VoteRequest
+from agent.core.phrases import Phrase, say
 from agent.core.wait import Wait
 
 MOST_DENIALS = 4  # campaigns lost in a row; the pause before the next one grows until then
@@ -67,14 +68,12 @@ def go_on(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
     """Win, lose, or ask once more."""
     if claim.stage is Stage.RECORDING:
         if seat.told_vote is None:
-            return (
-                _lose(seat, at, "this node's own vote isn't on disk") if _is_over(seat, claim, 1, at) else []
-            )
+            return _lose(seat, at, say("vote-not-on-disk")) if _is_over(seat, claim, 1, at) else []
         claim.stage, claim.since = Stage.ASKING, at
     if seat.lease(claim).holds(at):
         return _win(seat, claim, at)
     if _is_over(seat, claim, 2, at):
-        return _lose(seat, at, "no majority answered")
+        return _lose(seat, at, say("no-majority"))
     return [*_ask_peers(seat, claim, at), *_ask_arbiter(seat, claim, at)]
 
 
@@ -158,21 +157,21 @@ def _win(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
     persist = seat.change(register)
     claim.stage, claim.since, claim.serial = Stage.OWNING, at, persist.serial
     seat.life.denials = seat.life.refusals = 0
-    return [persist, seat.tell(Kind.OWNERSHIP_TAKEN, at, f"a majority granted term {term}")]
+    return [persist, seat.tell(Kind.OWNERSHIP_TAKEN, at, say("term-granted", term=term))]
 
 
-def _forbidden(newest: Register, claim: Claim, me: NodeId) -> str:
-    """Why a node that won may not own it all the same; empty if it may."""
+def _forbidden(newest: Register, claim: Claim, me: NodeId) -> Phrase | None:
+    """Why a node that won may not own it all the same; None if it may."""
     if newest.in_sync and me not in newest.in_sync and claim.trust is not Trust.FORCED:
-        return "this node's copy isn't in sync"
+        return say("copy-not-in-sync")
     if newest.held and not claim.despite_hold:
-        return "an operator holds it out of service"
+        return say("held")
     if newest.unattended and newest.owner not in {me, claim.despite_owner}:
-        return f"{newest.owner}'s agent was stopped and may still run it"
-    return ""
+        return say("owner-left", owner=str(newest.owner))
+    return None
 
 
-def _lose(seat: Seat, at: Instant, why: str) -> list[Effect]:
+def _lose(seat: Seat, at: Instant, why: Phrase) -> list[Effect]:
     """The next try comes later each time, and on each node after another while."""
     seat.withdraw(at)
     denials = seat.life.denials

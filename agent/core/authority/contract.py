@@ -9,12 +9,14 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from enum import Enum
 
+from agent.core.authority.ledger import Ledger
 from agent.core.effects import Effect, Persist
 from agent.core.enums import Trust
 from agent.core.events import Event
 from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId
 from agent.core.messages import Register, Stance
 from agent.core.model import Cluster
+from agent.core.state import OwnershipLife
 from agent.core.wait import Wait
 
 
@@ -27,8 +29,11 @@ class Standing(Enum):
     EXPIRED = "expired"  # the grants have run out: start nothing, ask anew, be harmless in time
 
 
-class Authority(ABC):
-    """What is defined here is so where nobody votes."""
+class AuthorityMode(ABC):
+    """What both modes do alike, and the answers where nobody votes."""
+
+    def __init__(self, owned: OwnershipLife, ledger: Ledger) -> None:
+        self._owned, self._ledger = owned, ledger
 
     # What happens
 
@@ -68,11 +73,11 @@ class Authority(ABC):
         """Nothing of it runs here any more, by whatever authority there was."""
 
     def confirm_off(self, voter: NodeId) -> None:  # noqa: B027 (nobody is missing)
-        """An operator confirms that a voter that is `unheard_voters` is off permanently."""
+        """An operator confirms that a voter is off: one of `unheard_voters`, or an owner."""
 
-    @abstractmethod
     def record(self) -> Persist:
         """Everything durable as it is now, to be written once more."""
+        return self._ledger.record()
 
     # What is so
 
@@ -80,9 +85,9 @@ class Authority(ABC):
     def standing(self, hierarchy: HierarchyId, at: Instant) -> Standing:
         """May this node run it now?"""
 
-    @abstractmethod
     def register(self, hierarchy: HierarchyId) -> Register:
         """The newest register that this node knows."""
+        return self._owned.registers[hierarchy]
 
     def reported_register(self, hierarchy: HierarchyId) -> Register:
         """The register as peers may hear it."""
@@ -100,14 +105,9 @@ class Authority(ABC):
         """Until when it may run here, with the time to make it harmless: nobody else starts it before."""
         return FOREVER
 
-    @abstractmethod
     def why_unable(self) -> str:
         """Why this node can take nothing over, whatever it is; empty if it can, as far as is known."""
-
-    @property
-    def may_vote(self) -> bool:
-        """Does it take part in votes? One that lost its memory, or begins its first life, does so later."""
-        return True
+        return f"its state can't be written to disk: {self._ledger.failed}" if self._ledger.failed else ""
 
     def why_no_change(self, after: Cluster) -> str:  # noqa: ARG002
         """Why this node's next life may not go by other voters; empty if it may."""

@@ -18,6 +18,7 @@ from agent.core.authority.seat import ARBITER, Seat, Table
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.ids import Instant, NodeId
 from agent.core.messages import VoteRecord
+from agent.core.phrases import Phrase, say
 
 
 def missing(table: Table, seats: Iterable[Seat]) -> tuple[NodeId, ...]:
@@ -51,7 +52,7 @@ def go_on(table: Table, seats: Iterable[Seat], at: Instant) -> list[Effect]:
         seat.life.voter.vote = VoteRecord(hierarchy=seat.name, term=_highest_term(seat))
         seat.life.voter.vote_serial = table.ledger.next_serial
     table.life.learning = None
-    over = notify(at, Kind.STORE_MENDED, Severity.INFO, "every voter was heard: this node votes again")
+    over = notify(at, Kind.STORE_MENDED, Severity.INFO, say("votes-again"))
     return [table.ledger.record(), *([over] if learning.told else [])]
 
 
@@ -65,13 +66,9 @@ def _highest_term(seat: Seat) -> int:
     return max(terms)
 
 
-def _what_to_do(me: NodeId, waits_for: tuple[NodeId, ...]) -> str:
-    names = ", ".join("the arbiter" if each == ARBITER else each for each in waits_for)
-    text = (
-        "the state directory is empty, or another machine's: this node neither votes nor takes anything over "
-        f"before it has heard from {names}"
+def _what_to_do(me: NodeId, waits_for: tuple[NodeId, ...]) -> Phrase:
+    text = say(
+        "votes-forgotten", voters=[say("the-arbiter") if each == ARBITER else each for each in waits_for]
     )
     off = next((each for each in waits_for if each != ARBITER), None)
-    if off is None:
-        return text
-    return f"{text}. If {off} is off permanently, run on {me}: kage in-service NAME --owner-is-off {off}"
+    return text if off is None else say("if-voter-is-off", first=text, voter=off, node=me)

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from agent.core.deadlines import Deadlines
 from agent.core.effects import Durable, Effect, Kind, Persist, Severity, notify
 from agent.core.ids import Instant, later
+from agent.core.phrases import Phrase, say
 from agent.core.state import OwnershipLife
 
 RETRY_MS = 1_000
@@ -64,13 +65,13 @@ class Ledger:
         if not self.failed:
             return []
         self._life.store_failed = ""
-        return [notify(at, Kind.STORE_MENDED, Severity.INFO, "the state can be written to disk again")]
+        return [notify(at, Kind.STORE_MENDED, Severity.INFO, say("store-works"))]
 
-    def persist_failed(self, why: str, meaning: str, at: Instant) -> list[Effect]:
-        """A record isn't on disk; `meaning` says what this node can't do until it can be written."""
+    def persist_failed(self, why: str, says: Phrase, at: Instant) -> list[Effect]:
+        """A record isn't on disk; people are told what this node can't do until it can be written."""
         known, self._life.store_failed = bool(self.failed), why
         self._life.store_retry_at = later(at, RETRY_MS)
-        return [] if known else [notify(at, Kind.STORE_FAILED, Severity.ALARM, f"{why}; {meaning}")]
+        return [] if known else [notify(at, Kind.STORE_FAILED, Severity.ALARM, says)]
 
     def is_newest(self, serial: int) -> bool:
         """Or is a newer record on its way?"""

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from agent.core.authority import campaign, learning, tenure, voter_change, voting
-from agent.core.authority.contract import Authority, Standing
+from agent.core.authority.contract import AuthorityMode, Standing
 from agent.core.authority.ledger import Ledger
 from agent.core.authority.registers import held_back, is_newer, released
 from agent.core.authority.seat import ARBITER, Seat, Table
@@ -20,7 +20,7 @@ from agent.core.authority.state import Claim, Echo, QuorumLife, Stage
 from agent.core.authority.voter import binds_ms
 from agent.core.authority.voter_list import adopted
 from agent.core.deadlines import Deadlines
-from agent.core.effects import Durable, Effect, Kind, Persist, Severity
+from agent.core.effects import Durable, Effect, Kind, Severity
 from agent.core.enums import Trust
 from agent.core.events import (
     ArbiterAnswered,
@@ -34,11 +34,12 @@ from agent.core.events import (
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.messages import Register, Report, Stance, VoteReply, VoteRequest
 from agent.core.model import Cluster, VoterList
+from agent.core.phrases import say
 from agent.core.state import OwnershipLife, PeerLife
 from agent.core.wait import Wait
 
 
-class QuorumBased(Authority):
+class QuorumBased(AuthorityMode):
     """A node owns a hierarchy while a majority's grants to it last."""
 
     def __init__(
@@ -53,9 +54,8 @@ class QuorumBased(Authority):
         vocabulary: Callable[[], int],  # `Parts.vocabulary`
         deadlines: Deadlines,
     ) -> None:
-        self._me, self._owned, self._life, self._cluster, self._peers = me, owned, life, cluster, peers
-        self._beside = beside
-        self._ledger = Ledger(owned, self._durable, deadlines)
+        super().__init__(owned, Ledger(owned, self._durable, deadlines))
+        self._me, self._life, self._cluster, self._peers, self._beside = me, life, cluster, peers, beside
         self._table = Table(
             me=me,
             cluster=cluster,
@@ -100,10 +100,6 @@ class QuorumBased(Authority):
             return Standing.SEEKING
         return Standing.HELD if seat.lease(claim).holds(at) else Standing.EXPIRED
 
-    def register(self, hierarchy: HierarchyId) -> Register:
-        """The newest register that this node knows."""
-        return self._owned.registers[hierarchy]
-
     def reported_register(self, hierarchy: HierarchyId) -> Register:
         """The newest register that is on disk here."""
         return self._seats[hierarchy].told_register
@@ -133,21 +129,17 @@ class QuorumBased(Authority):
     def why_unable(self) -> str:
         """A node that can't record its vote, or doesn't know its votes, can't take anything over."""
         if self._ledger.failed:
-            return f"its state can't be written to disk: {self._ledger.failed}"
+            return super().why_unable()
         names = ", ".join("the arbiter" if each == ARBITER else each for each in self.unheard_voters())
-        return f"its stored state is lost, and it must first hear from {names}" if names else ""
-
-    @property
-    def may_vote(self) -> bool:
-        """Is it known, by now, what it promised?"""
-        return self._life.learning is None
+        return f"its stored state is new or lost, so it must first hear from {names}" if names else ""
 
     def unheard_voters(self) -> tuple[NodeId, ...]:
         """Voters that a node which lost its memory has to hear first."""
         return learning.missing(self._table, self._seats.values())
 
     def confirm_off(self, voter: NodeId) -> None:
-        """An operator confirms that one of them is off permanently."""
+        """An operator confirms that one of them, or an owner, is off."""
+        self._life.confirmed_off = (*dict.fromkeys((*self._life.confirmed_off, voter)),)
         if self._life.learning is not None:
             self._life.learning.heard.append(voter)
 
@@ -176,7 +168,7 @@ class QuorumBased(Authority):
         if self._life.learning is None:  # else others told it, and what is on disk here is less
             agreed = replace(agreed, in_sync=seat.life.kept.in_sync)  # not what only this node may know of
         persist = seat.change(released(agreed, successor=successor, held=held))
-        text = "released, and held out of service" if held else f"released to {successor or 'any other node'}"
+        text = say("released-held") if held else say("released", to=successor or say("any-node"))
         return [persist, seat.tell(Kind.OWNERSHIP_RELEASED, at, text)]
 
     def nothing_runs(self, hierarchy: HierarchyId, at: Instant) -> None:
@@ -196,6 +188,7 @@ class QuorumBased(Authority):
     def _heard(self, event: HeartbeatHeard) -> list[Effect]:
         """Promises to the sender are renewed; its grants, if the heartbeat says so, counted."""
         effects, peer = self._note_times(event), self._peers[event.peer]
+        self._was_on(event.peer)
         for seat in self._seats.values():
             said = seat.said(event.peer) if peer.incarnation == event.incarnation else None
             seat.voter.heard(event.peer, said[1].gave_up if said is not None else 0, event.at)
@@ -207,6 +200,11 @@ class QuorumBased(Authority):
             else:  # its report may be on its way
                 self._life.echoes[event.peer] = Echo(event.incarnation, event.revision, event.answers)
         return effects
+
+    def _was_on(self, node: NodeId) -> None:
+        """An operator's word that it is off is over."""
+        if node in self._life.confirmed_off:
+            self._life.confirmed_off = tuple(each for each in self._life.confirmed_off if each != node)
 
     def _note_times(self, event: HeartbeatHeard) -> list[Effect]:
         """How long its sender may run what it is granted.
@@ -278,11 +276,10 @@ class QuorumBased(Authority):
             if vote is not None and claim is not None and vote.term == claim.lease.term:
                 seat.lease(claim).granted(ARBITER, vote.asked_at, vote.for_ms)
             if not trouble and seat.arbiter.trouble:
-                why = f"the arbiter is unavailable: {seat.arbiter.trouble}"
-                text = f"{why}; services continue while the nodes' votes are a majority"
+                text = say("arbiter-unavailable", why=seat.arbiter.trouble)
                 effects.append(seat.tell(Kind.ARBITER_TROUBLE, event.at, text, Severity.ALARM))
             elif trouble and not seat.arbiter.trouble:
-                effects.append(seat.tell(Kind.ARBITER_MENDED, event.at, "the arbiter answers again"))
+                effects.append(seat.tell(Kind.ARBITER_MENDED, event.at, say("arbiter-answers")))
             if seat.arbiter.is_ahead and not was_ahead:
                 effects += voter_change.tell_outdated(seat, event.at)
         return effects
@@ -300,6 +297,10 @@ class QuorumBased(Authority):
         if not is_newer(register, seat.register, spec):
             return []
         claim = seat.life.claim
+        if register.owner is not None and register.term > seat.register.term:
+            self._was_on(register.owner)
+            if claim is not None:
+                claim.despite_owner = None
         if claim is not None and tenure.outvotes(seat, claim, register, at):
             return tenure.contradict(seat, register, at)
         owning = claim is not None and claim.stage is Stage.OWNING and register.term == claim.lease.term
@@ -330,8 +331,7 @@ class QuorumBased(Authority):
             claim = seat.life.claim
             if claim is not None and (claim.stage is Stage.RECORDING or not self._ledger.holds(claim.serial)):
                 seat.withdraw(at)
-        meaning = "services here continue, but this node neither votes nor takes anything over"
-        return self._ledger.persist_failed(why, meaning, at)
+        return self._ledger.persist_failed(why, say("voters-store-failed", why=why), at)
 
     def pass_time(self, at: Instant) -> list[Effect]:
         """Win, lose, renew, and look at the arbiter now and then."""
@@ -349,10 +349,6 @@ class QuorumBased(Authority):
             else:
                 effects += campaign.go_on(seat, claim, at)
         return effects
-
-    def record(self) -> Persist:
-        """Everything durable as it is now."""
-        return self._ledger.record()
 
     def _durable(self) -> Durable:
         beside, votes = self._beside(), [each.voter.vote for each in self._life.seats.values()]
@@ -384,7 +380,7 @@ def _end(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
     if claim.stage is not Stage.OWNING:
         campaign.step_back(seat, at)  # to an owner, too, that this node doesn't hear and others do
         return []
-    why = f"{seat.register.owner or 'nobody'} has owned it since term {seat.register.term}"
+    why = say("owned-since", owner=seat.register.owner or say("nobody"), term=seat.register.term)
     return tenure.lose(seat, claim, why, at)
 
 

@@ -23,6 +23,7 @@ from agent.core.enums import PeerStanding
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.messages import Register, Report, Stance, VoteRecord
 from agent.core.model import Cluster
+from agent.core.phrases import Phrase
 from agent.core.state import OwnershipLife, PeerLife
 
 Sayings = Mapping[HierarchyId, tuple[Register, Stance]]
@@ -261,8 +262,13 @@ class Seat:
         if candidate not in table.peers:
             return NEVER
         missed_ms = table.cluster.heartbeat.interval_ms * 5 // 2
-        return later(self.voter.free_at(), missed_ms - table.binds_ms(candidate))
+        silent_at = later(self.voter.free_at(), missed_ms - table.binds_ms(candidate))
+        if silent_at <= self.life.arbiter.asked_at:
+            said = self.said(candidate)
+            if said is None or said[1].gave_up < self.voter.vote.term:
+                table.deadlines.hope()  # after its next heartbeat it can fall silent anew
+        return silent_at
 
-    def tell(self, kind: Kind, at: Instant, text: str, severity: Severity = Severity.INFO) -> Notify:
+    def tell(self, kind: Kind, at: Instant, says: Phrase, severity: Severity = Severity.INFO) -> Notify:
         """Tell people about this hierarchy."""
-        return notify(at, kind, severity, text, hierarchy=self.name)
+        return notify(at, kind, severity, says, hierarchy=self.name)

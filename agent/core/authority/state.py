@@ -125,3 +125,4 @@ class QuorumLife:
     request: int = 0  # id of the newest one to the arbiter
     learning: Learning | None = None  # None: it remembers
     voter_list: VoterList = FIRST_VOTERS
+    confirmed_off: tuple[NodeId, ...] = ()  # by an operator, and not heard since

@@ -18,6 +18,7 @@ from agent.core.authority.state import Claim, Stage
 from agent.core.effects import Effect, Kind, Severity
 from agent.core.ids import Instant, later
 from agent.core.messages import Register
+from agent.core.phrases import Phrase, say
 
 
 def go_on(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
@@ -32,11 +33,10 @@ def go_on(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
         claim.expired_since = expiry if at - expiry < claim.patience_ms else at
     if not seat.table.deadlines.passed(later(claim.expired_since, claim.patience_ms), at):
         return effects
-    why = f"no majority confirmed in time that this node may run it (term {claim.lease.term})"
-    return [*effects, *lose(seat, claim, why, at)]
+    return [*effects, *lose(seat, claim, say("not-renewed", term=claim.lease.term), at)]
 
 
-def lose(seat: Seat, claim: Claim, why: str, at: Instant) -> list[Effect]:
+def lose(seat: Seat, claim: Claim, why: Phrase, at: Instant) -> list[Effect]:
     """The term is over. That is no alarm where only an earlier life of the agent had it: a node is back."""
     seat.end_claim()
     return [seat.tell(Kind.OWNERSHIP_LOST, at, why, Severity.ALARM if claim.renewed else Severity.INFO)]
@@ -91,11 +91,7 @@ def keep_on(seat: Seat, forgotten: Register, at: Instant) -> list[Effect]:
     What it runs by those grants can't be given up at a stroke: others would start it at once. So it goes on,
     by a register that is newer than that release.
     """
-    text = (
-        "it stays in service here: this agent had released it before its restart, but couldn't write "
-        "that to disk"
-    )
-    told = seat.tell(Kind.OWNERSHIP_TAKEN, at, text, Severity.WARNING)
+    told = seat.tell(Kind.OWNERSHIP_TAKEN, at, say("release-forgotten"), Severity.WARNING)
     return [seat.change(replace(seat.register, revision=forgotten.revision + 1)), told]
 
 
@@ -113,11 +109,7 @@ def contradict(seat: Seat, register: Register, at: Instant) -> list[Effect]:
     known, seat.life.outbid = seat.life.outbid, max(seat.life.outbid, register.term)
     if known >= register.term:
         return []
-    text = (
-        f"another voter says that {register.owner or 'nobody'} owns it in term {register.term}, but a "
-        "majority grants it to this node, so it stays in service here. Was the arbiter's record edited, "
-        "or do two clusters use it?"
-    )
+    text = say("contradicted", owner=register.owner or say("nobody"), term=register.term)
     return [seat.tell(Kind.ARBITER_TROUBLE, at, text, Severity.ALARM)]
 
 

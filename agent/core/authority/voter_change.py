@@ -6,7 +6,8 @@ node after the other. So for a while two lists are in force. Keeps:
 - one voter comes or goes at a time, or machines are replaced and enough voters stay (`_overlap`);
 - an arbiter takes the place of another one in two steps: in between both vote as one (`arbiters`), and the
   former goes when both know by which list;
-- whoever goes owns nothing: the machine that gets its name would be taken for the owner;
+- whoever goes owns nothing: the machine that gets its name would be taken for the owner. If it came back and
+  won a term in the middle of the change, perhaps nobody can take over: an operator confirms that it is off;
 - what that rests on is on disk: the next life knows nothing else;
 - whoever goes stays named in `replaced`: two lists of the same names, before and after, aren't the same list;
 - a new voter grants nobody before it has heard all others, and before the arbiter's records are by its list
@@ -31,14 +32,8 @@ from agent.core.effects import Effect, Kind, Severity
 from agent.core.enums import PeerStanding
 from agent.core.ids import Instant, NodeId
 from agent.core.model import FIRST_VOTERS, Cluster, VoterList
+from agent.core.phrases import say
 from agent.core.vocabulary import VOTER_LISTS
-
-_OUTDATED = (
-    "the arbiter's record has a newer list of voters than this node's configuration, so this node can't "
-    "have its vote. If another machine has replaced this one, stop this agent: systemctl disable --now "
-    "kagemusha. Otherwise copy the newest configuration here, from another node or a backup, and restart "
-    "the agent"
-)
 
 
 def why_not(table: Table, seats: Iterable[Seat], after: Cluster) -> str:
@@ -64,10 +59,11 @@ def why_not(table: Table, seats: Iterable[Seat], after: Cluster) -> str:
     )
     for seat in seats:
         whys += [_why_not_yet(seat, name) for name in table.peers if name not in gone]
-        if seat.register.owner in gone:
+        if (owner := seat.register.owner) in gone and owner not in table.life.confirmed_off:
             whys.append(
-                f"{seat.name} belongs to {seat.register.owner}: another node must take it over first, "
-                f"or: kage out-of-service {seat.name}"
+                f"{seat.name} belongs to {owner}: another node must take it over first. If none does, and "
+                f"that machine is certainly off, run on {table.me}: "
+                f"kage in-service {seat.name} --owner-is-off {owner}"
             )
         if seat.arbiter is not None and after.arbiter and seat.arbiter.trouble:
             whys.append(f"the arbiter must answer: {seat.arbiter.trouble}")
@@ -83,7 +79,7 @@ def tell_outdated(seat: Seat, at: Instant) -> list[Effect]:
     newer = seat.arbiter.record.voter_list.mark
     if any(_list_of(seat.table, name).mark == newer for name in seat.table.alive()):
         return []
-    return [seat.tell(Kind.ARBITER_TROUBLE, at, _OUTDATED, Severity.ALARM)]
+    return [seat.tell(Kind.ARBITER_TROUBLE, at, say("voters-outdated"), Severity.ALARM)]
 
 
 def _is_everybodys(table: Table, after: Cluster) -> bool:

@@ -1,0 +1,17 @@
+"""What a notice says, as facts: the id of a text in agent/words, and the values that the text names.
+
+A phrase is plain JSON, so any version can store it and hand it on, whether or not it knows the text.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NewType
+
+Phrase = NewType("Phrase", dict[str, Any])
+Words = Phrase | str  # a string is a name, or what a kit or the system said: it is shown as it is
+
+
+def say(id_: str, /, **facts: Words | int | Sequence[Words]) -> Phrase:
+    """The text of that id with these facts; tests/test_words.py holds each call against the texts."""
+    return Phrase({"id": id_, **facts})

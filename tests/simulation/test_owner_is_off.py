@@ -1,0 +1,64 @@
+"""An operator's word that a machine is off doesn't count for a term that the machine has won since."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from agent.core.ids import NodeId
+from agent.core.messages import BringInService
+from tests.simulation.directed import CANDIDATE, GRANT_MS, OWNER, SERVICE, Scene
+from tests.simulation.directed_voters import FIVE, MORE, Staffed
+
+
+def cut_off(scene: Scene, node: NodeId) -> None:
+    for other in scene.cluster.nodes:
+        if other != node:
+            scene.network.part(node, other)
+
+
+@pytest.mark.parametrize("asked_before_ms", [None, 0, GRANT_MS])
+def test_what_it_came_back_to_run_and_left_running_is_not_started(asked_before_ms: int | None) -> None:
+    scene = Scene()
+    scene.stop(OWNER)
+    scene.run(GRANT_MS)
+    scene.power_off(OWNER)
+    cut_off(scene, CANDIDATE)
+    scene.command(CANDIDATE, BringInService(hierarchy=SERVICE, owner_is_off=OWNER))
+    scene.run(10 * GRANT_MS)
+    scene.boot(OWNER)
+    assert scene.run_until(lambda: scene.in_service(SERVICE), 20 * GRANT_MS)
+    scene.stop(OWNER)
+    scene.run(2 * GRANT_MS)
+    if asked_before_ms is not None:  # while the candidate knows nothing of that
+        scene.command(CANDIDATE, BringInService(hierarchy=SERVICE))
+        scene.run(asked_before_ms)
+    scene.network.heal()
+    scene.run(4 * GRANT_MS)
+    answer = scene.answers[scene.command(CANDIDATE, BringInService(hierarchy=SERVICE))]
+    assert f"--owner-is-off {OWNER}" in answer.text
+    scene.run(4 * GRANT_MS)
+    assert scene.in_service(SERVICE) == [OWNER]
+
+
+def test_its_name_is_not_given_to_another_machine() -> None:
+    scene, witness = Staffed(FIVE), MORE[0]
+    scene.stop(OWNER)
+    scene.run(GRANT_MS)
+    scene.power_off(OWNER)
+    after = replace(scene.cluster, replaced=(OWNER,), voters_mark="1")
+    authority = scene.node(witness).parts.authority
+    cut_off(scene, witness)
+    scene.run(2 * GRANT_MS)
+    scene.command(witness, BringInService(hierarchy=SERVICE, owner_is_off=OWNER))
+    scene.boot(OWNER)
+    assert scene.run_until(lambda: scene.in_service(SERVICE), 20 * GRANT_MS)
+    scene.run(8 * GRANT_MS)
+    scene.command(OWNER, BringInService(hierarchy=SERVICE, node=OWNER))
+    assert scene.run_until(lambda: scene.in_service(SERVICE) == [OWNER], 20 * GRANT_MS)
+    scene.stop(OWNER)
+    scene.run(2 * GRANT_MS)
+    scene.network.heal()
+    scene.run(4 * GRANT_MS)
+    assert f"{SERVICE} belongs to {OWNER}" in authority.why_no_change(after)
