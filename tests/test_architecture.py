@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import sys
-import tomllib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
@@ -69,6 +68,7 @@ MAY_IMPORT = {
     ),
     "agent.runtime": (
         "agent.core",
+        "agent.words",
         "agent.plan",
         "agent.pools",
         "agent.child",
@@ -236,10 +236,8 @@ def kits_by_name(found: list[Import], kits: set[str]) -> list[str]:
 
 
 def kits(root: Path) -> set[str]:
-    """The kits' modules, by their entry points."""
-    project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
-    points: dict[str, str] = project["entry-points"]["kagemusha.recovery_kits"]
-    return {target.partition(":")[0] for target in points.values()}
+    """The kits' modules, by their folders."""
+    return {f"recovery_kits.{each.parent.name}" for each in root.glob("recovery_kits/*/example.toml")}
 
 
 @pytest.fixture(scope="module")

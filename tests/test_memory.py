@@ -27,3 +27,28 @@ def test_what_was_large_is_not_kept_for_what_is_small_and_came_later() -> None:
         [sys.executable, "-c", KEPT], capture_output=True, text=True, timeout=60, check=True
     )
     assert int(done.stdout) < 4
+
+
+READS = """
+import asyncio, resource, socket
+from agent.memory import give_back_large_blocks
+
+async def faults():
+    ours, theirs = socket.socketpair()
+    reader, _writer = await asyncio.open_connection(sock=ours)
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    for _ in range(1_000):
+        theirs.send(b"x")
+        await reader.readexactly(1)
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
+
+give_back_large_blocks()
+print(asyncio.run(faults()))
+"""
+
+
+def test_a_read_from_a_connection_needs_no_new_memory_of_the_system() -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", READS], capture_output=True, text=True, timeout=60, check=True
+    )
+    assert int(done.stdout) < 100

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator, Mapping, Sequence
 
 from agent.api.reports import DrillReport, EventView, SourceView
-from agent.core.effects import Kind, Notice, Severity
+from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.ids import HierarchyId, Instant, NodeId
+from agent.core.phrases import say
 from agent.runtime.history import NodeSource
 from agent.runtime.noticelog import LoggedNotice
 
@@ -29,6 +30,7 @@ def event_view(logged: LoggedNotice) -> EventView:
         took_ms=notice.took_ms,
         outcome=notice.outcome.value if notice.outcome else None,
         reason=notice.reason.word if notice.reason else None,
+        phrase=notice.phrase,
     )
 
 
@@ -58,23 +60,19 @@ def source_view(source: NodeSource, told: Sequence[LoggedNotice]) -> SourceView:
 
 def drill_notices(report: DrillReport, at: Instant) -> Iterator[Notice]:
     """What a drill measured, for the events of all nodes."""
-    client = (
-        ""
-        if report.client_out_ms is None
-        else f"; a client got no answer for {seconds(report.client_out_ms)}"
-    )
-    what = f"{report.event} {report.name}, asked for by {report.user or 'an operator'}"
+    what = say("asked-by", what=f"{report.event} {report.name}", user=report.user or say("an-operator"))
     for each in report.hierarchies:
-        measured = f"out of service for {seconds(each.out_ms)}, planned {seconds(each.planned.out_ms)}"
-        back = f"; it isn't back: {each.returned}" if each.returned else ""
-        yield Notice(
-            at=at,
-            kind=Kind.DRILL,
-            severity=Severity.INFO if each.reached and not each.returned else Severity.WARNING,
-            text=f"{what}: {each.text}; {measured}{client}{back}",
-            hierarchy=HierarchyId(each.planned.hierarchy),
-            took_ms=each.out_ms,
-        )
+        clauses = [
+            say("about", what=what, why=each.text),
+            say("drill-measured", out=seconds(each.out_ms), planned=seconds(each.planned.out_ms)),
+        ]
+        if report.client_out_ms is not None:
+            clauses.append(say("drill-client", out=seconds(report.client_out_ms)))
+        if each.returned:
+            clauses.append(say("drill-not-back", why=each.returned))
+        severity = Severity.INFO if each.reached and not each.returned else Severity.WARNING
+        text, name = say("clauses", clauses=clauses), HierarchyId(each.planned.hierarchy)
+        yield notify(at, Kind.DRILL, severity, text, hierarchy=name, took_ms=each.out_ms).notice
 
 
 def seconds(ms: int) -> str:

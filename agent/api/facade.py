@@ -40,7 +40,7 @@ from agent.api.reports import (
     TimelinesReport,
     VersionView,
 )
-from agent.api.timeline import timelines
+from agent.api.timeline import every_timeline, timelines
 from agent.api.upgrading import plan_upgrade
 from agent.api.warnings import warnings
 from agent.config.workers import is_worker
@@ -141,8 +141,7 @@ class Facade:
     async def all_timelines(self, *, here: bool) -> TimelinesReport:
         """Every timeline, newest first."""
         story = await self.history({}, here=here)
-        found = [each for events in story.events.values() for each in timelines(events, len(events))]
-        found.sort(key=lambda each: each.start_time, reverse=True)
+        found = await in_slices(every_timeline(story.events.values()))
         return TimelinesReport(timelines=found, nodes=story.nodes)
 
     async def ready(self) -> list[ReadyView]:

@@ -13,7 +13,14 @@ from agent.api.availability import availability
 from agent.api.contract import AgentFacade
 from agent.api.history import Wanted, merged, read_places, write_places
 from agent.api.lookup import find_hierarchy
-from agent.api.reports import AvailabilityReport, EventView, HistoryReport, StatusReport, TimelinesReport
+from agent.api.reports import (
+    AvailabilityReport,
+    AvailabilityView,
+    EventView,
+    HistoryReport,
+    StatusReport,
+    TimelinesReport,
+)
 from agent.runtime.slices import in_slices
 
 
@@ -60,10 +67,15 @@ class HistoryEndpoints:
         if wanted.since >= until:
             raise HttpError(400, "since: it must be before now, and before until")
         silent = {each.node for each in story.nodes if each.trouble}
-        views = [
-            availability(each.name, story.events, silent, since=wanted.since, until=until)
-            for each in status.hierarchies
-        ]
+
+        def each_hierarchy() -> Generator[None, None, list[AvailabilityView]]:
+            found = list[AvailabilityView]()
+            for each in status.hierarchies:
+                found.append(availability(each.name, story.events, silent, since=wanted.since, until=until))
+                yield
+            return found
+
+        views = await in_slices(each_hierarchy())
         report = AvailabilityReport(
             cluster=status.cluster,
             since_time=wanted.since,

@@ -125,7 +125,7 @@ def _about_leg(tag: str, leg: LegDetails) -> str:
         case "unreachable":
             return f"the copy of {leg.node} can't be reached, though its agent answers{_because(leg)}"
         case _:
-            return f"{leg.node} is back and lacks writes; its copy is filled automatically{_because(leg)}"
+            return f"{leg.node} answers, and lacks writes; its copy is filled automatically{_because(leg)}"
 
 
 def _because(leg: LegDetails) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple
 
@@ -28,10 +28,25 @@ class TimedStep(NamedTuple):
 
 
 def timelines(events: Sequence[EventView], limit: int) -> list[TimelineReport]:
-    """The newest `limit`, newest first, from events oldest first; without starts that never began."""
+    """The newest `limit`, newest first, from events oldest first."""
+    return list(islice(_newest_first(events), limit))
+
+
+def every_timeline(of_nodes: Iterable[Sequence[EventView]]) -> Generator[None, None, list[TimelineReport]]:
+    """Those of several nodes, newest first; there may be thousands."""
+    found = list[TimelineReport]()
+    for events in of_nodes:
+        for each in _newest_first(events):
+            found.append(each)
+            yield
+    return sorted(found, key=lambda each: each.start_time, reverse=True)
+
+
+def _newest_first(events: Sequence[EventView]) -> Iterator[TimelineReport]:
+    """Without starts that never began."""
     starts = [index for index, each in enumerate(events) if each.kind == _SOUGHT]
     found = (_timeline(events, index) for index in reversed(starts))
-    return list(islice((each for each in found if each.steps or each.cause != "start"), limit))
+    return (each for each in found if each.steps or each.cause != "start")
 
 
 def until_owned(events: Sequence[EventView], sought: int) -> list[TimedStep]:
@@ -79,7 +94,8 @@ def _story(events: Sequence[EventView], sought: int) -> tuple[Sequence[EventView
     """What came before a node sought ownership, and from then on."""
     lost = _lost_before(events, sought)
     before = events[lost:sought] if lost is not None else ()
-    return before, [events[sought], *_until_the_end(events[sought + 1 :], events[sought])]
+    later = (events[index] for index in range(sought + 1, len(events)))  # few are read: no copy of all
+    return before, [events[sought], *_until_the_end(later, events[sought])]
 
 
 def _timeline(events: Sequence[EventView], sought: int) -> TimelineReport:
@@ -93,6 +109,7 @@ def _timeline(events: Sequence[EventView], sought: int) -> TimelineReport:
         node=first.node,
         cause=_CAUSES.get(first.reason or "", "start"),
         why=_WHY.get(first.reason or "", first.text),
+        reason=first.reason,
         start_time=first.time - (first.at_ms - start_ms) / 1_000,
         total_ms=end_ms - start_ms,
         complete=after[-1].kind == "in-service",
@@ -131,7 +148,7 @@ def _lost_before(events: Sequence[EventView], sought: int) -> int | None:
     return None
 
 
-def _until_the_end(events: Sequence[EventView], first: EventView) -> Iterator[EventView]:
+def _until_the_end(events: Iterable[EventView], first: EventView) -> Iterator[EventView]:
     """What happened to the hierarchy, and to the lost owner, until it was in service or gone again."""
     at_ms = first.at_ms
     for each in events:

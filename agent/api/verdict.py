@@ -16,6 +16,7 @@ from agent.api.reports import (
     Advice,
     HierarchyView,
     MaintenanceView,
+    ResourceOnNode,
     Saying,
     StatusReport,
     Values,
@@ -88,17 +89,20 @@ def _judge(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     return _silent(status, hierarchy, hierarchy.owner)
 
 
-def whereabouts(hierarchy: HierarchyView) -> str:
+def whereabouts(hierarchy: HierarchyView, language: str = "en") -> str:
     """Of a judged one, after "it is": "in service on db-01"."""
     assert hierarchy.verdict is not None
-    return texts().fill(texts().headline[hierarchy.verdict.id], hierarchy.verdict.values)
+    words = texts(language)
+    return words.fill(words.headline[hierarchy.verdict.id], hierarchy.verdict.values)
 
 
-def sentence(hierarchy: HierarchyView) -> str:
+def sentence(hierarchy: HierarchyView, language: str = "en") -> str:
     """Of a judged one: where it is, and why."""
     assert hierarchy.verdict is not None
-    whys = (reason(each.id, **each.values) for each in hierarchy.verdict.why)
-    return "; ".join([f"{hierarchy.name} is {whereabouts(hierarchy)}", *whys])
+    words = texts(language)
+    where = words.fill(words.page["is"], {"name": hierarchy.name, "what": whereabouts(hierarchy, language)})
+    whys = (words.fill(words.why[each.id], each.values) for each in hierarchy.verdict.why)
+    return words.page["semicolon"].join([where, *whys])
 
 
 def reason(id_: str, **values: str | Sequence[str]) -> str:
@@ -106,18 +110,20 @@ def reason(id_: str, **values: str | Sequence[str]) -> str:
     return texts().fill(texts().why[id_], values)
 
 
-def steps(hierarchy: HierarchyView, seen_from: str) -> Iterator[str]:
+def steps(hierarchy: HierarchyView, seen_from: str, language: str = "en") -> Iterator[str]:
     """Of a judged one: what is left to do, with its command; after the node where it isn't the one asked."""
     assert hierarchy.verdict is not None
+    words = texts(language)
     for each in hierarchy.verdict.advice:
         if each != WAIT:
             there = f" {each.node}$" if each.node not in {"", seen_from} else ""
             command = f"{there} {each.command}" if each.command else ""
-            yield texts().fill(texts().advice[each.id], each.values) + command
+            yield words.fill(words.advice[each.id], each.values) + command
 
 
 WAIT = Advice(id="wait")
 LOOK = Advice(id="look")
+FIRST_COPY = Advice(id="first-copy", command="kage mirror status")
 
 
 class _Obstacle(NamedTuple):
@@ -157,10 +163,17 @@ def _obstacle(status: StatusReport, hierarchy: HierarchyView, node: str) -> _Obs
         return _Obstacle(Saying(id="lacks-writes", values=values), remedy)
     on = hierarchy.nodes.get(node)
     values["why"] = on.why_not if on is not None else "it isn't one of its nodes"
-    return _Obstacle(
-        Saying(id="unfit", values=values),
-        Advice(id="unfit", values=values, command="kage events --limit 100", node=node),
-    )
+    remedy = Advice(id="unfit", values=values, command="kage events --limit 100", node=node)
+    if _is_unmade(status, hierarchy):
+        remedy = FIRST_COPY
+    return _Obstacle(Saying(id="unfit", values=values), remedy)
+
+
+def _is_unmade(status: StatusReport, hierarchy: HierarchyView) -> bool:
+    """Has it a mirror of which no copy is in sync? A node that isn't heard may know better."""
+    heard = {each.name for each in status.nodes if each.standing in HEARD}
+    mirrored = any(each.replicated for each in hierarchy.resources)
+    return mirrored and not hierarchy.in_sync and heard.issuperset(hierarchy.nodes)
 
 
 def _failed_on(hierarchy: HierarchyView, node: str) -> list[str]:
@@ -172,6 +185,8 @@ def _failed_on(hierarchy: HierarchyView, node: str) -> list[str]:
 def _running(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verdict:
     """In service; a warning where nothing could take over, or nobody knows whether all of it works."""
     there = {each.tag: each.nodes.get(owner) for each in hierarchy.resources}
+    if _is_growing([on for on in there.values() if on is not None]):
+        return Verdict(id="starting", tone="moving", values={"node": owner}, advice=[WAIT])
     stopped = [tag for tag, on in there.items() if on is not None and on.state == "OSU" and on.why]
     states = {
         tag: on.state if on is not None else "unknown" for tag, on in there.items() if tag not in stopped
@@ -202,6 +217,13 @@ def _running(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verd
         why=[*why, succession, *(each.why for each in (*obstacles, *cut_off))],
         advice=[*looks, *(each.remedy for each in (*obstacles, *cut_off))],
     )
+
+
+def _is_growing(resources: Sequence[ResourceOnNode]) -> bool:
+    """Is one being restored beside those that run, as after a new configuration, and none in doubt?"""
+    lacking = [each for each in resources if each.state not in RUNNING]
+    in_doubt = any(each.state == "unknown" and each.why for each in lacking)
+    return not in_doubt and any(each.action == "restore" for each in lacking)
 
 
 def _cut_off(hierarchy: HierarchyView) -> Iterator[_Obstacle]:
@@ -261,8 +283,10 @@ def _without_owner(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
 def _silent(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verdict:
     """Its owner doesn't answer. Whether it still serves can't be seen from here."""
     values: Values = {"node": owner}
+    off = _owner_off(hierarchy, owner, status.node)
+    if all(each.name != owner for each in status.nodes):
+        return Verdict(id="owner-removed", tone="down", values=values, advice=[off])
     if left_running(hierarchy):
-        off = _owner_off(hierarchy, owner, status.node)
         return Verdict(id="left-running", tone="warning", values=values, advice=[_start_agent(owner), off])
     lost = any(each.name == owner and each.standing == "lost" for each in status.nodes)
     if lost and any(on.eligible for on in hierarchy.nodes.values()):
@@ -273,12 +297,14 @@ def _silent(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verdi
 
 def _nowhere(headline: str, tone: str, values: Values, obstacles: list[_Obstacle]) -> Verdict:
     """It runs nowhere, as far as is known, and nobody can take it."""
+    remedies = [each.remedy for each in obstacles if each.remedy != FIRST_COPY]
+    first = FIRST_COPY if len(remedies) < len(obstacles) else LOOK  # without data no client is served
     return Verdict(
         id=headline,
         tone=tone,
         values=values,
         why=[each.why for each in obstacles],
-        advice=[LOOK, *(each.remedy for each in obstacles)],
+        advice=[first, *remedies],
     )
 
 

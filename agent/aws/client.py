@@ -4,7 +4,7 @@ A call is sent once. botocore makes one attempt (total_max_attempts), and lets u
 connection that the server has closed is opened anew before anything is sent, one that breaks later ends
 the call.
 
-Importing this costs 0.2 s and making an EC2 client 25 MB: agent.aws.session does both in a thread.
+Importing this and making a client take some tenths of a second: agent.aws.session does both in a thread.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@ Verbs and options stand in the script; names are asked of the running agent, wit
 
 from __future__ import annotations
 
+import shlex
 import sys
 from argparse import Action, Namespace
 from collections.abc import Iterable, Iterator
@@ -139,8 +140,8 @@ def script(shell: str, python: str, program: Path) -> str:
         shell=shell,
         cases="\n".join(_cases()),
         ask_s=ASK_S,
-        python=python,
-        program=program,
+        python=shlex.quote(python),
+        program=shlex.quote(str(program)),
         socket=SOCKET,
     )
     return common.lstrip() + BASH if shell == "bash" else f"#compdef kage\n{common}{ZSH}"

@@ -70,22 +70,29 @@ def run(config_path: Path, node: str | None, state_dir: Path, runtime_dir: Path)
 
 def _run_to_the_end(agent: Agent, reloader: Reloader, socket_path: Path) -> int:
     try:
-        asyncio.run(_run(agent, reloader, socket_path))
+        with asyncio.Runner() as runner:
+            try:
+                runner.run(_run(agent, reloader, socket_path))
+            except ExceptionGroup as group:
+                _say_why(agent, group)  # at once: the process may be ended while it waits for a thread
+                return 1
         if reloader.renewal.next is not None:
             say_back_soon(socket_path.parent)
             reloader.renewal.finish()  # within LET_GO_S: a disk that hangs keeps no agent from its next life
-    except ExceptionGroup as group:
-        leaves = list(dict.fromkeys(_leaves(group)))
-        if not agent.running.is_set() and all(isinstance(leaf, OSError) for leaf in leaves):
-            if taken := _who_has_the_ports(agent):
-                raise CannotStart(taken) from None
-            raise leaves[0] from None
-        for leaf in leaves:
-            _log.critical("the agent ends: %s", leaf, exc_info=leaf)
-        return 1
     finally:
         faulthandler.cancel_dump_traceback_later()
     return 0
+
+
+def _say_why(agent: Agent, group: ExceptionGroup[Exception]) -> None:
+    """Log what broke; raises CannotStart or OSError if the agent couldn't start."""
+    leaves = list(dict.fromkeys(_leaves(group)))
+    if not agent.running.is_set() and all(isinstance(leaf, OSError) for leaf in leaves):
+        if taken := _who_has_the_ports(agent):
+            raise CannotStart(taken) from None
+        raise leaves[0] from None
+    for leaf in leaves:
+        _log.critical("the agent ends: %s", leaf, exc_info=leaf)
 
 
 async def _run(agent: Agent, reloader: Reloader, socket_path: Path) -> None:

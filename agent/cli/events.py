@@ -14,9 +14,11 @@ from agent.api.errors import NotOffered, Unreachable
 from agent.api.history import CLOCKS_DIFFER_S, LARGEST_LIMIT, Wanted, read_places, write_places
 from agent.api.reports import EventView, HistoryReport
 from agent.cli import exits
+from agent.cli.language import language
 from agent.cli.looking_back import tell_gaps, wanted
 from agent.cli.output import complain, print_json, print_json_line
 from agent.cli.screen import Cell, Page, Row, Screen
+from agent.words import texts
 
 Ask = Callable[[Wanted], HistoryReport]
 
@@ -82,7 +84,7 @@ def _line(event: EventView, *, unordered: bool) -> tuple[Cell, ...]:
         Cell(f"{event.node}  "),
         Cell(f"{event.kind}  ", "bold"),
         Cell(f"{subject}: " if subject else ""),
-        Cell(event.text, style),
+        Cell(texts(language()).event(event.phrase, event.text), style),
         Cell(took, "dim"),
     )
 

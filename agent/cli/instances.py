@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import time
 from argparse import Namespace
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from agent.api.client import AgentClient
 from agent.api.pools import PoolMemberView
+from agent.api.reports import AnswerReport
 from agent.cli import exits
 from agent.cli.output import print_json, tell_answer
 from agent.cli.screen import Cell, Grid, Page, Row, Screen
 from agent.cli.troubles import NOBODY_PLANS
+from agent.cli.waiting import POLL_S
 from agent.pools.shown import InstanceView, PoolShown
 
 STYLES = {"up": "green", "failed": "bold red", "lost": "bold red", "down": "dim"}
+BEGINS_WITHIN_S = 3.0  # the node that plans looks twice a second
 
 
 def show(options: Namespace) -> int:
@@ -27,9 +31,10 @@ def show(options: Namespace) -> int:
 
 
 def order(options: Namespace) -> int:
-    """Start or stop a pool or an instance, or say who decides."""
-    for_s = None if options.for_ms is None else options.for_ms / 1_000
-    answer = AgentClient(options.socket).order_pool(
+    """Start or stop a pool or an instance, say who decides, or begin a rolling change."""
+    client, for_s = AgentClient(options.socket), None if options.for_ms is None else options.for_ms / 1_000
+    before = _shown(client, options.name) if options.do == "roll" else None
+    answer = client.order_pool(
         options.name,
         options.do,
         node=options.node,
@@ -38,7 +43,29 @@ def order(options: Namespace) -> int:
         program=options.program,
         settle_s=options.settle_ms / 1_000,
     )
-    return tell_answer(answer, "`kage pools` shows the current state", json=options.json)
+    hint = "`kage pools` shows the current state"
+    if answer.accepted and before is not None and (halted := _halts_at_once(client, before)):
+        answer = AnswerReport(accepted=False, text=f"{before.name}: the rolling change {halted}")
+        hint += f"; `kage pool end-roll {before.name}` ends the change"
+        return tell_answer(answer, hint, json=options.json, refused="")
+    return tell_answer(answer, hint, json=options.json)
+
+
+def _shown(client: AgentClient, name: str) -> PoolShown | None:
+    return next((each for each in client.run_pools() if each.name == name), None)
+
+
+def _halts_at_once(client: AgentClient, before: PoolShown) -> str:
+    """Why a rolling change can't take its first step; empty once it has, or if it still waits for that."""
+    places, until = [each.belongs for each in before.instances], time.monotonic() + BEGINS_WITHIN_S
+    while time.monotonic() < until:
+        pool = _shown(client, before.name)
+        if pool is not None and pool.halted:
+            return pool.rolling
+        if pool is None or not pool.left or [each.belongs for each in pool.instances] != places:
+            break
+        time.sleep(POLL_S)
+    return ""
 
 
 def page(found: Sequence[PoolShown], members: Mapping[str, PoolMemberView] | None = None) -> Page:

@@ -19,7 +19,8 @@ from dataclasses import dataclass, field
 from recovery_kits.mirror.certificates import credentials
 from recovery_kits.mirror.relay.dial import trust
 
-_SECRET_BYTES, _CHECK_BYTES, _GROUP = 20, 3, 8  # 40 letters and digits in all
+_SECRET_BYTES, _CHECK_BYTES, _GROUP = 20, 3, 8
+LETTERS = 40  # and digits, in all
 _PORT, _LENGTH = struct.Struct(">H"), struct.Struct(">I")
 
 
@@ -41,14 +42,13 @@ class Invitation:
     @classmethod
     def read(cls, text: str) -> Invitation:
         """As people type it: small letters, spaces and a 0 for an O don't matter. Raises BadInvitation."""
-        letters = "".join(each for each in text if each.isalnum())
         try:
-            told = base64.b32decode(letters, casefold=True, map01="I")
+            told = base64.b32decode(letters_of(text), casefold=True, map01="I")
         except ValueError:
             told = b""
         content, check = told[:-_CHECK_BYTES], told[-_CHECK_BYTES:]
         if len(content) != _SECRET_BYTES + _PORT.size or _digest(b"check", content, _CHECK_BYTES) != check:
-            raise BadInvitation("that isn't an invitation: type all 40 letters and digits again")
+            raise BadInvitation(f"that isn't an invitation: type all {LETTERS} letters and digits again")
         return cls(_PORT.unpack(content[_SECRET_BYTES:])[0], content[:_SECRET_BYTES])
 
     def __str__(self) -> str:
@@ -60,6 +60,11 @@ class Invitation:
         """The connection once both ends have shown that they have it; OSError if one hasn't."""
         seed = _digest(b"certificate", self.secret, 32)
         return trust(credentials([seed]), serves=serves).wrap_socket(sock, server_side=serves)
+
+
+def letters_of(text: str) -> str:
+    """Its letters and digits, without a label that was copied with them, as in "the invitation: …"."""
+    return "".join(each for each in text.rpartition(":")[2] if each.isalnum())
 
 
 def send(connection: ssl.SSLSocket, content: bytes) -> None:

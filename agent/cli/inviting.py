@@ -21,6 +21,7 @@ from agent.cli.bundle import bundle_up
 from agent.cli.invitation import Invitation, Unexpected, receive, send
 from agent.cli.loading import load_file, unread
 from agent.cli.output import ProgressLine, complain, print_json_line, say
+from agent.cli.whoami import this_node
 from agent.comm.keys import KeyFileError
 from agent.config.errors import ConfigError
 from agent.config.model import Config
@@ -43,6 +44,12 @@ def invite(options: Namespace) -> int:
             known = ", ".join(config.cluster.nodes)
             complain(f"the cluster has no node {options.node}", f"it has {known}; kage node add adds one")
             return exits.REFUSED
+        if this_node([options.node], None):
+            complain(
+                f"this machine is {options.node}",
+                "run this on another node of the cluster, and kage join on the new machine",
+            )
+            return exits.REFUSED
         bundle_up(config, options.state_dir)  # what can't be read is told before anybody waits for it
         return _wait(options, config)
     except ConfigError as error:
@@ -61,7 +68,10 @@ def _wait(options: Namespace, config: Config) -> int:
     if options.json:
         print_json_line({"node": node, "invitation": str(invitation)})
     else:
-        say(f"on {node}, once the package is installed there: kage join\nthe invitation: {invitation}")
+        say(
+            f"the new machine needs the package, the host name {node}, and {' or '.join(addresses)} "
+            f"(other addresses: kage node replace)\nrun there: kage join\nthe invitation: {invitation}"
+        )
     with ProgressLine(wanted=not options.json) as progress:
         while time.monotonic() < until:
             for address in addresses:

@@ -21,7 +21,7 @@ from agent.api.reports import AnswerReport
 from agent.cli import exits
 from agent.cli.archive import BadArchive
 from agent.cli.bundle import MOST_BYTES, read_bundle
-from agent.cli.invitation import BadInvitation, Invitation, receive, send
+from agent.cli.invitation import LETTERS, BadInvitation, Invitation, letters_of, receive, send
 from agent.cli.output import ProgressLine, complain, print_json, say
 from agent.cli.whoami import this_node
 from agent.comm.keys import KeyFileError
@@ -33,6 +33,8 @@ from agent.runtime.onlyone import AlreadyInUse, only_agent
 LOOK_S = 1.0
 STEP_S = 10.0  # for whoever connects to say what he has to
 MOST_NAME_BYTES = 1_024
+MOST_LINES = 8  # over which a mail or a narrow window may have spread an invitation
+_NEWEST = "only the invitation of a kage node invite that still waits works: run kage join again with that"
 
 
 def join(options: Namespace) -> int:
@@ -53,10 +55,18 @@ def join(options: Namespace) -> int:
 
 def _ask() -> Invitation:
     """On standard input: what stands on a command line is seen by everybody. Raises BadInvitation."""
-    if sys.stdin.isatty():
-        sys.stderr.write("the invitation, which `kage node invite` shows on a node that works: ")
-        sys.stderr.flush()
-    return Invitation.read(sys.stdin.readline())
+    text, prompt = "", "the invitation, which `kage node invite` shows on a node that works: "
+    for _ in range(MOST_LINES):
+        if sys.stdin.isatty():
+            sys.stderr.write(prompt)
+            sys.stderr.flush()
+        text += (line := sys.stdin.readline())
+        count = len(letters_of(text))
+        if not line or count >= LETTERS or (count and not line.strip()):
+            break
+        if count:
+            prompt = f"that is {count} of its {LETTERS} letters and digits; the rest: "
+    return Invitation.read(text)
 
 
 def _wait(options: Namespace, invitation: Invitation) -> int:
@@ -71,20 +81,30 @@ def _wait(options: Namespace, invitation: Invitation) -> int:
             f"TCP port {port}: {error.strerror}", f"end the program that has it: ss -ltnp sport = {port}"
         )
         return exits.REFUSED
-    guest = None
+    guest, mistaken = None, False
     with listener, ProgressLine(wanted=not options.json) as progress:
         listener.settimeout(LOOK_S)
         while guest is None and time.monotonic() < until:
             progress.tell("waiting for the node that made the invitation")
-            guest = _meet(listener, invitation)
+            try:
+                guest = _meet(listener, invitation)
+            except _OtherInvitation as other:
+                if not mistaken:  # once: that node tries again every second
+                    complain(f"{other} came with another invitation", _NEWEST)
+                mistaken = True
     if guest is not None:
         with guest.connection:
             return _answer(guest, options)
-    complain(
-        "no node came with this invitation",
-        f"does kage node invite still wait there, and is TCP port {port} of this machine open to it?",
+    unreached = (
+        "an invitation works once. Does kage node invite still wait, does it name this machine's addresses "
+        f"(kage node replace sets them), and is TCP port {port} open to it?"
     )
+    complain("no node came with this invitation", _NEWEST if mistaken else unreached)
     return exits.TIMED_OUT
+
+
+class _OtherInvitation(Exception):
+    """Who came has another one; says from which address."""
 
 
 class _Guest(NamedTuple):
@@ -96,7 +116,7 @@ class _Guest(NamedTuple):
 
 
 def _meet(listener: socket.socket, invitation: Invitation) -> _Guest | None:
-    """Whoever comes next, if he has the invitation and says all that he has to."""
+    """Whoever comes next, if he says all that he has to; raises _OtherInvitation."""
     try:
         sock, (address, *_) = listener.accept()
     except TimeoutError:
@@ -107,10 +127,9 @@ def _meet(listener: socket.socket, invitation: Invitation) -> _Guest | None:
         try:
             connection = undo.enter_context(invitation.secure(sock, serves=True))
             node, archive = receive(connection, MOST_NAME_BYTES), receive(connection, 2 * MOST_BYTES)
-        except OSError as error:
-            if isinstance(error, ssl.SSLError):
-                newest = "is this the newest? If not: Ctrl-C, kage join"
-                complain(f"{address} came with another invitation", newest)
+        except ssl.SSLError:
+            raise _OtherInvitation(address.removeprefix("::ffff:")) from None
+        except OSError:
             return None
         undo.pop_all()
     return _Guest(connection, NodeId(node.decode(errors="replace")), archive)
@@ -146,5 +165,5 @@ def _take(guest: _Guest, options: Namespace) -> AnswerReport:
         return AnswerReport(accepted=False, text="files that are there already may not be replaced")
     bundle.put_in_place(options.state_dir)
     config = bundle.config
-    text = f"it has {config.source} and {config.key_file} of {config.cluster.name}"
+    text = f"received {config.source} and {config.key_file} of the cluster {config.cluster.name}"
     return AnswerReport(accepted=True, text=text)

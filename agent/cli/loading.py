@@ -17,7 +17,13 @@ ASK_S = 2.0
 
 def unread(source: Path, otherwise: str) -> str:
     """What helps where a file can't be used: `otherwise` names another one."""
-    return f"kage check {source}" if os.access(source, os.F_OK) else otherwise
+    try:
+        os.close(os.open(source, os.O_RDONLY | os.O_NONBLOCK))
+    except PermissionError:
+        return "use sudo"
+    except OSError:
+        return otherwise
+    return f"kage check {source}"
 
 
 def load_file(path: Path, socket: Path) -> Config:

@@ -30,9 +30,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         return exits.BROKEN_PIPE
     except OSError as exc:  # a full disk behind stdout, no space for a temporary directory, …
         _let_go_of_stdout()
-        return _complain(
-            ": ".join(str(part) for part in (exc.filename, exc.strerror) if part), "", exits.REFUSED
-        )
+        text = ": ".join(str(part) for part in (exc.filename, exc.strerror) if part)
+        hint = "use sudo" if isinstance(exc, PermissionError) and os.geteuid() != 0 else ""
+        return _complain(text, hint, exits.REFUSED)
     except ApiError as exc:
         code = exits.NO_AGENT if isinstance(exc, Unreachable) else exits.REFUSED
         return _complain(exc.text, exc.hint, code)

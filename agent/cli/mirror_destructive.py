@@ -8,6 +8,7 @@ from __future__ import annotations
 import shlex
 import sys
 import time
+import tomllib
 from argparse import Namespace
 from collections.abc import Iterator
 
@@ -31,6 +32,13 @@ def create(options: Namespace) -> int:
     """Make the first copy, and bring the hierarchy in service on it; asked again it goes on where it was."""
     client, lose = AgentClient(options.socket), _listed(options.lose_writes_of)
     mirror = client.mirror(options.tag)
+    if options.mkfs and (other := _other_filesystem(client.config().text, mirror, options.mkfs)):
+        above, kind = other
+        complain(
+            f'{above} has type = "{kind}", and can\'t mount {options.mkfs}; nothing was changed',
+            f"use --mkfs {kind}, or change the type in the configuration first",
+        )
+        return exits.REFUSED
     job = _creation(mirror, options.node)
     anew = options.overwrite or (options.node in mirror.nodes and copies(mirror).of(options.node).useless)
     if job is None or job.state == "failed" or (job.state == "done" and anew):
@@ -48,6 +56,19 @@ def create(options: Namespace) -> int:
         return _not_in_time(options)
     options.timeout = max(0, options.timeout - round((time.monotonic() - began) * 1_000))
     return _begin(client, options, lose)
+
+
+def _other_filesystem(text: str, mirror: MirrorReport, made: str) -> tuple[str, str] | None:
+    """Tag and type of the filesystem that the configuration puts on the mirror, if `made` isn't that type."""
+    resources = tomllib.loads(text).get("hierarchy", {}).get(mirror.hierarchy, {}).get("resource", {})
+    kinds = {
+        tag: each.get("type", "auto")
+        for tag, each in resources.items()
+        if each["kit"] == "filesystem" and mirror.tag in each.get("depends_on", ())
+    }
+    if {made, "auto"} & set(kinds.values()):
+        return None
+    return next(((tag, kind) for tag, kind in kinds.items() if kind in {"xfs", "ext4"}), None)
 
 
 def _begin(client: AgentClient, options: Namespace, lose: list[str]) -> int:

@@ -111,7 +111,7 @@ async def _make(client: AgentClient, config: Config, tag: str, keep: int | None)
     if (volume := _volume(str(disk))) is None:
         raise _Unfit(
             f"{config.source} doesn't say which EBS volume {node} has for {tag}",
-            "name its disk by the link in /dev/disk/by-id",
+            "name its disk by its link /dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_vol…",
         )
     with closing(AwsSession(config.aws.region, read_timeout_ms=ANSWER_WITHIN_MS)) as aws:
         tags = {CLUSTER: config.cluster.name, MIRROR: tag, NODE: node}

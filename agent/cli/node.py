@@ -51,7 +51,7 @@ def _change(options: Namespace, change: Change, *, is_new: bool = False) -> int:
         hint = other if is_new else "kage nodes shows them"
         complain(f"the cluster has {'a' if is_new else 'no'} node {node}", hint)
         return exits.REFUSED
-    paths = list(tomllib.loads(text)["comm_path"])
+    paths = tomllib.loads(text)["comm_path"]
     if unknown := [name for name in addresses if name not in paths]:
         complain(f"there is no comm path {unknown[0]}", f"there are: {', '.join(paths)}")
         return exits.REFUSED
@@ -67,8 +67,9 @@ def _change(options: Namespace, change: Change, *, is_new: bool = False) -> int:
         return exits.REFUSED
     if code != exits.OK or change is _without or options.json:
         return code
-    for setting, value in own_settings(text, node).items():
-        if setting not in settings:
+    former = {name: path[node] for name, path in paths.items() if node in path} | own_settings(text, node)
+    for setting, value in former.items():
+        if setting not in addresses | settings:
             say(f"stays as for the former machine: {setting}={value}")
     if not options.dry_run:
         say(f"next: kage node invite {node}, and kage join on its new machine")

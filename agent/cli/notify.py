@@ -65,7 +65,7 @@ async def _send(config: Config, setup: NotifySetup, node: str, sessions: Session
             if isinstance(destination, CloudWatch):
                 await destination.put(0)
             else:
-                await destination.send(sample_message(node, cluster))
+                await destination.send(sample_message(node, cluster, setup.table.language))
     except NotSent as error:
         why = str(error)
     except TimeoutError:

@@ -16,6 +16,7 @@ from agent.api.reports import (
     StatusReport,
 )
 from agent.api.verdict import reason, sentence, steps, whereabouts
+from agent.cli.language import language
 from agent.cli.remarks import remarks
 from agent.cli.roles import roles
 from agent.cli.screen import Cell, Grid, Page, Row
@@ -49,7 +50,7 @@ def status_page(
     for hierarchy in report.hierarchies:
         page += [Row(), _headline(hierarchy), _tree(hierarchy, terminal=terminal)]
         page += [Row((cell,), indent=2) for cell in remarks(hierarchy, mirrors)]
-        page += [Row((Cell(step, "yellow"),), indent=2) for step in steps(hierarchy, report.node)]
+        page += [Row((Cell(step, "yellow"),), indent=2) for step in steps(hierarchy, report.node, language())]
     if not report.hierarchies:
         page += [Row(), Row((Cell("no hierarchies are configured", "dim"),))]
     if report.workers:
@@ -179,11 +180,11 @@ def _with_icon(text: str, state: str, *, terminal: bool) -> Cell:
 
 
 def _verdict(hierarchy: HierarchyView) -> Row:
-    return Row((Cell(sentence(hierarchy), _style(hierarchy)),))
+    return Row((Cell(sentence(hierarchy, language()), _style(hierarchy)),))
 
 
 def _headline(hierarchy: HierarchyView) -> Row:
-    where = Cell(f"  {whereabouts(hierarchy)}", _style(hierarchy))
+    where = Cell(f"  {whereabouts(hierarchy, language())}", _style(hierarchy))
     rest = f"  switchback {hierarchy.switchback}, term {hierarchy.term}"
     return Row((Cell(hierarchy.name, "bold"), where, Cell(rest, "dim")))
 

@@ -10,9 +10,12 @@ from agent.api.client import AgentClient
 from agent.api.errors import NotOffered
 from agent.api.reports import TimelineReport, TimelinesReport, TimelineStep
 from agent.cli import exits
+from agent.cli.language import language
 from agent.cli.looking_back import tell_gaps, wanted
 from agent.cli.output import print_json
 from agent.cli.screen import Cell, Grid, Page, Row, Screen
+from agent.core.phrases import say
+from agent.words import texts
 
 WIDEST_NAME = 30
 SMALLEST_BAR = 10
@@ -41,18 +44,21 @@ def timelines_page(timelines: Sequence[TimelineReport], *, width: int, bar: str)
     page: list[Grid | Row] = []
     for timeline in timelines:
         page += [Row(), *_heading(timeline), bars(timeline.steps, timeline.total_ms, width=width, bar=bar)]
-    return page[1:] or [Row((Cell("nothing has failed over or moved yet", "dim"),))]
+    return page[1:] or [Row((Cell(texts(language()).tell(say("no-timeline")), "dim"),))]
 
 
 def _heading(timeline: TimelineReport) -> list[Row]:
     at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(timeline.start_time))
-    end = "in service after" if timeline.complete else "not in service after"
-    style = "green" if timeline.complete else "bold red"
-    where = f"{'on' if timeline.cause == 'start' else 'to'} {timeline.node}"
-    title = f"{timeline.cause} of {timeline.hierarchy} {where}"
-    total = f"{end} {timeline.total_ms} ms"
-    lines = [Row((Cell(title, "bold"), Cell(f"  {at}  "), Cell(total, style)))]
-    return [*lines, Row((Cell(timeline.why),), indent=2)] if timeline.why else lines
+    style, words = "green" if timeline.complete else "bold red", texts(language())
+    cause = say(f"cause-{timeline.cause}", hierarchy=timeline.hierarchy, node=timeline.node)
+    total = words.tell(
+        say("timeline-complete" if timeline.complete else "timeline-open", ms=timeline.total_ms)
+    )
+    lines = [
+        Row((Cell(words.tell(cause, timeline.hierarchy), "bold"), Cell(f"  {at}  "), Cell(total, style)))
+    ]
+    why = words.event(say(f"reason-{timeline.reason}"), timeline.why)
+    return [*lines, Row((Cell(why),), indent=2)] if timeline.why else lines
 
 
 def bars(steps: Sequence[TimelineStep], total_ms: int, *, width: int, bar: str) -> Grid:

@@ -85,6 +85,17 @@ def notes(paths: tuple[PathAddresses, ...]) -> Iterator[str]:
         )
 
 
+def loopbacks(drafts: list[PathDraft]) -> Iterator[tuple[Where, str]]:
+    """Each address that other machines can't reach. Agents on one machine may have such addresses alone."""
+    for draft in drafts:
+        known = {node: address for node, address in draft.addresses.items() if address is not None}
+        other = next((node for node, address in known.items() if not address.is_loopback), None)
+        for node, address in known.items():
+            if other is not None and address.is_loopback:
+                why = f"{address} is a loopback address, which {show(other)} can't reach"
+                yield draft.where(node), f"{why}: write this node's address on the network"
+
+
 def _read_path(name: str, table: Table, problems: Problems) -> PathDraft:
     where: Where = ("comm_path", name)
     convert(Name, name, where, problems)

@@ -47,7 +47,14 @@ class Excess:
     what: str
 
 
-Borne = Clash | Excess  # refused in a new file; no reason to refuse one that is in force with it
+@dataclass(frozen=True)
+class Loopback:
+    """The address at `where` is a loopback address, and another one of its comm path isn't."""
+
+    where: Where
+
+
+Borne = Clash | Excess | Loopback  # refused in a new file; no reason to refuse one that is in force with it
 
 
 class ConfigError(Exception):

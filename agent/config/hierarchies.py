@@ -195,7 +195,7 @@ def _check_dependencies(draft: HierarchyDraft, homes: Mapping[str, str], problem
                     "whole, so put both into the same one",
                 )
             else:
-                hint = did_you_mean(child, draft.resources)
+                hint = "" if problems.are_many else did_you_mean(child, draft.resources)
                 problems.add(where, f"no resource of this hierarchy has the tag {show(child)}{hint}")
 
 

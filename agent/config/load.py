@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from agent.config import authority, comm_paths, hierarchies, instances, order, reach, voters, workers
 from agent.config.arbiter import ArbiterParameters, read_arbiter, read_former
 from agent.config.console import ConsoleSetup, read_console
-from agent.config.errors import Borne, ConfigError, Excess, Problem
+from agent.config.errors import Borne, ConfigError, Excess, Loopback, Problem
 from agent.config.fencing import FencingDraft, read_fencing
 from agent.config.health import HealthSetup, read_health
 from agent.config.lines import Where, find_lines, show_key
@@ -36,7 +36,7 @@ T = TypeVar("T")
 _Faults = dict[Borne, tuple[Where, str]]  # each with its place, and what to do
 
 MAX_BYTES = 1 << 20  # a thousand resources fit in a tenth of it
-MOST_RESOURCES, MOST_HIERARCHIES, MOST_VOTING = 1_000, 100, 32  # as docs/benchmarks.md measures them
+MOST_RESOURCES, MOST_HIERARCHIES, MOST_VOTING = 1_000, 100, 32  # docs/limits.md
 _SPLIT = "split them into two clusters"
 _TOP_KEYS = (
     *("cluster", "comm_path", "hierarchy", "arbiter", "fencing", "watchdog", "aws", "self_fence"),
@@ -106,6 +106,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
     run = [*draft.hierarchies, *(pool.instance for pool in draft.pools)]
     faults = large | _too_many_voting(draft.nodes)
     faults |= {each: (each.where, clash_text(each, problems)) for each in find_clashes(draft.paths, run)}
+    faults |= {Loopback(where): (where, why) for where, why in comm_paths.loopbacks(draft.paths)}
     for where, why in _not_borne(faults, borne):
         problems.add(where, why)
     if found := problems.sorted():
@@ -156,22 +157,23 @@ def _not_borne(faults: _Faults, borne: Collection[Borne] | None) -> list[tuple[W
 
 
 def _too_large(document: Table) -> _Faults:
-    """What isn't a table is refused where it is read."""
-    hierarchies = document.get("hierarchy")
-    tables = hierarchies.values() if isinstance(hierarchies, dict) else ()
-    resources = [each.get("resource") for each in tables if isinstance(each, dict)]
-    sizes = (
-        (sum(len(each) for each in resources if isinstance(each, dict)), "resources", MOST_RESOURCES),
-        (len(resources), "hierarchies", MOST_HIERARCHIES),
-    )
-    return {
-        Excess(what): (
-            ("hierarchy",),
-            f"there are {count:,} {what}, and an agent supports at most {most:,}: {_SPLIT}",
-        )
-        for count, what, most in sizes
-        if count > most
-    }
+    """Of hierarchies, and of pools, which workers run alike. What isn't a table is refused elsewhere."""
+    faults: _Faults = {}
+    for key, groups, members in (
+        ("hierarchy", "hierarchies", "resources"),
+        ("pool", "pools", "resources of pools"),
+    ):
+        tables = document.get(key)
+        each_table = tables.values() if isinstance(tables, dict) else ()
+        resources = [each.get("resource") for each in each_table if isinstance(each, dict)]
+        for count, what, most in (
+            (sum(len(each) for each in resources if isinstance(each, dict)), members, MOST_RESOURCES),
+            (len(resources), groups, MOST_HIERARCHIES),
+        ):
+            if count > most:
+                why = f"there are {count:,} {what}, and an agent supports at most {most:,}: {_SPLIT}"
+                faults[Excess(what)] = (key,), why
+    return faults
 
 
 def _too_many_voting(nodes: Collection[NodeId]) -> _Faults:

@@ -73,7 +73,24 @@ def put_in(
 ) -> Table:
     """A resource's table with each pool in the place of its name. One that was refused is None there."""
     keys = [key for key, each in parameters.items() if key in table and inner_table(each.hint) is Pool]
-    return {**table, **{key: _find(table[key], (*where, key), pools, problems) for key in keys}}
+    found = {key: _find(table[key], (*where, key), pools, problems) for key in keys}
+    for pool in filter(None, found.values()):
+        _check_cookies(pool, problems)
+    return {**table, **found}
+
+
+def _check_cookies(pool: Pool, problems: Problems) -> None:
+    """A balancer's own cookie is for all paths, so it would replace another pool's of that name."""
+    first = dict[str, Pool]()
+    for each in pool.with_others:
+        cookie = pool.cookie_of(each)
+        other = first.setdefault(cookie, each)
+        if other is not each and "active" in {each.settings.affinity, other.settings.affinity}:
+            problems.add(
+                ("pool", each.name, "affinity_cookie"),
+                f"pool {show(other.name)} has the cookie {show(cookie)} too, and one load balancer serves "
+                "both, so clients would lose their member: give each pool a cookie of its own",
+            )
 
 
 def _find(name: Any, where: Where, pools: Pools, problems: Problems) -> Pool | None:

@@ -61,6 +61,7 @@ class NotifyTable:
     notices: Annotated[
         tuple[Kind, ...], Meta(description="Send only notices of these kinds, as in `kage events`.")
     ] = ()
+    language: Annotated[Literal["en", "ja"], Meta(description="The language of the texts.")] = "en"
 
 
 @dataclass(frozen=True, kw_only=True)

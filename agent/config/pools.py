@@ -6,6 +6,7 @@ A kit that needs one has a parameter of the type `Pool`, and the file names it t
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -227,8 +228,8 @@ class PoolTable:
             raise BadParameter("requests_at_once", "is at least 1; leave it out for no limit")
         if (self.members_by is None) is not (self.port is None):
             raise BadParameter("port", "goes with members_by, which needs it")
-        names = [member.name for member in self.each_member()]
-        if twice := next((name for name in names if names.count(name) > 1), None):
+        names = Counter(member.name for member in self.each_member())
+        if twice := next((name for name, times in names.items() if times > 1), None):
             raise BadParameter("members", f"{twice} is listed twice; give it a weight instead")
         for text in self.drained:
             member, _, hours = text.partition(" ")
@@ -339,6 +340,12 @@ class Pool:
     def with_others(self) -> tuple[Pool, ...]:
         """All that a balancer of this pool serves, this one first."""
         return (self, *self.others)
+
+    def cookie_of(self, served: Pool) -> str:
+        """The cookie of one of those. Clients ask one host for all: each needs a cookie of its own."""
+        given = served.settings
+        is_nameless = given.affinity == "active" and not given.affinity_cookie
+        return f"{given.cookie}_{served.name}" if is_nameless and served is not self else given.cookie
 
 
 def _member(text: str) -> PoolMember:

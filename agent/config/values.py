@@ -46,6 +46,7 @@ _NAMES: dict[Any, tuple[str, str]] = {  # what people call it, and an example
     IPv6Network: ("an IPv6 network", '"fd00::/64"'),
 }
 _IP_TYPES = (IPv4Address, IPv6Address, IPv4Interface, IPv6Interface, IPv4Network, IPv6Network)
+MANY = 50  # problems
 
 
 @dataclass
@@ -58,6 +59,11 @@ class Problems:
     def add(self, where: Where, message: str) -> None:
         """Keep a problem."""
         self._found[Problem(self.line_of(where), show_key(where), message)] = None
+
+    @property
+    def are_many(self) -> bool:
+        """Then no hint is worth a search: a thousand wrong names among a thousand would take seconds."""
+        return len(self._found) >= MANY
 
     def line_of(self, where: Where) -> int:
         """Where it stands; what isn't in the file, on the line of the table that lacks it."""

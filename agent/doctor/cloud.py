@@ -22,7 +22,6 @@ class PathInterface:
     id: str
     addresses: frozenset[str]
     vpc: str
-    subnet: str
     groups: tuple[str, ...]
     checks_source: bool  # its source/dest check is on
     instance: str | None

@@ -163,7 +163,6 @@ def _interface(said: Mapping[str, Any]) -> PathInterface:
         id=said["NetworkInterfaceId"],
         addresses=frozenset(addresses),
         vpc=said["VpcId"],
-        subnet=said.get("SubnetId", ""),
         groups=tuple(each["GroupId"] for each in said.get("Groups", ())),
         checks_source=said.get("SourceDestCheck", True),
         instance=attachment.get("InstanceId"),

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
+from functools import partial
 
 from agent.core.ids import HierarchyId, NodeId
 from agent.pools.model import InstanceState, Mode, PoolSpec, Worker
@@ -296,7 +297,9 @@ class _Pool:
         """Nodes that could take an instance, the best first."""
         failed_on = dict(self._page.failed_on)
         able = filter(self._could_take, self._spec.nodes)
-        return sorted((node for node in able if node not in failed_on), key=self._order)
+        return sorted(
+            (node for node in able if node not in failed_on), key=partial(self._order, self._zones())
+        )
 
     def _free_after_failure(self) -> list[NodeId]:
         """Those that could, but for a failure; that which is longest ago first."""
@@ -321,10 +324,14 @@ class _Pool:
             _is_up(self._spec, worker) or free is None or free - self._promised[node] >= self._spec.memory_mib
         )
 
-    def _order(self, node: NodeId) -> tuple[bool, int, int, float, int]:
+    def _zones(self) -> Counter[str]:
+        """How many instances work in each."""
+        return Counter(self._view.workers[each].zone for each in self.working)
+
+    def _order(self, zones: Counter[str], node: NodeId) -> tuple[bool, int, int, float, int]:
         """Where one runs yet, the zone with the fewest instances, what is promised least, the least busy."""
         worker = self._view.workers[node]
-        zone = sum(self._view.workers[each].zone == worker.zone for each in self.working)
+        zone = zones[worker.zone]
         cpu = _UNKNOWN_CPU if worker.cpu is None else round(worker.cpu, 1)
         return not _is_up(self._spec, worker), zone, self._promised[node], cpu, self._spec.nodes.index(node)
 
@@ -343,11 +350,11 @@ class _Pool:
 
     def _least_needed(self) -> NodeId:
         """The opposite of the best place."""
+        zones = self._zones()
 
         def order(node: NodeId) -> tuple[int, float, int]:
             worker = self._view.workers[node]
-            zone = sum(self._view.workers[each].zone == worker.zone for each in self.working)
-            return zone, worker.cpu or 0.0, self._spec.nodes.index(node)
+            return zones[worker.zone], worker.cpu or 0.0, self._spec.nodes.index(node)
 
         return max(self.working, key=order)
 

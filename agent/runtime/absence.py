@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from agent.core.effects import Kind, Notice, Severity
+from agent.core.effects import Kind, Notice, Severity, notify
+from agent.core.phrases import say
 from agent.runtime.clock import boottime_ms
 from agent.runtime.disk import Disk
 from agent.runtime.journal import last_written
@@ -22,11 +23,9 @@ async def ran_until(journal: Path) -> float | None:
 
 def started(version: str, before: float | None) -> Notice:
     """What a starting agent says; `before` as `ran_until` found it."""
-    text, took_ms = f"version {version}", None
+    text, took_ms = say("started", version=version), None
     if before is not None:
         since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(before))
-        text += f"; no agent ran here since {since}"
+        text = say("started-after", version=version, since=since)
         took_ms = max(0, round((time.time() - before) * 1_000))
-    return Notice(
-        at=boottime_ms(), kind=Kind.AGENT_STARTED, severity=Severity.INFO, text=text, took_ms=took_ms
-    )
+    return notify(boottime_ms(), Kind.AGENT_STARTED, Severity.INFO, text, took_ms=took_ms).notice

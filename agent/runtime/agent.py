@@ -29,7 +29,6 @@ from agent.core.effects import (
     Fence,
     FenceMyself,
     Kind,
-    Notice,
     Notify,
     Persist,
     ProbeOutside,
@@ -38,12 +37,14 @@ from agent.core.effects import (
     Send,
     Severity,
     StartAction,
+    notify,
 )
 from agent.core.events import ConfigLoaded, Event, Stopping, Tick
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Command
 from agent.core.node import Node
 from agent.core.parts import Parts
+from agent.core.phrases import Words, say
 from agent.fencing.myself import fence_myself
 from agent.notify.notifier import Notifier
 from agent.runtime import absence
@@ -295,13 +296,13 @@ class Agent:
         )
         self.comm.text_digest = config.text_digest
 
-    async def run_program(self, *argv: str) -> str:
+    async def run_program(self, *argv: str, env: Mapping[str, str]) -> str:
         """As a kit's command is run; raises CommandFailed and OSError."""
-        return await self._kits.run(*argv)
+        return await self._kits.run(*argv, env=env)
 
-    def tell(self, kind: Kind, severity: Severity, text: str, tag: Tag | None = None) -> None:
+    def tell(self, kind: Kind, severity: Severity, says: Words, tag: Tag | None = None) -> None:
         """A notice of the runtime's own."""
-        self.notices.add(Notice(at=boottime_ms(), kind=kind, severity=severity, text=text, tag=tag))
+        self.notices.add(notify(boottime_ms(), kind, severity, says, tag=tag).notice)
 
     def fence_this_node(self, reason: str) -> None:
         """Make it harmless at once; it doesn't come back from that."""
@@ -386,8 +387,7 @@ class Agent:
             async with asyncio.timeout(AGREE_LIMIT_S):
                 await self._goodbye.wait()
         except TimeoutError:
-            text = "this agent stops before a majority knows that its services continue"
-            self.tell(Kind.UNGUARDED, Severity.ALARM, text)
+            self.tell(Kind.UNGUARDED, Severity.ALARM, say("stops-unagreed"))
         else:
             if self._fencing is None:  # a reboot ends the agent: peers must see it die, not leave
                 await self.comm.goodbye()

@@ -19,6 +19,7 @@ from agent.aws.errors import AwsError
 from agent.core import maintenance
 from agent.core.effects import Kind, Severity
 from agent.core.messages import Maintain, Maintenance
+from agent.core.phrases import say
 from agent.files import replace_file
 from agent.runtime.agent import Agent
 from agent.runtime.disk import Disk
@@ -108,11 +109,10 @@ class Announcements:
     async def _tell(self, each: Announcement) -> None:
         asks = self._agent.config.aws.announcements == "ask"
         number = number_of(self._agent.me, each.id)
-        then = (
-            f"to move its services first: kage accept {number}" if asks else "its services move before that"
-        )
+        what = self._what(each)
+        text = say("announced-ask", what=what, number=number) if asks else say("announced-move", what=what)
         severity = Severity.ALARM if asks else Severity.WARNING
-        self._agent.tell(Kind.ANNOUNCED, severity, f"{self._what(each)}; {then}")
+        self._agent.tell(Kind.ANNOUNCED, severity, text)
         await self._keep(each, None if asks else True)
 
     async def _answer(self, each: Announcement, accept: bool) -> Taken:

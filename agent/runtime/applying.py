@@ -25,6 +25,7 @@ from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId
 from agent.core.messages import Question
+from agent.core.phrases import say
 from agent.core.vocabulary import KINDS
 from agent.runtime.agent import Agent
 from agent.runtime.clock import boottime_ms
@@ -327,7 +328,7 @@ class Applying:
         if self._reloader.renewal.next is None:
             await self._succession.go_on(same, at_s)
         for peer in self._differences.over(same):
-            text = f"{peer} and {self._agent.me} have the same configuration again"
+            text = say("config-same", peer=peer, node=self._agent.me)
             self._agent.tell(Kind.CONFIG_APART, Severity.INFO, text)
 
     async def _hear_apart(self, peer: NodeId, *, is_to_name: bool) -> None:
@@ -367,9 +368,8 @@ class Applying:
         known, again_at = self._untaken, time.monotonic() + TAKE_AGAIN_S
         self._untaken = _Untaken(told.digest, result.text, again_at)
         if known[:2] != self._untaken[:2]:
-            what = f"version {told.number} of the configuration, applied while this node was away"
-            text = f"{what}, can't be taken from {peer}: {result.text}"
-            self._agent.tell(Kind.CONFIG_REFUSED, Severity.WARNING, text)
+            says = say("config-not-taken", number=told.number, peer=peer, why=result.text)
+            self._agent.tell(Kind.CONFIG_REFUSED, Severity.WARNING, says)
 
 
 def _replaced(version: Version | None) -> str:

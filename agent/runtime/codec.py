@@ -101,6 +101,8 @@ def _rearrange(header: Any) -> None:
                 if isinstance(life, dict) and "past" not in life:
                     life["past"] = {"in_part": life.pop("in_part", False)}
                     life["ending"] = life.pop("stuck", False)
+                if isinstance(life, dict) and life.pop("settled", False):
+                    life["settled_at"] = life.get("begun")
             for seat in seats.values():
                 if isinstance(seat, dict) and "let_go" in seat:
                     seat["ended"], seat["gave_up"] = seat.get("gave_up"), seat.pop("let_go")

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from agent.core.ids import HierarchyId, NodeId
+from agent.core.phrases import Phrase, say
 
 LASTS_S = 120.0  # a difference that people are told of
 
@@ -54,16 +55,14 @@ class Differences:
         return again
 
 
-def describe(mine: InForce, other: InForce, unlike: Sequence[HierarchyId]) -> str:
+def describe(mine: InForce, other: InForce, unlike: Sequence[HierarchyId]) -> Phrase:
     """How they differ, what neither takes over from the other for that, and what ends it either way."""
     changes = list(difflib.ndiff(mine.text.splitlines(), other.text.splitlines()))
     more, less = (sum(line.startswith(sign) for line in changes) for sign in ("+ ", "- "))
     newer = max(mine, other, key=lambda each: each.since_time)
     when = time.strftime("%Y-%m-%d %H:%M", time.localtime(newer.since_time))
-    stays = f"Until they agree, neither takes {', '.join(unlike)} over from the other. " if unlike else ""
-    return (
-        f"{other.node} has another configuration than {mine.node} (+{more} -{less} lines), changed on "
-        f"{newer.node} at {when}. {stays}The difference: kage config diff {other.node}. To have that of "
-        f"{mine.node} on all nodes, run there: kage config rollback {mine.number}. To have that of "
-        f"{other.node}, run there: kage config rollback {other.number}"
+    how = say(
+        "config-differs", peer=other.node, node=mine.node, more=more, less=less, where=newer.node, when=when
     )
+    how = say("config-unlike", first=how, hierarchies=list(unlike)) if unlike else how
+    return say("config-apart", first=how, peer=other.node, node=mine.node, mine=mine.number, its=other.number)

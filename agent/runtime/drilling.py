@@ -17,6 +17,7 @@ from agent.core.enums import PeerStanding, Phase
 from agent.core.events import Departing
 from agent.core.ids import NodeId, PathId, Tag, later
 from agent.core.node import Node
+from agent.core.phrases import say
 from agent.runtime.agent import Agent
 from agent.runtime.clock import boottime_ms
 from agent.runtime.colleagues import Silent
@@ -86,7 +87,7 @@ class Drilling:
         loop = asyncio.get_running_loop()
         match asked.event:
             case "node-lost":
-                agent.tell(Kind.FENCING_MYSELF, Severity.ALARM, why)
+                agent.tell(Kind.FENCING_MYSELF, Severity.ALARM, say("drill", whence=asked.whence))
                 loop.call_later(FIRST_S, agent.fence_this_node, why)
             case "path-lost":
                 agent.comm.deafen(PathId(asked.name), PATH_FOR * agent.config.cluster.heartbeat.dead_after_ms)

@@ -25,6 +25,7 @@ from agent.core.events import BeginningAnew
 from agent.core.fitness import next_node
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService
+from agent.core.phrases import Phrase, say
 from agent.core.reconcile import why_no_restart
 from agent.pools.health import (
     Figures,
@@ -41,7 +42,7 @@ from agent.pools.health import (
 from agent.pools.shown import PolicyShown
 from agent.runtime.agent import Agent
 from agent.runtime.clock import boottime_ms
-from agent.runtime.tasks import Open, Taken, Task, answers, number_of
+from agent.runtime.tasks import Open, Taken, Task, number_of
 
 LOOK_S = 10.0
 
@@ -66,7 +67,7 @@ class HealthWatch:
     ) -> None:
         self._agent, self._restart, self._spares, self._hinders = agent, restart, spares, hinders
         self._records: dict[tuple[str, PolicySubject], HealthRecord] = {}
-        self._told: dict[tuple[str, PolicySubject], tuple[str, str]] = {}  # what is wrong, and what follows
+        self._told: dict[tuple[str, PolicySubject], tuple[str, Phrase | None]] = {}  # why, and what follows
         self._asked: dict[int, tuple[HealthSetup, PolicySubject, str]] = {}
         self._breached: dict[tuple[str, PolicySubject], bool] = {}  # of all at the last look
         self._restarts = Counter[tuple[str, PolicySubject]]()
@@ -129,19 +130,21 @@ class HealthWatch:
 
     def _tell(self, policy: Policy, thing: PolicySubject, why: str, number: int | None) -> None:
         """What is wrong, and what operators can do: each once. `number`: of the question to them."""
-        key, then = (policy.name, thing), ""
+        key, then = (policy.name, thing), None
         record = self._records[key]
         gives_up = bool(why) and is_hopeless(policy, record) and is_due(policy, record, _now_ms())
         if gives_up:
-            then = f"; {record.in_a_row} restarts in a row didn't help, so it is left as it is"
+            then = say("unwell-hopeless", restarts=record.in_a_row)
         elif why and policy.mode is not PolicyMode.MONITOR and (hindrance := self._hinders(thing)):
-            then = f"; it isn't restarted while {hindrance}"
+            then = say("unwell-hindered", why=hindrance)
         elif number is not None:
-            then = f". Restart it? {answers(number)}"
-        known_why, known_then = self._told.get(key, ("", ""))
+            then = say("unwell-question", number=number)
+        known_why, known_then = self._told.get(key, ("", None))
         self._told[key] = why, then
-        if why and (why != known_why or then not in {"", known_then}):
-            text = f"{thing.name} on {thing.node}: {why} (health policy {policy.name}){then}"
+        if why and (why != known_why or then not in (None, known_then)):
+            text = say(
+                "unwell", name=thing.name, node=thing.node, why=why, policy=policy.name, then=then or ""
+            )
             self._agent.tell(Kind.UNWELL, Severity.ALARM if gives_up else Severity.WARNING, text)
 
     def _may_begin_anew(self, setup: HealthSetup, thing: PolicySubject) -> bool:
@@ -159,7 +162,7 @@ class HealthWatch:
         key = setup.policy.name, thing
         self._records[key] = restarted(self._records.get(key, HealthRecord()), _now_ms())
         self._restarts[key] += 1
-        text = f"{thing.name} on {thing.node} is restarted: {why}"
+        text = say("restarted", name=thing.name, node=thing.node, why=why)
         self._agent.tell(Kind.UNWELL, Severity.INFO, text)
         return ""
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from agent.comm import keys
 from agent.comm.keys import Keyring
 from agent.core.effects import Kind, Severity
+from agent.core.phrases import say
 from agent.runtime.agent import Agent
 from agent.runtime.disk import Disk
 from agent.runtime.judging import Refusal
@@ -27,15 +28,14 @@ class KeyFile:
         try:
             ring = await self._take()
         except Refusal as refusal:
-            stays, why = "the previous keys stay in force", str(refusal)
+            stays, why = say("keys-stay"), str(refusal)
             self.refused = tell_refused(self._agent, stays, why, self.refused, again=asked)
             return Reloaded(accepted=False, text=why)
         self.refused = None
         if ring is None:
             return None
-        text = f"keys in force now: {ring}"
-        self._agent.tell(Kind.CONFIG_LOADED, Severity.INFO, text)
-        return Reloaded(accepted=True, text=text)
+        self._agent.tell(Kind.CONFIG_LOADED, Severity.INFO, say("keys-in-force", keys=str(ring)))
+        return Reloaded(accepted=True, text=f"keys in force now: {ring}")
 
     async def _take(self) -> Keyring | None:
         """Put its keys in force; None if they are. Raises Refusal."""

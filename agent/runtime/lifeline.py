@@ -18,6 +18,7 @@ from agent.config.watchdogs import timeout_for
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Quorum
 from agent.core.ids import FOREVER, Instant, later
+from agent.core.phrases import Words, say
 from agent.fencing import reach
 from agent.fencing.guard import Guard, GuardFailed
 from agent.fencing.reach import ResetScope
@@ -36,7 +37,7 @@ class Lifeline:
         config: Config,
         directory: Path,
         clock_ms: Callable[[], Instant],
-        tell: Callable[[Kind, Severity, str], None],
+        tell: Callable[[Kind, Severity, Words], None],
     ) -> None:
         self._config, self._clock_ms, self._tell = config, clock_ms, tell
         self._guard: Guard | None = None
@@ -145,6 +146,6 @@ class Lifeline:
         if trouble:
             self._troubles[what] = f"{what}: {trouble}"
         if trouble and not known:
-            self._tell(Kind.UNGUARDED, Severity.ALARM, f"no {what} protects this node: {trouble}")
+            self._tell(Kind.UNGUARDED, Severity.ALARM, say("unguarded", what=what, why=trouble))
         elif known and not trouble:
-            self._tell(Kind.UNGUARDED, Severity.INFO, f"a {what} protects this node again")
+            self._tell(Kind.UNGUARDED, Severity.INFO, say("guarded", what=what))

@@ -13,6 +13,7 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
+from dataclasses import replace
 from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -24,6 +25,7 @@ from agent.core.enums import Action, Outcome, Reason
 from agent.core.ids import NodeId
 from agent.files import replace_file
 from agent.runtime.disk import Disk
+from agent.words import texts
 
 KEPT = 5_000  # notices
 WRITE_EVERY_S = 0.5
@@ -99,7 +101,8 @@ class NoticeLog:
         return self._next_id - 1
 
     def add(self, notice: Notice) -> None:
-        """Keep it, and say it in the service's log."""
+        """Keep it with its English text, which every version can show, and say it in the service's log."""
+        notice = replace(notice, text=texts().event(notice.phrase, notice.text))
         logged = LoggedNotice(self._next_id, time.time(), self._node, notice)
         self._next_id += 1
         self._kept.append(logged)

@@ -11,6 +11,7 @@ import logging
 from agent.arbiters.contract import Arbiter, ArbiterRefused, ArbiterUnanswered, Version
 from agent.arbiters.marks import Namesake, mark_of, namesake
 from agent.core.effects import Kind, Severity
+from agent.core.phrases import say
 from agent.runtime.agent import Agent
 
 FIRST_S = 30.0  # after the start, which has more urgent questions
@@ -65,6 +66,5 @@ class OnlyCluster:
         if found is not None and self.namesake is None:
             self._agent.tell(Kind.UNGUARDED, Severity.ALARM, str(found))
         elif found is None and self.namesake is not None:
-            text = f"no other cluster called {self.namesake.name} uses this arbiter any more"
-            self._agent.tell(Kind.UNGUARDED, Severity.INFO, text)
+            self._agent.tell(Kind.UNGUARDED, Severity.INFO, say("only-cluster", name=self.namesake.name))
         self.namesake = found

@@ -18,9 +18,10 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from agent.core import reach
-from agent.core.effects import Kind, Notice, Severity
+from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy
+from agent.core.phrases import say
 from agent.runtime.clock import boottime_ms
 from agent.runtime.colleagues import Colleagues, Silent
 from agent.runtime.hostcheck import absent, findings
@@ -212,17 +213,13 @@ class Readiness:
         if now == before or (not look.compared_with and now <= before):
             return
         self._told[name] = now
-        kind, severity, text = Kind.STANDBY_READY, Severity.INFO, "this node is ready to take it over again"
+        kind, severity, text = Kind.STANDBY_READY, Severity.INFO, say("ready")
         if now:
             kind, severity = Kind.STANDBY_NOT_READY, Severity.WARNING
-            first = look.shortfalls[0]
-            text = f"{first.about}: {first.problem}"
-            text += (
-                f"; and {len(look.shortfalls) - 1} more: kage ready {name}"
-                if len(look.shortfalls) > 1
-                else ""
-            )
-        self.tell(Notice(at=boottime_ms(), kind=kind, severity=severity, text=text, hierarchy=name))
+            first, *others = look.shortfalls
+            text = say("about", what=first.about, why=first.problem)
+            text = say("not-ready", first=text, more=len(others), hierarchy=name) if others else text
+        self.tell(notify(boottime_ms(), kind, severity, text, hierarchy=name).notice)
 
     @staticmethod
     def _owner(node: Node, spec: Hierarchy) -> NodeId | None:

@@ -28,6 +28,7 @@ from agent.core.effects import Kind, Severity
 from agent.core.events import Retiring
 from agent.core.ids import Tag
 from agent.core.node import Node
+from agent.core.phrases import say
 from agent.core.state import Activity
 from agent.fencing.secretfiles import all_exposed
 from agent.runtime.agent import Agent
@@ -83,9 +84,7 @@ class Reloader:
         levels = self._agent.config.fencing_levels
         with suppress(OSError):
             for each in await self._disk.do(lambda: all_exposed(levels)):
-                self._agent.tell(
-                    Kind.UNGUARDED, Severity.ALARM, f"other users can read a fencing secret: {each}"
-                )
+                self._agent.tell(Kind.UNGUARDED, Severity.ALARM, say("secret-exposed", file=str(each)))
 
     async def keep(self) -> None:
         """Have what is in force on disk for the next start; `unkept` says why it isn't."""
@@ -98,17 +97,9 @@ class Reloader:
             else:
                 self.unkept = ""
         if self.unkept and not before:
-            text = (
-                "the configuration or keys in force can't be saved for the next start; trying again: "
-                f"{self.unkept}"
-            )
-            self._agent.tell(Kind.STORE_FAILED, Severity.ALARM, text)
+            self._agent.tell(Kind.STORE_FAILED, Severity.ALARM, say("config-not-saved", why=self.unkept))
         elif before and not self.unkept:
-            self._agent.tell(
-                Kind.STORE_MENDED,
-                Severity.INFO,
-                "the configuration and keys in force are saved for the next start",
-            )
+            self._agent.tell(Kind.STORE_MENDED, Severity.INFO, say("config-saved"))
 
     async def reload(self) -> Reloaded:
         """Read both files, by an operator's word; put in force what is right and may replace the old."""
@@ -247,7 +238,7 @@ class Reloader:
                 await self._disk.do(lambda: forget_restart(self._agent.state_dir))
 
     def _tell_refused(self, why: str, digest: str, *, again: bool = True) -> None:
-        stays = "the previous configuration stays in force"
+        stays = say("config-stays")
         self.refused = replace(
             tell_refused(self._agent, stays, why, self.refused, again=again), digest=digest
         )
@@ -286,13 +277,17 @@ class Reloader:
             raise
         after = self.judge.plan(config)  # something may have started while it was taken out or written
         started = sorted(self.judge.active().intersection(after.retiring))
-        if reasons := [*after.refusals, *(f"{tag} was started meanwhile: try again" for tag in started)]:
+        reasons = [*after.refusals, *(f"{tag} was started meanwhile: try again" for tag in started)]
+        if agent.node is not None and agent.node.state.stopping:
+            # It would check nothing that is new, and the next agent couldn't know that this doesn't run.
+            reasons.append("this agent is stopping: the next one reads the file")
+        if reasons:
             agent.feed(Retiring(boottime_ms(), ()))
             await self._keep(before)
             raise Refusal("\n".join(reasons))
         agent.adopt(config, made, changed=found.replaced, grown=found.grown, altered=altered(before, config))
         self.loaded_time = time.time()
-        agent.tell(Kind.CONFIG_LOADED, Severity.INFO, f"{self.on_loaded(config)} is in force")
+        agent.tell(Kind.CONFIG_LOADED, Severity.INFO, say("config-in-force", which=self.on_loaded(config)))
         return "; ".join([f"in force now: {config.digest}", *_did(found, active), *moves])
 
     async def _keep(self, config: Config) -> None:

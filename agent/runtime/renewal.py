@@ -21,6 +21,7 @@ from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId, later
 from agent.core.node import Node
+from agent.core.phrases import say
 from agent.runtime.agent import Agent
 from agent.runtime.clock import boottime_ms
 from agent.runtime.judging import NeedsRestart
@@ -116,13 +117,12 @@ class Renewal:
             if self.next is None:
                 continue
             if not (why := self._why_wait(self.next)):
-                text = f"this agent restarts with configuration {self.next.digest}; applications keep running"
-                self._agent.tell(Kind.CONFIG_LOADED, Severity.INFO, text)
+                self._agent.tell(Kind.CONFIG_LOADED, Severity.INFO, say("restarts", digest=self.next.digest))
                 self._agent.stop()
                 return
             if not told and time.monotonic() - waits_since > TELL_AFTER_S:
                 told = True
-                text = f"configuration {self.next.digest} waits for this agent's restart: {why}"
+                text = say("restart-waits", digest=self.next.digest, why=why)
                 self._agent.tell(Kind.CONFIG_REFUSED, Severity.WARNING, text)
 
     def finish(self) -> None:

@@ -10,6 +10,7 @@ from agent.core.effects import CancelAction, Effect, FenceMyself, Notify, Send, 
 from agent.core.events import Event, HeartbeatHeard, Tick
 from agent.core.node import Node
 from agent.runtime.codec import BadRecord, Header, checksum, decode_entry, decode_header, written_by
+from agent.words import texts
 
 
 class ReplayError(Exception):
@@ -79,7 +80,8 @@ def _text(effect: Effect) -> str:
     match effect:
         case Notify(notice):
             about = " ".join(str(each) for each in (notice.hierarchy, notice.tag, notice.peer) if each)
-            return f"{notice.severity.value}: {notice.kind.value} {about}: {notice.text}"
+            text = texts().event(notice.phrase, notice.text)
+            return f"{notice.severity.value}: {notice.kind.value} {about}: {text}"
         case StartAction(id, _, tag, action):
             return f"start {action.value} of {tag} (action {id})"
         case CancelAction(id):

@@ -18,6 +18,7 @@ from agent.config.model import Config
 from agent.config.voters import arbiter_mark
 from agent.core.effects import Kind, Severity
 from agent.core.ids import NodeId
+from agent.core.phrases import say
 from agent.runtime.agent import Agent
 from agent.runtime.judging import Judge, Refusal
 from agent.runtime.reloaded import Reloaded
@@ -62,8 +63,7 @@ class Succession:
                 result = Reloaded(accepted=False, text=str(error))
             if not result.accepted and at_s - self._since_s > TELL_AFTER_S and result.text != self._told:
                 self._told = result.text
-                text = f"the old arbiter still votes, too: {result.text}"
-                self._agent.tell(Kind.CONFIG_REFUSED, Severity.WARNING, text)
+                self._agent.tell(Kind.CONFIG_REFUSED, Severity.WARNING, say("old-arbiter", why=result.text))
 
 
 async def why_unfit(before: Config, after: Config) -> str:

@@ -19,6 +19,7 @@ from agent.core.effects import Kind, Severity
 from agent.core.enums import Reason
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Confirm
+from agent.core.phrases import say
 from agent.runtime.agent import Agent
 from agent.runtime.clock import boottime_ms
 from agent.runtime.colleagues import Silent
@@ -127,9 +128,9 @@ class Tasks:
         if asked is None:
             return Taken(accepted=False, text=f"task {given.number} was answered a moment ago")
         taken = await asked.take(given.accept)
-        what, by = "accept" if given.accept else "deny", given.user or "an operator"
-        text = f"{what} {given.number}, asked for by {by}: {taken.text}"
-        self._agent.tell(Kind.COMMAND, Severity.INFO, text)
+        what = f"{'accept' if given.accept else 'deny'} {given.number}"
+        by = say("asked-by", what=what, user=given.user or say("an-operator"))
+        self._agent.tell(Kind.COMMAND, Severity.INFO, say("about", what=by, why=taken.text))
         return taken
 
     def _here(self) -> list[Open]:

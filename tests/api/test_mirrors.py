@@ -206,7 +206,7 @@ ALONE_HAS = "; until then only db-01 has everything"
         (
             ALONE,
             {"db_01": source(state="dropped"), "db_02": target()},
-            f"db-02 is back and lacks writes; its copy is filled automatically{ALONE_HAS}",
+            f"db-02 answers, and lacks writes; its copy is filled automatically{ALONE_HAS}",
         ),
         (
             BOTH,

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 
 from agent.api.reports import EventView, TimelineReport, TimelineStep
-from agent.api.timeline import timelines, with_removal
+from agent.api.timeline import every_timeline, timelines, with_removal
+from tests.api import example_reports
 
 
 class Story:
@@ -303,3 +306,21 @@ def stopped() -> list[EventView]:
     story.finished(920, 20, "remove", "web")
     story.finished(990, 70, "remove", "db")
     return story.events
+
+
+def test_each_event_of_a_long_history_is_read_a_few_times_and_others_have_their_turn() -> None:
+    class Counted(list[EventView]):
+        read = 0
+
+        def __getitem__(self, index: Any) -> Any:
+            found = super().__getitem__(index)
+            self.read += len(found) if isinstance(found, list) else 1
+            return found
+
+    kinds = ("ownership-sought", "ownership-taken", "in-service") * 300
+    events = Counted(
+        msgspec.structs.replace(example_reports.event(number), kind=kind, hierarchy="shop")
+        for number, kind in enumerate(kinds)
+    )
+    assert len(list(every_timeline([events]))) == 300, "a turn after each"
+    assert events.read < 5 * len(events)

@@ -25,6 +25,8 @@ ALONE = {
 }
 LOST, LEFT = peer("lost", "dead", []), peer("left", "dead", [])
 STOPPED = resources("OSU", "OSU")
+MIRRORED = [structs.replace(each, replicated=not each.depends_on) for each in STOPPED]
+UNMADE = hierarchy(None, ("stopped", "stopped"), why_not=("no copy", "no copy"), tree=MIRRORED)
 NIGHT = 1_795_000_090.0
 CLOCK = time.strftime("%H:%M:%S", time.localtime(NIGHT))
 UNTIL = time.strftime("%Y-%m-%d %H:%M", time.localtime(NIGHT))
@@ -63,9 +65,12 @@ def reaching(*reached: int) -> HierarchyView:
     return structs.replace(view, nodes=nodes)
 
 
-def batch(state: str) -> list[ResourceView]:
+def batch(state: str, action: str | None = None, why: str = "") -> list[ResourceView]:
     """A tree with a resource on top that nothing else needs."""
-    nodes = {"db-01": ResourceOnNode(state=state), "db-02": ResourceOnNode(state="OSU")}
+    nodes = {
+        "db-01": ResourceOnNode(state=state, action=action, why=why),
+        "db-02": ResourceOnNode(state="OSU"),
+    }
     return [ResourceView(tag="batch", kit="generic", depends_on=["ip-vip"], nodes=nodes), *resources()]
 
 
@@ -176,6 +181,14 @@ CASES = {
         "warning",
         "groupware is in service on db-01; the state of batch is unknown; db-02 can take over",
     ),
+    "a new resource is being restored": Case(
+        status(hierarchy(tree=batch("unknown", "restore"))), "moving", "groupware is starting on db-01"
+    ),
+    "a restore is repeated, since nobody knows how it ended": Case(
+        status(hierarchy(tree=batch("unknown", "restore", "EC2 doesn't answer"))),
+        "warning",
+        "groupware is in service on db-01; the state of batch is unknown; db-02 can take over",
+    ),
     "what nothing else needs has failed": Case(
         status(hierarchy(tree=batch("OSF"))),
         "warning",
@@ -241,6 +254,18 @@ CASES = {
         "groupware is not in service; db-01 can't run it: its disk is gone; db-02 hasn't been heard yet",
         ("kage events --limit 100",),
     ),
+    "its mirror hasn't been created": Case(
+        status(UNMADE),
+        "down",
+        "groupware is not in service; db-01 can't run it: no copy; db-02 can't run it: no copy",
+        ("kage mirror status",),
+    ),
+    "no copy is known, and a node that may have one isn't heard": Case(
+        status(UNMADE, peer("never-heard", "dead", [])),
+        "down",
+        "groupware is not in service; db-01 can't run it: no copy; db-02 hasn't been heard yet",
+        ("kage events --limit 100",),
+    ),
     "its owner is lost": Case(
         status(hierarchy("db-02", ("stopped", "unknown"), why_not=("", "it is lost"), tree=STOPPED), LOST),
         "moving",
@@ -263,6 +288,12 @@ CASES = {
         "warning",
         "groupware is left running on db-02, whose agent was stopped",
         ("systemctl start kagemusha", "kage in-service groupware --owner-is-off db-02"),
+    ),
+    "its owner was removed": Case(
+        status(hierarchy("db-03", ("stopped", "stopped"), tree=STOPPED)),
+        "down",
+        "groupware is owned by db-03, which was removed from the cluster",
+        ("kage in-service groupware --owner-is-off db-03",),
     ),
     "an operator is asked": Case(
         waits("confirming"),

@@ -88,7 +88,7 @@ def test_files_are_replaced_only_when_somebody_said_yes_to_the_difference(
     text = edit(cluster)
     edited = file.read_text()
     ours, theirs = pty.openpty()
-    with Path(os.ttyname(theirs)).open() as terminal:
+    with os.fdopen(os.dup(theirs)) as terminal:
         monkeypatch.setattr("sys.stdin", terminal)
         os.write(ours, b"no\n")
         assert kage(cluster, "restore", str(backup)) == 1

@@ -29,7 +29,7 @@ def _time_for_a_busy_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(completion, "ASK_S", LIMIT_S)
 
 
-def bash(socket_path: Path, *words: str) -> list[str]:
+def bash(socket_path: Path, *words: str, python: str = sys.executable) -> list[str]:
     """What bash offers for the last of these words."""
     driver = """
         . /dev/fd/3
@@ -39,7 +39,7 @@ def bash(socket_path: Path, *words: str) -> list[str]:
     """
     ours, theirs = os.pipe()
     with os.fdopen(theirs, "w") as script:  # it fits into a pipe
-        script.write(completion.script("bash", sys.executable, Path(names.__file__)))
+        script.write(completion.script("bash", python, Path(names.__file__)))
     done = subprocess.run(
         ["bash", "--norc", "-uc", f"exec 3<&{ours}; {driver}", "bash", "kage", *words],
         env={**os.environ, "KAGE_SOCKET": str(socket_path)},
@@ -77,6 +77,13 @@ def test_bash_offers_what_fits(
     agent: FakeAgent, socket_path: Path, words: list[str], offered: list[str]
 ) -> None:
     assert sorted(bash(socket_path, *words)) == offered
+
+
+def test_names_are_offered_where_the_path_of_python_has_a_space(
+    agent: FakeAgent, socket_path: Path, tmp_path: Path
+) -> None:
+    (python := tmp_path / "my python").symlink_to(sys.executable)
+    assert bash(socket_path, "in-service", "g", python=str(python)) == ["groupware"]
 
 
 def test_files_are_offered_where_a_file_is_wanted(socket_path: Path, tmp_path: Path) -> None:

@@ -35,6 +35,7 @@ from tests.runtime.waiting import on_loop, wait_until
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Loopback]:
     with loopback(tmp_path, grace="0s") as made:
+        made.program = KAGE
         yield made
 
 
@@ -266,7 +267,7 @@ def test_an_agent_that_cannot_start_is_never_ready(cluster: Loopback) -> None:
 
 
 BROKEN = """
-import sys
+import asyncio, sys, time
 from agent.cli.main import main
 from agent.core.node import Node
 
@@ -274,7 +275,9 @@ step = Node.step
 
 def break_in_service(node, event):
     effects = step(node, event)
-    assert not any(machine.all_active for machine in node.parts.machines.values()), "our own mistake"
+    if any(machine.all_active for machine in node.parts.machines.values()):
+        asyncio.get_running_loop().run_in_executor(None, time.sleep, 600)  # the end doesn't wait for it
+        raise AssertionError("our own mistake")
     return effects
 
 Node.step = break_in_service

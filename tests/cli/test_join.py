@@ -117,19 +117,22 @@ def test_what_is_there_already_is_replaced_only_by_a_yes(inviting: Inviting, new
 def test_nobody_gets_anything_by_another_invitation(
     inviting: Inviting, new: New, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    refused = list[str]()
+    met = list[socket.socket]()
 
-    def complain(text: str, hint: str = "") -> None:
-        refused.append(text)
-        say(text, hint)
+    def counted(invitation: Invitation, sock: socket.socket, *, serves: bool) -> ssl.SSLSocket:
+        met.append(sock)
+        return secure(invitation, sock, serves=serves)
 
-    # Its time is over once somebody was refused, however late a busy machine lets him come.
-    say, clock = join.complain, SimpleNamespace(monotonic=lambda: 60.0 * len(refused))
-    monkeypatch.setattr(join, "complain", complain)
+    # Its time is over once somebody was refused twice, however late a busy machine lets him come.
+    secure, clock = Invitation.secure, SimpleNamespace(monotonic=lambda: 20.0 * len(met))
+    monkeypatch.setattr(Invitation, "secure", counted)
     monkeypatch.setattr(join, "time", clock)
     other = str(Invitation(Invitation.read(inviting.text).port))
     assert new.join(other, "--timeout", "30s") == 4
-    assert "came with another invitation" in capsys.readouterr().err
+    said = capsys.readouterr().err
+    assert said.startswith("kage: 127.")
+    assert said.count("came with another invitation") == 1
+    assert "TCP port" not in said, "the network isn't at fault"
     assert not new.file.exists()
     assert inviting.process.poll() is None, "it goes on waiting"
 
@@ -160,9 +163,71 @@ def test_no_configuration_is_replaced_under_a_running_agent(
     assert "an agent runs here" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    "pasted",
+    [
+        "{head}\n{tail}",
+        "\n {head}\r\n {tail} ",
+        "the invitation: {head}{tail}",
+        "run there: kage join\nthe invitation: {head}\n{tail}",
+    ],
+)
+def test_an_invitation_may_be_pasted_over_lines_and_with_its_label(
+    pasted: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    invitation = Invitation(7400)
+    text = pasted.format(head=str(invitation)[:20], tail=str(invitation)[20:])
+    monkeypatch.setattr(sys, "stdin", io.StringIO(f"{text}\nyes\n"))
+    assert join._ask() == invitation
+    assert sys.stdin.read() == "yes\n", "the answer to a later question is left"
+
+
+def test_an_empty_line_ends_an_invitation_that_is_too_short(new: New) -> None:
+    text = str(Invitation(7400))
+    assert new.join(f"{text[:20]}\n\n{text[20:]}") == 2
+
+
+@pytest.mark.parametrize("verb", [("join",), ("node", "invite", "b")])
+def test_who_isnt_root_is_told_to_use_sudo(verb: tuple[str, ...], tmp_path: Path) -> None:
+    (closed := tmp_path / "closed").mkdir(mode=0)
+    places = ["--config", f"{closed}/cluster.toml", "--socket", f"{closed}/run/agent.sock"]
+    argv = [*verb, *places, "--state-dir", f"{closed}/state"]
+    program = (  # what it needs is imported first: another user may not be able to read it
+        "import os, sys, agent.cli.inviting, agent.cli.join; from agent.cli import main; "
+        "main.build_parser(); agent.cli.loading.kits(); "
+        "os.geteuid() or os.seteuid(65534); sys.exit(main.main())"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", program, *argv],
+        input="",
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=LIMIT_S,
+        check=False,
+    )
+    closed.chmod(0o700)
+    assert done.stderr.endswith("Permission denied\n  hint: use sudo\n")
+
+
 def test_an_invitation_ends(cluster: Loopback) -> None:
     code, _ = Inviting(cluster, "--timeout", "1s").end()
     assert code == 4
+
+
+def test_an_invitation_says_first_which_machine_it_waits_for(
+    cluster: Loopback, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home = cluster.home
+    places = ("--config", f"{home}/cluster.toml", "--socket", f"{home}/a/run/agent.sock")
+    invite = ["node", "invite", "b", *places, "--state-dir", f"{home}/a/state", "--timeout", "1s"]
+    monkeypatch.setattr(socket, "gethostname", lambda: "a")
+    assert main(invite) == 4
+    assert "the host name b, and 127." in capsys.readouterr().out.splitlines()[0]
+    monkeypatch.setattr(socket, "gethostname", lambda: "b")
+    assert main(invite) == 1
+    said = capsys.readouterr()
+    assert (said.out, said.err.splitlines()[0]) == ("", "kage: this machine is b")
 
 
 def test_who_isnt_in_the_configuration_is_added_first(

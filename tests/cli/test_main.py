@@ -200,8 +200,8 @@ def test_check_of_a_good_file_is_0(good: Path, capsys: pytest.CaptureFixture[str
 
 def test_check_counts_pools_too(good: Path, capsys: pytest.CaptureFixture[str]) -> None:
     text = good.read_text().replace("[cluster]", '[cluster]\nworkers = ["app-01"]')
-    text = text.replace("priority = 1\n", 'priority = 1\napp-01 = "10.0.9.1"\n')
-    text = text.replace("priority = 2\n", 'priority = 2\napp-01 = "10.0.9.2"\n')
+    text = text.replace("priority = 1\n", 'priority = 1\napp-01 = "127.0.9.1"\n')
+    text = text.replace("priority = 2\n", 'priority = 2\napp-01 = "127.0.9.2"\n')
     pool = '[pool.shop]\nnodes = ["app-01"]\n[pool.shop.resource.app]\nkit = "systemd"\nunit = "shop.service"'
     good.write_text(f"{text}\n{pool}\n")
     assert main(["check", "--offline", str(good)]) == 0
@@ -246,7 +246,7 @@ def test_check_finds_what_this_node_would_stumble_over(
 ) -> None:
     (good.parent / "key").unlink()
     text = good.read_text().replace('restore = "/bin/true"', 'restore = "/nonexistent/restore"')
-    good.write_text(text.replace("127.0.3.4", "192.0.2.1"))
+    good.write_text(text.replace("127.0.3.4", "192.0.2.1").replace("127.0.6.4", "192.0.2.2"))
     assert main(["check", str(good), "--node", "db-01"]) == 1
     text = capsys.readouterr().out
     assert f"finding: cluster.key_file: {good.parent / 'key'}: no such file" in text

@@ -383,3 +383,21 @@ def test_force_names_the_other_mirrors_that_go_back(
     assert kage("mirror", "force", TAG, "db-01") == 2
     date = time.strftime("%Y-%m-%d %H:%M", time.localtime(1_700_000_000))
     assert f"\n  mirror-dir2 also goes back to its state as of {date}\n" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("kind", "code"), [("ext4", 1), ("xfs", 0), ("auto", 0)])
+def test_no_filesystem_is_made_that_the_configuration_could_not_mount(
+    agent: FakeAgent,
+    kage: Kage,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    kind: str,
+    code: int,
+) -> None:
+    Birth(agent, monkeypatch, told(), CREATED)
+    text = f'[hierarchy.groupware.resource.fs]\nkit = "filesystem"\ndepends_on = ["{TAG}"]\ntype = "{kind}"\n'
+    config = structs.replace(agent.config(), text=text)
+    monkeypatch.setattr(agent, "config", lambda: config)
+    assert kage("mirror", "create", TAG, "db-01", "--mkfs", "xfs") == code
+    assert ("use --mkfs ext4" in capsys.readouterr().err) is bool(code)
+    assert (agent.commands == []) is bool(code)

@@ -154,7 +154,9 @@ def test_a_disk_that_does_not_say_its_volume_is_refused(
     agent.then = [BOTH]
     volumes.write("/dev/vdb", "/dev/vdb")
     assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 1
-    assert "doesn't say which EBS volume db-02 has for mirror-dir1" in capsys.readouterr().err
+    said = capsys.readouterr().err
+    assert "doesn't say which EBS volume db-02 has for mirror-dir1" in said
+    assert "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_vol" in said
 
 
 def test_the_role_may_snapshot_these_volumes_alone(

@@ -231,3 +231,20 @@ def test_a_worker_leaves_its_instance_to_whoever_plans(
     assert kage("in-service", "groupware") == 1
     assert "kage pool start groupware --node db-01" in capsys.readouterr().err
     assert not agent.commands
+
+
+def test_a_rolling_change_that_halts_at_once_is_a_failure(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    waits = structs.replace(run_pool(), rolling="2 left", left=2)
+    halted = structs.replace(waits, rolling="halted: no other node is free", halted=True)
+    agent.pools_run = [[run_pool()], [waits], [halted]]
+    assert kage("pool", "roll", "shop") == 1
+    assert "shop: the rolling change halted: no other node is free" in capsys.readouterr().err
+
+
+def test_nobody_waits_for_more_than_the_first_step_of_a_rolling_change(agent: FakeAgent, kage: Kage) -> None:
+    first, *others = run_pool().instances
+    begun = structs.replace(run_pool(), instances=[structs.replace(first, belongs=False), *others], left=2)
+    agent.pools_run = [[run_pool()], [begun], [structs.replace(begun, halted=True)]]
+    assert kage("pool", "roll", "shop") == 0

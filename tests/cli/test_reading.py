@@ -291,7 +291,10 @@ def test_a_new_machine_gets_its_own_disk_and_people_are_told_what_stays_as_for_t
     said = capsys.readouterr().out
     assert '+node.db-02.disk = "/dev/new"' in said
     assert said.endswith("stays as for the former machine: stop.instance=i-2\n")
-    assert said.count("stays as") == 1
+    assert "stays as for the former machine: eni-0=10.0.1.2\n" in said
+    assert said.count("stays as") == 2
+    assert kage("node", "replace", "db-02", "eni-0=10.0.1.9", "--dry-run") == 0
+    assert "machine: eni-0" not in capsys.readouterr().out
     assert kage("extend", "groupware", "db-02", "--set", "data.disk=/dev/new", "--dry-run") == 0
     assert '+node.db-02.disk = "/dev/new"' in capsys.readouterr().out
     assert kage("node", "replace", "db-02", "--set", "date.disk=/dev/new") == 1

@@ -331,11 +331,11 @@ async def test_no_connection_outlives_the_key_it_was_made_with() -> None:
         )
         b.comm.send(A, FORWARD)
         await until(lambda: a.got(MessageHeard))
-        before = dict(a.comm._inbox._proven)
-        assert len(before) == 1
+        (before,) = a.comm._inbox._proven.values()
         for agent in (a, b):
             agent.comm.use_keys(Keyring([new]))
-        await until(lambda: not a.comm._inbox._proven)
+        # A new one may be there at once, for a letter whose acknowledgement hadn't arrived.
+        await until(lambda: before not in a.comm._inbox._proven.values())
         b.comm.send(A, FORWARD)
         await until(lambda: len(a.got(MessageHeard)) == 2)
     assert (a.dropped("seal"), a.dropped("key")) == (0, 0)

@@ -11,6 +11,7 @@ import pytest
 
 from agent.config.errors import ConfigError
 from agent.config.load import load, parse
+from agent.config.values import MANY
 from recovery_kits.registry import kits
 from tests.config.fakes import GOOD, KITS, SOURCE
 
@@ -56,6 +57,25 @@ def test_so_are_more_hierarchies() -> None:
         parse("".join(f"[hierarchy.h{number}]\n" for number in range(101)), SOURCE, KITS)
 
 
+@pytest.mark.parametrize(
+    ("table", "count", "what"),
+    [("[pool.p{}]\n", 101, "101 pools"), ("[pool.shop.resource.r{}]\n", 1_001, "1,001 resources of pools")],
+)
+def test_pools_have_the_same_limits(table: str, count: int, what: str) -> None:
+    with pytest.raises(ConfigError, match=f"pool: there are {what}, and an agent supports at most"):
+        parse("".join(map(table.format, range(count))), SOURCE, KITS)
+
+
+def test_hundreds_of_wrong_names_are_all_told_and_not_each_compared_with_all_others() -> None:
+    table = '[hierarchy.h0.resource.web{0}]\nkit = "generic"\ndepends_on = ["webb{0}"]\n'
+    table += 'id = "web{0}"\nrestore = "/start{0}"\nremove = "/stop{0}"\n'
+    with pytest.raises(ConfigError) as refused:
+        parse(_cluster_of(2, 1) + "".join(map(table.format, range(200))), SOURCE, kits())
+    told = [each.message for each in refused.value.problems]
+    assert len(told) == 200
+    assert sum("did you mean" in each for each in told) == MANY
+
+
 @pytest.mark.parametrize(("workers", "refused"), [("", True), ('workers = ["n32"]', False)])
 def test_at_most_32_nodes_vote(workers: str, refused: bool) -> None:
     nodes = "".join(f'n{number} = "10.0.0.{number + 1}"\n' for number in range(33))
@@ -84,6 +104,11 @@ def test_a_larger_cluster_that_an_earlier_version_ran_is_read_and_can_be_changed
     assert any("supports at most" in note for note in changed.notes)
     with pytest.raises(ConfigError, match="supports at most"):
         parse(_cluster_of(33, 101), SOURCE, kits(), before.borne)
+
+
+def test_a_loopback_address_that_is_in_force_stops_no_agent() -> None:
+    text = _cluster_of(3, 1).replace("10.0.0.3", "127.0.0.1")
+    assert any("is a loopback address" in note for note in parse(text, SOURCE, kits(), None).notes)
 
 
 def test_a_file_that_is_too_large(tmp_path: Path) -> None:

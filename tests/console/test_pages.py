@@ -10,6 +10,7 @@ from msgspec import structs
 
 from agent.api.reports import EventView, StatusReport
 from agent.core.messages import AskKit
+from agent.core.phrases import say
 from tests.api.example_reports import event, hierarchy, status
 from tests.api.mirrored import IN_SYNC, mirrored, source, target, told
 from tests.api.pooled import FIRST, balanced, run_pool, seen
@@ -32,6 +33,21 @@ def numbered(report: StatusReport, term: int) -> StatusReport:
     return structs.replace(
         report, hierarchies=[structs.replace(each, term=term) for each in report.hierarchies]
     )
+
+
+def test_an_event_is_shown_in_the_readers_language_or_as_it_was_stored(node: Node, browser: Any) -> None:
+    both = say("clauses", clauses=[say("dropped", node="b"), say("released", to=say("any-node"))])
+    node.agent.events_kept = [
+        structs.replace(event(1, "alarm", "in English"), phrase=both),
+        structs.replace(event(2, "alarm", "of a later version"), phrase=say("not-known-here")),
+        structs.replace(event(3, "alarm", "with other facts"), phrase=say("dropped")),
+    ]
+    window = Page(browser, node, locale="ja-JP")
+    window.wait_for("b なしで書き込みを続けます。ほかのいずれかのノード に譲りました")
+    window.wait_for("of a later version")
+    window.wait_for("with other facts")
+    window.page.close()
+    assert window.complaints == []
 
 
 def story() -> list[EventView]:

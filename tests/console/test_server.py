@@ -7,7 +7,6 @@ import http.client
 import json
 import time
 from pathlib import Path
-from threading import Thread
 from typing import Any
 
 import pytest
@@ -222,15 +221,15 @@ def test_the_agent_is_asked_for_nothing_until_somebody_looks(node: Node) -> None
 def test_those_who_only_look_keep_no_command_waiting(node: Node) -> None:
     node.agent.details = {"db-01": None, "db-02": None}  # who asks for mirrors waits for seconds
     node.agent.then = [mirrored("db-01", "db-02")]
-    crowd = [Thread(target=ask, args=(node, "GET", "/v1/mirrors", session("guest"))) for _ in range(20)]
+    crowd = [http.client.HTTPConnection(places.HOST, node.port, timeout=20) for _ in range(20)]
     for each in crowd:
-        each.start()
+        each.request("GET", "/v1/mirrors", headers={"Authorization": f"Bearer {session('guest')}"})
     began = time.monotonic()
     assert ask(node, "POST", MOVE, session("operator"), b"{}").status == 200
     assert time.monotonic() - began < upstream.ANSWER_WITHIN_S / 3
     node.end()
     for each in crowd:
-        each.join()
+        each.close()
 
 
 def test_without_its_agent_it_says_so(node: Node) -> None:

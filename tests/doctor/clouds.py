@@ -72,7 +72,6 @@ def interface(number: int, address: str) -> PathInterface:
         id=f"eni-{number}",
         addresses=frozenset({address}),
         vpc="vpc-1",
-        subnet=f"subnet-{number}",
         groups=(f"sg-{number}",),
         checks_source=False,
         instance=f"i-{number}",

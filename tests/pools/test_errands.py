@@ -26,7 +26,7 @@ class Machine:
         self.lasts = False  # longer than the agent
         monkeypatch.setattr(errands, "boot_id", lambda: self.boot)
 
-    async def _run_program(self, *argv: str) -> str:
+    async def _run_program(self, *argv: str, **_: object) -> str:
         self.programs.append(" ".join(argv))
         if self.lasts:
             self._began.set()
@@ -37,7 +37,9 @@ class Machine:
 
     def agent(self, *asked: Errand) -> dict[str, Ran]:
         """Start one, and stop it when all is done, or amid a program that lasts."""
-        made = Errands(cast(Agent, SimpleNamespace(state_dir=self.home, run_program=self._run_program)))
+        made = Errands(
+            cast(Agent, SimpleNamespace(me="w1", state_dir=self.home, run_program=self._run_program))
+        )
 
         async def life() -> None:
             self._began = asyncio.Event()

@@ -14,6 +14,7 @@ from agent.config.health import HealthSetup
 from agent.config.hours import parse_hours
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
+from agent.core.phrases import Phrase
 from agent.pools.health import (
     Figures,
     HealthRecord,
@@ -28,6 +29,7 @@ from agent.pools.health import (
 from agent.runtime import health
 from agent.runtime.agent import Agent
 from agent.runtime.health import HealthWatch, PolicySubject
+from agent.words import texts
 
 SHOP, AT_MS, HOUR_MS = HierarchyId("shop"), 10**12, 3_600_000
 LEAK = Policy(name="leak", of=(SHOP,), memory_above=85, lasting_ms=300_000)
@@ -122,8 +124,9 @@ class Watched:
         self.watch = HealthWatch(cast(Agent, agent), self._begin, lambda *_: self.spares)
         monkeypatch.setattr(health, "_now_ms", lambda: self.now_ms)
 
-    def _tell(self, kind: Kind, severity: Severity, text: str) -> None:
+    def _tell(self, kind: Kind, severity: Severity, says: Phrase) -> None:
         assert kind is Kind.UNWELL
+        text = texts().tell(says)
         if severity is Severity.ALARM:
             self.alarms.append(text)
         self.told.append(text)

@@ -23,12 +23,14 @@ from agent.core.enums import PeerStanding, Phase
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService
 from agent.core.model import Hierarchy
+from agent.core.phrases import Words
 from agent.pools.model import Mode, PoolSpec
 from agent.runtime import health
 from agent.runtime.colleagues import Silent
 from agent.runtime.pools import agreeing, balancers, coordinator, heard, lasting, views, worker
 from agent.runtime.pools.coordinator import Coordinator
 from agent.runtime.pools.worker import WorkerDuty
+from agent.words import texts
 
 SHOP, DEAD_S, BOOTED_S = HierarchyId("shop"), 2.0, 1_000.0
 VOTERS, WORKERS = [tuple(map(NodeId, each)) for each in (("a", "b", "c"), ("w1", "w2", "w3", "w4"))]
@@ -139,6 +141,9 @@ class Farm:
         living = [each for node, each in self.instances.items() if node not in self.silent]
         return sum(each.phase is Phase.RUNNING and each.life.trouble is None for each in living)
 
+    def _tell(self, kind: Kind, severity: Severity, says: Words) -> None:
+        self.notices.append((kind, severity, says if isinstance(says, str) else texts().tell(says)))
+
     def told(self, words: str) -> list[str]:
         """The notices that have these words."""
         return [text for _, _, text in self.notices if words in text]
@@ -248,7 +253,7 @@ class Farm:
         )
         in_force = {**self._config, "guests": guests, **self.files.get(me, {})}
         config = self.configs[me] = SimpleNamespace(**in_force)
-        told = {"tell": lambda *notice: self.notices.append(notice), "consumption": unknown}
+        told = {"tell": self._tell, "consumption": unknown}
         return SimpleNamespace(
             me=me, node=node, config=config, colleagues=colleagues, state_dir=self._home / me, **told
         )

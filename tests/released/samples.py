@@ -36,7 +36,9 @@ def samples(hint: Any, name: str = "it") -> Iterator[Any]:  # noqa: C901 (one li
     elif is_dataclass(hint) or (isinstance(hint, type) and issubclass(hint, msgspec.Struct)):
         yield filled(hint)
     else:
-        yield {str: name, int: 7, float: 0.5, bool: True, bytes: b"bytes", Path: Path("/path")}[hint]
+        yield {Any: name, str: name, int: 7, float: 0.5, bool: True, bytes: b"bytes", Path: Path("/path")}[
+            hint
+        ]
 
 
 def filled(kind: Any) -> Any:

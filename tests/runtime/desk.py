@@ -9,7 +9,9 @@ from typing import Any
 from agent.core.effects import Answer, Kind, Severity
 from agent.core.ids import NodeId
 from agent.core.messages import Command
+from agent.core.phrases import Words
 from agent.runtime.colleagues import Silent, Teller
+from agent.words import texts
 from tests.simulated.world import World
 
 
@@ -41,5 +43,5 @@ class Desk:
     async def command(self, command: Command) -> Answer:
         return self._world.answers[self._world.command(self.me, command)]
 
-    def tell(self, kind: Kind, severity: Severity, text: str) -> None:
-        self.told.append((kind, severity, text))
+    def tell(self, kind: Kind, severity: Severity, says: Words) -> None:
+        self.told.append((kind, severity, says if isinstance(says, str) else texts().tell(says)))

@@ -20,6 +20,7 @@ from agent.api.errors import Unreachable
 from agent.api.reports import EventView, HierarchyView, StatusReport
 from agent.comm.keys import generate
 from tests import harmless
+from tests.forked import Forked
 from tests.ports import free_port
 from tests.runtime.waiting import wait_until
 
@@ -108,22 +109,25 @@ class AgentProcess:
         node: str,
         log: Path,
         *options: str,
-        program: Sequence[str] = KAGE,
+        program: Sequence[str] | None = None,
         **environment: str,
     ) -> None:
+        """`program` is executed in the place of `kage`; without one the agent is forked."""
         self.state, self.runtime, self.log = home / node / "state", home / node / "run", log
         self.api = AgentClient(self.runtime / "agent.sock")
         harmless.require(home / "cluster.toml")
+        arguments = (
+            *("--config", f"{home}/cluster.toml", "agent", "--node", node),
+            *("--state-dir", f"{self.state}", "--runtime-dir", f"{self.runtime}", *options),
+        )
+        env = {**os.environ, "PYTHONPATH": str(ROOT), **environment}
+        self.process: subprocess.Popen[bytes] | Forked
+        if program is None:
+            self.process = Forked(arguments, env, log)
+            return
         with log.open("wb") as output:
             self.process = subprocess.Popen(
-                [
-                    *(*program, "--config", f"{home}/cluster.toml", "agent", "--node", node),
-                    *("--state-dir", f"{self.state}", "--runtime-dir", f"{self.runtime}", *options),
-                ],
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                env={**os.environ, "PYTHONPATH": str(ROOT), **environment},
+                [*program, *arguments], stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=env
             )
 
     def status(self) -> StatusReport | None:
@@ -163,6 +167,7 @@ class Loopback:
 
     def __init__(self, home: Path, *, check: str = "200ms", grace: str = "30s") -> None:
         self.home = home
+        self.program: Sequence[str] | None = None  # KAGE, where its agents are to be executed
         self.settings = {"here": home, "port": free_port(), "check": check, "grace": grace}
         generate(home / "key")
         (home / "script").write_text(SCRIPT.format(here=home))
@@ -179,11 +184,11 @@ class Loopback:
         (self.home / "cluster.toml").write_text(text)
 
     def start(
-        self, node: str, *options: str, program: Sequence[str] = KAGE, **environment: str
+        self, node: str, *options: str, program: Sequence[str] | None = None, **environment: str
     ) -> AgentProcess:
         """Start a node's agent; `program` instead of `kage`, e.g. one that is broken."""
         log = self.home / f"{node}-{len(self.started)}.log"
-        agent = AgentProcess(self.home, node, log, *options, program=program, **environment)
+        agent = AgentProcess(self.home, node, log, *options, program=program or self.program, **environment)
         self.started.append(agent)
         return agent
 

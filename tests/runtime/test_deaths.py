@@ -14,6 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from agent.core.ids import Tag
+from agent.fencing.reach import FIRST
 from agent.runtime.apart import Apart
 from agent.runtime.deaths import Deaths
 from tests.control_groups import apps
@@ -21,6 +22,11 @@ from tests.runtime.inside import make_agent, read_config, running, told, write_c
 from tests.runtime.waiting import on_loop, until
 
 __all__ = ["apps"]
+
+pytestmark = pytest.mark.skipif(
+    os.geteuid() != 0 or Path("/proc/self/ns/pid").stat().st_ino != FIRST,
+    reason="the kernel tells of deaths in no container, and an older one only root",
+)
 
 WEB, DB = Tag("web"), Tag("db")
 SCRIPT = """#!/bin/sh

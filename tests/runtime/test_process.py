@@ -64,7 +64,7 @@ def test_the_environment_is_minimal(run: Runner, monkeypatch: pytest.MonkeyPatch
 
 
 def test_stdin_is_empty_and_the_group_is_its_own(run: Runner) -> None:
-    printed = asyncio.run(run("sh", "-c", "cat; echo $$; ps -o pgid=,sid= -p $$"))
+    printed = asyncio.run(run("sh", "-c", "cat; echo $$; cut -d ' ' -f 5,6 /proc/$$/stat"))
     pid, group, session = printed.split()
     assert pid == group == session
 

@@ -11,9 +11,11 @@ import pytest
 
 from agent.config.load import parse, read_text
 from agent.config.model import Config
+from agent.core.events import Stopping
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.runtime import judging
 from agent.runtime import reload as module
+from agent.runtime.clock import boottime_ms
 from agent.runtime.kept import KEYS, keep, read_kept
 from agent.runtime.reload import Reloader
 from agent.runtime.starting import Beginning
@@ -120,6 +122,20 @@ async def test_what_is_in_service_keeps_its_name_until_it_is_out(tmp_path: Path)
         result = await reloader.reload()
         assert "cluster.name changed" in result.text
         assert "heartbeat" in result.text
+
+
+@on_loop
+async def test_an_agent_that_is_stopping_leaves_a_new_file_to_the_next_one(tmp_path: Path) -> None:
+    agent = make_agent(tmp_path)
+    before, reloader = agent.config, Reloader(agent)
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        assert (await agent.command(TakeOutOfService(hierarchy=NAME))).accepted
+        await until(lambda: told(agent, "out-of-service"))
+        rewrite(tmp_path, ('id = "x"', 'id = "z"'))
+        agent.feed(Stopping(boottime_ms()))
+        assert "this agent is stopping" in (await reloader.reload()).text
+        assert agent.config is before
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from tests.runtime.loopback import AgentProcess, loopback
+from tests.runtime.loopback import KAGE, AgentProcess, loopback
 from tests.runtime.waiting import wait_until
 
 SHORT_FOR_S = 5.0  # more than twice `dead_after`
@@ -30,6 +30,7 @@ def without_descriptors(agent: AgentProcess) -> Iterator[None]:
 
 def test_without_descriptors_an_agent_and_what_it_runs_go_on_though_somebody_asks_it(tmp_path: Path) -> None:
     with loopback(tmp_path) as cluster:
+        cluster.program = KAGE  # a forked one has modules that this one could still have to open
         a, b = cluster.start_both()
         began = time.monotonic()
         with without_descriptors(a), socket.socket(socket.AF_UNIX) as client:
@@ -40,5 +41,6 @@ def test_without_descriptors_an_agent_and_what_it_runs_go_on_though_somebody_ask
         wait_until(partial(a.sees, "a", "ISP", "ISP"))
         assert cluster.calls("quick-check") == ["a restore db", "a restore web"]
         assert not b.events("peer-lost")
-        assert a.log.read_text().count("accept()") <= short_for_s + 1  # the loop has better things to do
+        tries = a.log.read_text().count("accept() out of system resource")
+        assert 0 < tries <= short_for_s + 1  # the loop has better things to do
         assert {each.tag for each in a.events("resource-unknown")} == {"db", "web"}

@@ -17,6 +17,7 @@ import pytest
 from agent.comm.codec import CHALLENGE_BYTES, NO_REPORT, HeartbeatFrame, encode_heartbeat
 from agent.comm.keys import KEY_BYTES, KeyFileError, Keyring
 from agent.comm.wire import Sealer, node_hash, path_hash
+from agent.config import comm_paths
 from agent.config.errors import ConfigError
 from agent.config.model import Config
 from agent.core.effects import Durable
@@ -33,6 +34,12 @@ from tests.runtime.test_reload import WEB, rewrite
 from tests.runtime.waiting import on_loop, until
 
 VERSION = "0.1.0"
+
+
+@pytest.fixture(autouse=True)
+def loopback_stands_for_the_network(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These files have this node on loopback and the other one elsewhere, which a user's may not."""
+    monkeypatch.setattr(comm_paths, "loopbacks", lambda _drafts: ())
 
 
 def remember(state: Path, *registers: Register) -> None:

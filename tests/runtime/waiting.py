@@ -26,11 +26,12 @@ def on_loop(test: Callable[P, Coroutine[None, None, None]]) -> Callable[P, None]
 
 
 def wait_until(condition: Callable[[], object], within_s: float = LIMIT_S) -> None:
-    """Wait for it, or fail."""
-    end = time.monotonic() + within_s
+    """Wait for it, or fail. After a second it looks less often, since a look may be an agent's work."""
+    begun = time.monotonic()
     while not condition():
-        assert time.monotonic() < end, "it didn't come true in time"
-        time.sleep(0.01)
+        waited_s = time.monotonic() - begun
+        assert waited_s < within_s, "it didn't come true in time"
+        time.sleep(0.01 if waited_s < 1 else 0.05)
 
 
 async def until(condition: Callable[[], object], within_s: float = LIMIT_S) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 
 
@@ -22,6 +24,7 @@ class EventView(msgspec.Struct, frozen=True, kw_only=True):
     took_ms: int | None = None
     outcome: str | None = None  # of an action, e.g. "timed-out"
     reason: str | None = None  # of a decision about who runs a hierarchy, e.g. "owner-lost"
+    phrase: dict[str, Any] | None = None  # the facts that `text` was made from; see agent/core/phrases.py
 
 
 class TimelineStep(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,6 +47,7 @@ class TimelineReport(msgspec.Struct, frozen=True, kw_only=True):
     total_ms: int
     complete: bool  # reached in service
     steps: list[TimelineStep]
+    reason: str | None = None  # `why` for programs, e.g. "owner-lost"
 
 
 class SourceView(msgspec.Struct, frozen=True, kw_only=True):

@@ -6,9 +6,11 @@ A verb is a function in the file of what it is about: see SUBJECTS.
 from __future__ import annotations
 
 import argparse
+import gettext
 import os
 import sys
 from argparse import ArgumentParser
+from functools import cache
 from pathlib import Path
 from typing import NoReturn
 
@@ -21,6 +23,8 @@ __all__ = ["CONFIG", "KEY_FILE", "SOCKET", "STATE_DIR", "Default", "build_parser
 
 SUBJECTS = (watching, foreseeing, moving, mirrors, preparing, maintaining)  # in the order of the help
 
+# For each verb argparse looks on the disk for translations of the same three texts: half of a parser's time.
+vars(argparse)["_"] = cache(gettext.gettext)
 
 _ALSO_CALLED = {"restart": "roll"}  # what somebody types -> the verb that does it
 

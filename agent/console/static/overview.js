@@ -7,7 +7,7 @@ import { Plan, Stop } from "./plan.js";
 import { OF_SEVERITY, OF_STATE, OF_TONE, shape } from "./shapes.js";
 import { gaps, whereItRan } from "./story.js";
 import { Tasks, open } from "./tasks.js";
-import { clock, day, happened, say, span, t } from "./words.js";
+import { clock, day, eventText, happened, say, span, t } from "./words.js";
 
 const DAY_S = 86400;
 const STARTING = new Set(["restore", "recover"]);
@@ -131,7 +131,7 @@ export function Events({ model, events, limit }) {
   return html`<section aria-labelledby="events-h"><div class="bar-head"><h2 id="events-h">${t("events")}</h2><button type="button" class="toggle" aria-pressed=${model.onlyTrouble} onClick=${() => model.set({ onlyTrouble: !model.onlyTrouble })}>${t("trouble")}</button></div>
     ${shown.length ? html`<ol class="events">${shown.map((each) => html`<li key=${`${each.node} ${each.id}`} class=${now - each.time < 2 ? "new" : ""}><time datetime=${new Date(each.time * 1000).toISOString()}>${now - each.time < DAY_S ? clock(each.time) : day(each.time)}</time>
       <span>${OF_SEVERITY[each.severity] && html`${shape(OF_SEVERITY[each.severity])}<span class="vh">${t(each.severity)}</span>`}</span>
-      <span><b>${happened(each.kind)}</b> <span class="text" lang="en">${each.node}: ${subject(each) && `${subject(each)}: `}${each.text}</span></span></li>`)}</ol>` : html`<p class="soft">${t("no-events")}</p>`}</section>`;
+      <span><b>${happened(each.kind)}</b> <span class="text" lang=${eventText(each).lang}>${each.node}: ${subject(each) && `${subject(each)}: `}${eventText(each).text}</span></span></li>`)}</ol>` : html`<p class="soft">${t("no-events")}</p>`}</section>`;
 }
 
 export function Overview({ model }) {

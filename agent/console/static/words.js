@@ -28,6 +28,20 @@ const fill = (text, values = {}) => text.replace(/{(\w+)}/g, (_, name) => (TIMES
 export const t = (id, values) => fill(words.texts.page[id], values);
 /** A saying of a report: `part` is "headline", "why" or "advice"; what only a newer agent knows is shown as its id. */
 export const say = (part, saying) => fill(words.texts[part][saying.id] ?? saying.id, saying.values);
+const told = (fact, name) => {
+  if (Array.isArray(fact)) return fact.map((each) => told(each)).join(t(name === "clauses" ? "semicolon" : "comma"));
+  if (fact?.id === undefined) return fact.toString();
+  return words.texts.phrase[fact.id].replace(/{(\w+)}/g, (_, each) => told(fact[each], each));
+};
+/** What an event says, and in which language: in English where it has no phrase, or one of another version. */
+export function eventText(event) {
+  try {
+    if (event.phrase && words.language !== "en") return { lang: words.language, text: told(event.phrase) };
+  } catch (error) {
+    if (!(error instanceof TypeError)) throw error; // a text or a fact is missing
+  }
+  return { lang: "en", text: event.text };
+}
 export const happened = (kind) => words.texts.notice[kind]?.happened ?? kind;
 
 const locale = () => (words.language === "ja" ? "ja-JP" : "en-GB");

@@ -61,7 +61,7 @@ class Errands:
             self.ran[errand.pool] = Ran(roll=errand.roll, trouble=f"{path}: {error}"[:MOST])
             return
         if is_new:
-            begun = msgspec.structs.replace(begun, trouble=await self._trouble(errand.program))
+            begun = msgspec.structs.replace(begun, trouble=await self._trouble(errand))
             with suppress(OSError):  # an agent that starts later says that nobody saw its end
                 await self._write(path, begun)
         self.ran[errand.pool] = begun.ran()
@@ -69,11 +69,12 @@ class Errands:
     async def _write(self, path: Path, begun: Begun) -> None:
         await self._disk.do(lambda: replace_file(path, msgspec.json.encode(begun)))
 
-    async def _trouble(self, program: str) -> str:
-        """Run it; what went wrong."""
+    async def _trouble(self, errand: Errand) -> str:
+        """Run its program; what went wrong."""
+        env = {"KAGE_NODE": self._agent.me, "KAGE_POOL": errand.pool}
         try:
             async with asyncio.timeout(WITHIN_S):
-                await self._agent.run_program(*shlex.split(program))
+                await self._agent.run_program(*shlex.split(errand.program), env=env)
         except (CommandFailed, OSError) as failed:
             return str(failed) or f"it didn't end within {WITHIN_S / 60:g} min"
         return ""
