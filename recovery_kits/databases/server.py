@@ -132,14 +132,14 @@ class DatabaseServer:
         return False
 
 
-def work_done(found: Collection[Process]) -> int:
-    """A number that grows while these processes do something: their CPU time, and the bytes they moved."""
+def work_done(found: Collection[Process], unit_ms: int) -> int:
+    """A number that grows while these work: their CPU time in this unit, and the bytes they moved."""
     done = 0
     for each in found:
         with suppress(OSError):
-            stat = (_PROC / str(each.pid) / "stat").read_text().rpartition(")")[2].split()
+            clock = ~each.pid << 3 | 2  # clock_getcpuclockid(3); proc(5) has hundredths of a second only
             moved = (_PROC / str(each.pid) / "io").read_text().split()
-            done += int(stat[11]) + int(stat[12]) + int(moved[1]) + int(moved[3])
+            done += time.clock_gettime_ns(clock) // (unit_ms * 1_000_000) + int(moved[1]) + int(moved[3])
     return done
 
 

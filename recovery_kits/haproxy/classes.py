@@ -22,7 +22,7 @@ _COUNTS = re.compile(r"key=(\S+) .*gpc0=(\d+) gpc1=(\d+) gpc2=(\d+)")
 
 
 @dataclass(frozen=True)
-class Counts:
+class RequestCounts:
     """Of one class, since HAProxy's workers began."""
 
     requests: int = 0
@@ -45,19 +45,19 @@ class SeenClass:
     is_late: bool = False  # it misses its goal
 
 
-def read(told: str) -> Mapping[str, Counts]:
+def read(told: str) -> Mapping[str, RequestCounts]:
     """From the answer to `show table`."""
-    return {found[1]: Counts(*map(int, found.groups()[1:])) for found in _COUNTS.finditer(told)}
+    return {found[1]: RequestCounts(*map(int, found.groups()[1:])) for found in _COUNTS.finditer(told)}
 
 
 class Fared:
     """Remembers what was counted a while ago."""
 
     def __init__(self) -> None:
-        self._before = deque[tuple[float, Mapping[str, Counts]]]()
+        self._before = deque[tuple[float, Mapping[str, RequestCounts]]]()
         self._late = frozenset[str]()
 
-    def see(self, pool: Pool, counts: Mapping[str, Counts], at_s: float) -> Sequence[SeenClass]:
+    def see(self, pool: Pool, counts: Mapping[str, RequestCounts], at_s: float) -> Sequence[SeenClass]:
         """Each class, in the order of the file; `at_s` never goes back."""
         if self._before and _began_anew(self._before[-1][1], counts):
             self._before.clear()
@@ -68,7 +68,7 @@ class Fared:
         _, before = self._before[0]
         settings = {each.name: each.settings for each in pool.classes}
         seen = [
-            _class(name, about, counts.get(name, Counts()), before.get(name, Counts()))
+            _class(name, about, counts.get(name, RequestCounts()), before.get(name, RequestCounts()))
             for name, about in {**settings, UNCLASSED: None}.items()
         ]
         return [replace(each, is_late=_misses(each)) for each in seen] if self._knows(at_s) else seen
@@ -91,8 +91,8 @@ class Fared:
             yield "class-in-time", f"requests of the class {name} for {pool} are answered in time again"
 
 
-def _began_anew(before: Mapping[str, Counts], now: Mapping[str, Counts]) -> bool:
-    return any(now.get(name, Counts()).requests < each.requests for name, each in before.items())
+def _began_anew(before: Mapping[str, RequestCounts], now: Mapping[str, RequestCounts]) -> bool:
+    return any(now.get(name, RequestCounts()).requests < each.requests for name, each in before.items())
 
 
 def _misses(seen: SeenClass) -> bool:
@@ -100,7 +100,7 @@ def _misses(seen: SeenClass) -> bool:
     return seen.goal_ms is not None and share is not None and share < seen.goal_percentile
 
 
-def _class(name: str, settings: ClassTable | None, now: Counts, before: Counts) -> SeenClass:
+def _class(name: str, settings: ClassTable | None, now: RequestCounts, before: RequestCounts) -> SeenClass:
     came = now.requests - before.requests
     return SeenClass(
         name="" if name == UNCLASSED else name,

@@ -173,8 +173,7 @@ def _how(at: HostPort, certificates: Path | None) -> Iterator[str]:
 def _pool(pool: Pool, parameters: HaproxyParameters, place: ProxyPlace) -> Iterator[str]:
     """Its sections."""
     given = pool.settings
-    shares_host = given.affinity == "active" and not given.affinity_cookie and pool is not parameters.pool
-    cookie = f"{given.cookie}_{pool.name}" if shares_host else given.cookie  # else each replaces the other's
+    cookie = parameters.pool.cookie_of(pool)
     yield from requests.table(pool)
     yield f"backend {pool.name}"
     yield from _indented(requests.admit(pool))

@@ -92,7 +92,7 @@ class _Watched:
             self.begun, self.at_s, self.waits = now, at_s, False
 
 
-class Limits:
+class PoolLimits:
     """Those of one pool."""
 
     def __init__(self, pool: Pool) -> None:

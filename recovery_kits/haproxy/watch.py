@@ -14,7 +14,7 @@ from recovery_kits.haproxy.classes import Fared, SeenClass
 from recovery_kits.haproxy.classes import read as read_counts
 from recovery_kits.haproxy.finding import Finder
 from recovery_kits.haproxy.leaving import to_drain
-from recovery_kits.haproxy.limits import Limits
+from recovery_kits.haproxy.limits import PoolLimits
 from recovery_kits.haproxy.members import (
     MemberState,
     SeenMember,
@@ -62,7 +62,7 @@ class PoolWatch:
         self._fared = Fared()
         self._classes: Sequence[SeenClass] = ()
         self._weights = Weights(pool) if pool.settings.weights == "dynamic" else None
-        self._limits = Limits(pool) if pool.settings.requests_at_once == "auto" else None
+        self._limits = PoolLimits(pool) if pool.settings.requests_at_once == "auto" else None
 
     async def look(self, *, tell: bool) -> None:
         """See what the members are like. `tell`: clients come here, so people hear what has changed."""

@@ -23,7 +23,7 @@ from recovery_kits.mariadb.validation import findings
 from recovery_kits.processes import Process
 
 LOOK_S = 1.0  # between two looks at what a recovery has done …
-LEAST_DONE = 5  # … by which it counts as going on: hundredths of a second, or bytes. An idle server does less
+LEAST_DONE = 4  # … by which it counts as going on: milliseconds, or bytes. An idle server does less
 ANSWER_S = 2  # for the first word to a connection
 _BY_SERVER = re.compile(r"ERROR [134]\d{3}\b")  # the 2000s and 5000s are the client's own: nobody answered
 
@@ -84,7 +84,7 @@ class MariadbKit(DatabaseKit[MariadbInstallation]):
         if time.monotonic() - self._looked_s < LOOK_S:
             return ""
         self._looked_s = time.monotonic()
-        before, self._done = self._done, work_done(self.server.seen)
+        before, self._done = self._done, work_done(self.server.seen, unit_ms=1)
         if self._done - before < LEAST_DONE:
             return ""
         return (await self.server.last_words()).rpartition("; ")[2]

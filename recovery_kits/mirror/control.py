@@ -193,7 +193,7 @@ class Controls:
             raise self._refusal("verify", f"{copying[0]} is being copied to: ask again when that is done")
         lacking = [keeper.node for keeper in source.keepers.values() if not keeper.whole]
         if len(lacking) == len(source.keepers):
-            raise self._refusal("verify", f"there is no complete copy to compare with: {', '.join(lacking)}")
+            raise self._refusal("verify", f"the copy of {lacking[0]} isn't complete: nothing can be compared")
 
         compared = [node for node in source.keepers if node not in lacking]
         before = await self._array.state()
@@ -264,7 +264,8 @@ class Controls:
     def _keeper(self, verb: str, arguments: Arguments) -> tuple[Source, Keeper]:
         source, node = self._require_source(verb), arguments.get("node", "")
         if node not in source.keepers:
-            raise self._refusal(verb, f"name one of {', '.join(source.keepers)}, not {node or 'nothing'}")
+            what = f"{node} is the source: " if node == self._tools.node else ""
+            raise self._refusal(verb, f"{what}name the node that is copied to, {' or '.join(source.keepers)}")
         return source, source.keepers[node]
 
     def _require_source(self, verb: str) -> Source:

@@ -5,13 +5,14 @@ Keeps: a disk that somebody uses is never touched, and one that isn't blank only
 
 from __future__ import annotations
 
-from recovery_kits.contract import Run
+from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.place import Place
 from recovery_kits.mirror.users import users
 
 _MKFS = {"xfs": ("mkfs.xfs", "-q", "-f"), "ext4": ("mkfs.ext4", "-q", "-F")}
+_PACKAGES = {"xfs": "xfsprogs", "ext4": "e2fsprogs"}
 FILESYSTEMS = tuple(_MKFS)
 
 
@@ -32,7 +33,7 @@ def require_blank(place: Place, disk: FoundDisk, *, overwrite: bool) -> None:
     if disk.holds is not DiskContent.BLANK and not overwrite:
         use = f"kage mirror force {place.tag} {place.node}"
         what = disk.why or f"{place.disk} holds a copy of this mirror, which may be used by {use}"
-        raise Occupied(f"{what}; if it is of no use, say overwrite")
+        raise Occupied(f"{what}; if it is of no use, add --overwrite")
 
 
 async def erase(disk: str, run: Run) -> None:
@@ -42,12 +43,27 @@ async def erase(disk: str, run: Run) -> None:
 
 
 async def create(array: Array, place: Place, *, chunk_kib: int, filesystem: str | None, run: Run) -> str:
-    """Make the array on a blank disk, with a filesystem if asked; it doesn't run afterwards."""
+    """Make the array on a blank disk, with a filesystem if asked; it doesn't run afterwards.
+
+    If mkfs fails the disk is blank again: an array without its filesystem would pass for a complete copy.
+    """
     await array.create(raid_disks=1 + len(place.peers), chunk_bytes=chunk_kib * 1024)
     try:
         if filesystem is not None:
-            await run(*_MKFS[filesystem], array.device)
+            await _mkfs(filesystem, array.device, run)
+    except (CommandFailed, OSError):
+        await array.stop()
+        await erase(place.disk, run)
+        raise
     finally:
         await array.stop()
     inside = f" with {filesystem}" if filesystem else ""
     return f"{place.disk} is the first copy of {place.device}{inside}"
+
+
+async def _mkfs(filesystem: str, device: str, run: Run) -> None:
+    try:
+        await run(*_MKFS[filesystem], device)
+    except FileNotFoundError as error:
+        missing = f"{_MKFS[filesystem][0]} isn't installed: install {_PACKAGES[filesystem]}, and repeat this"
+        raise FileNotFoundError(missing) from error

@@ -96,7 +96,7 @@ class PostgresqlKit(DatabaseKit[PostgresqlInstallation]):
     async def _progress(self) -> str:
         """Such as `startup recovering 00000001000000000000000A`: its process tells that itself."""
         found = [each for each in self.server.seen if _recovers(each)]
-        before, self._done = self._done, work_done(found)
+        before, self._done = self._done, work_done(found, unit_ms=10)
         if self._done <= before:
             return ""
         return found[0].argv[0].removeprefix(TITLE).strip()

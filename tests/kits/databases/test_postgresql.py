@@ -68,10 +68,14 @@ def test_a_recovery_loses_nothing_also_when_it_is_removed_and_tells_how_it_goes_
             with held_at(second) as is_reached:
                 restoring = asyncio.create_task(postgresql.kit().restore())
                 await until(is_reached)
+                pid = postgresql.recovering()
+                assert pid
+                os.kill(pid, signal.SIGSTOP)  # waiting for a lease takes processor time: the kernel polls
                 told = len(postgresql.progress)
                 await asyncio.sleep(3)  # a look that was under way, and the next, may find what came before
                 assert len(postgresql.progress) <= told + 2, "what stands still is no progress"
                 told = len(postgresql.progress)
+                os.kill(pid, signal.SIGCONT)
             await until(lambda: any("recovering 0000" in each for each in postgresql.progress[told:]))
         await restoring
 

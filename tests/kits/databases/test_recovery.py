@@ -5,22 +5,36 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from itertools import pairwise
 
 from agent.core.effects import StartAction
 from agent.core.enums import Action, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, HierarchyId, Instant, Tag
 from agent.runtime.actions import Actions
+from recovery_kits.databases.server import work_done
+from recovery_kits.mariadb.kit import LEAST_DONE
+from recovery_kits.processes import Process
 from tests.kits.databases.servers import Database
 from tests.runtime.waiting import until
 
 DB = Tag("db")
 LIMIT_S = 3.0
 BUSY_S = 2 * LIMIT_S  # for so long a recovery has a twelfth of a processor
+WORKS_A_LITTLE = """
+import os, signal, time
+while True:
+    os.kill(os.getpid(), signal.SIGSTOP)
+    until_s = time.process_time() + 0.006
+    while time.process_time() < until_s:
+        pass
+"""
 
 
 async def restore(database: Database, meanwhile: Callable[[int], Awaitable[None]]) -> ActionFinished:
@@ -84,3 +98,16 @@ def test_a_recovery_that_hangs_is_ended_by_its_limit_and_a_slow_one_never(databa
     assert slow.outcome is Outcome.OK, slow.detail
     assert time.monotonic() - began > LIMIT_S
     assert database.query("SELECT count(*) FROM d.t") == "2400000"
+
+
+def test_the_few_milliseconds_that_a_busy_machine_has_for_a_recovery_count() -> None:
+    with subprocess.Popen([sys.executable, "-I", "-S", "-c", WORKS_A_LITTLE]) as process:
+        try:
+            done = list[int]()
+            for _ in range(5):
+                os.waitpid(process.pid, os.WUNTRACED)
+                done.append(work_done([Process(process.pid, ())], unit_ms=1))
+                os.kill(process.pid, signal.SIGCONT)
+        finally:
+            process.kill()
+    assert min(after - before for before, after in pairwise(done)) >= LEAST_DONE

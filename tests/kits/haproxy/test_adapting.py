@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from agent.config.pools import Pool, PoolTable
-from recovery_kits.haproxy.limits import FIRST, Limit, Limits, adapt
+from recovery_kits.haproxy.limits import FIRST, Limit, PoolLimits, adapt
 from recovery_kits.haproxy.members import SeenMember, SeenPool
 from recovery_kits.haproxy.pace import Counted
 from recovery_kits.haproxy.weights import Weights
@@ -106,7 +106,7 @@ def test_an_agent_that_begins_anew_goes_on_with_what_haproxy_has() -> None:
     found = zip(NAMES, (40, 10, 4), strict=True)
     members = tuple(replace(Average().seen(name, 50), at_once=at_once) for name, at_once in found)
     assert [*Weights(pool).orders(members, 0)] == []
-    assert [*Limits(pool).orders(SeenPool(members), 0)] == []
+    assert [*PoolLimits(pool).orders(SeenPool(members), 0)] == []
 
 
 @pytest.mark.parametrize("before", [0, 300, 600, 5_000])

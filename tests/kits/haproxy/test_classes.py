@@ -8,7 +8,7 @@ import pytest
 
 from agent.config.classes import ClassTable, RequestClass
 from agent.config.pools import Pool, PoolTable
-from recovery_kits.haproxy.classes import Counts, Fared
+from recovery_kits.haproxy.classes import Fared, RequestCounts
 
 ORDERS = RequestClass("orders", ClassTable(importance=1, paths=("/orders/*",), goal_ms=1_000))
 SHOP = Pool("shop", PoolTable(members=("10.0.3.21:80",)), (), (ORDERS,))
@@ -17,7 +17,7 @@ SHOP = Pool("shop", PoolTable(members=("10.0.3.21:80",)), (), (ORDERS,))
 def lately(fared: Fared, at_s: float, *counted: int) -> int | None:
     """What is told then of requests that were all answered, some in time."""
     requests, in_time = counted
-    orders, others = fared.see(SHOP, {"orders": Counts(requests, 0, in_time)}, at_s)
+    orders, others = fared.see(SHOP, {"orders": RequestCounts(requests, 0, in_time)}, at_s)
     assert (orders.name, orders.requests, others.name, others.requests) == ("orders", requests, "", 0)
     return orders.lately_percent
 
@@ -42,7 +42,7 @@ def test_a_class_that_misses_its_goal_for_five_minutes_is_told_once() -> None:
     fared, told, in_time = Fared(), list[tuple[int, str]](), 0
     for minute in range(30):
         in_time += 90 if 4 <= minute < 11 else 100
-        classes = fared.see(SHOP, {"orders": Counts(100 * (minute + 1), 0, in_time)}, minute * 60.0)
+        classes = fared.see(SHOP, {"orders": RequestCounts(100 * (minute + 1), 0, in_time)}, minute * 60.0)
         for event, text in fared.news("shop", classes, minute * 60.0):
             assert "the class orders for shop" in text, "each pool of a balancer has this class"
             told.append((minute, event))
@@ -57,4 +57,4 @@ def test_a_class_says_how_many_of_its_requests_must_be_in_time(percentile: int, 
     orders = RequestClass("orders", replace(ORDERS.settings, goal_percentile=percentile))
     pool, fared = replace(SHOP, classes=(orders,)), Fared()
     fared.see(pool, {}, 0)
-    assert fared.see(pool, {"orders": Counts(100, 0, 90)}, 300)[0].is_late is is_late
+    assert fared.see(pool, {"orders": RequestCounts(100, 0, 90)}, 300)[0].is_late is is_late

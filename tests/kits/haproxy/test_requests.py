@@ -22,7 +22,7 @@ from agent.config.pools import Pool, PoolTable
 from agent.config.rules import Rule, RuleTable
 from recovery_kits.contract import Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
-from recovery_kits.haproxy.classes import Counts
+from recovery_kits.haproxy.classes import RequestCounts
 from recovery_kits.haproxy.classes import read as read_counts
 from recovery_kits.mirror.certificates import credentials
 from tests.kits.haproxy.asking import (
@@ -198,12 +198,12 @@ def test_every_request_counts_for_its_class(members: tuple[Member, Member], tool
     late = RequestClass("late", ClassTable(importance=2, paths=("/late",), goal_ms=1))
     table = PoolTable(members=(members[0].at,), requests_at_once=1, queue_most=8, guarantee=0, check="tcp")
 
-    def counts() -> dict[str, Counts]:
+    def counts() -> dict[str, RequestCounts]:
         return dict(read_counts(order(orders_of(tools), "show table shop:classes")))
 
     with serving(tools, Pool("shop", table, (), (soon, late))) as at, ThreadPoolExecutor(9) as clients:
         assert ask(at, "/orders/1")
-        assert counts() == {"soon": Counts(1, 0, 1)}
+        assert counts() == {"soon": RequestCounts(1, 0, 1)}
         members[0].answers.clear()
         waiting = [clients.submit(ask, at, "/late") for _ in range(8)]
         wait_until(lambda: seen(tools).waiting == 7, 20, "7 wait")
@@ -211,7 +211,11 @@ def test_every_request_counts_for_its_class(members: tuple[Member, Member], tool
         assert answer(at, "/late")[0] == 503
         members[0].answers.set()
         assert {each.result() for each in waiting} == {"app-01"}
-        assert counts() == {"soon": Counts(1, 0, 1), "late": Counts(9, 1, 0), "-": Counts(1, 1, 0)}
+        assert counts() == {
+            "soon": RequestCounts(1, 0, 1),
+            "late": RequestCounts(9, 1, 0),
+            "-": RequestCounts(1, 1, 0),
+        }
 
 
 @pytest.mark.parametrize("condition", CLOSED_TO)

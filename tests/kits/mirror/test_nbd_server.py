@@ -200,8 +200,8 @@ def test_a_client_s_server_whose_listener_is_gone_is_ended(place: Place, then: s
 @contextmanager
 def bystander(*argv: str) -> Iterator[int]:
     """The pid of a process that has nothing to do with it."""
-    process = subprocess.Popen((sys.executable, "-c", "import sys; print(); sys.stdin.read()", *argv),
-                               stdin=subprocess.PIPE, stdout=subprocess.PIPE)  # fmt: skip
+    command = (sys.executable, "-c", "import sys; print(flush=True); sys.stdin.read()", *argv)
+    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     with process:
         assert process.stdout is not None
         process.stdout.readline()
@@ -226,7 +226,7 @@ def test_another_process_is_not_taken_for_the_server_whatever_its_words_say(plac
     asyncio.run(scenario())
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a block device of a file")
+@pytest.mark.skipif(not os.access("/dev/loop-control", os.W_OK), reason="it makes a block device of a file")
 def test_while_a_disk_is_served_nobody_else_gets_it_and_the_other_way_round(place: Place) -> None:
     """Who mounts a device, or makes an array or a filesystem of it, opens it as `claimed` does."""
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import msgspec
 import pytest
@@ -15,9 +16,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agent.core.enums import Health, Holds
-from recovery_kits.contract import KitError
+from recovery_kits.contract import CommandFailed, KitError
 from recovery_kits.disks import Remembered
-from recovery_kits.mirror.creation import Occupied, require_blank
+from recovery_kits.mirror.creation import Occupied, create, require_blank
 from recovery_kits.mirror.disk import DiskContent, FoundDisk, look
 from recovery_kits.mirror.job import Jobs, Tell
 from recovery_kits.mirror.legs import Member
@@ -174,6 +175,21 @@ async def test_what_needs_whole_copies_waits_for_them(world: World, verb: str, w
 
 
 @pytest.mark.parametrize(
+    ("verb", "node", "why"),
+    [
+        ("pause", "db-01", "db-01 is the source: name the node that is copied to, db-02"),
+        ("verify", "", "the copy of db-02 isn't complete: nothing can be compared"),
+    ],
+)
+@on_loop
+async def test_a_refusal_says_what_is_wrong_with_a_node(world: World, verb: str, node: str, why: str) -> None:
+    paused = SimpleNamespace(node="db-02", member=None, whole=False)
+    world.kit._controls.source = SimpleNamespace(keepers={"db-02": paused})  # type: ignore[assignment]
+    with pytest.raises(KitError, match=why):
+        await world.kit.control(verb, {"node": node})
+
+
+@pytest.mark.parametrize(
     ("degraded", "told"), [(0, "about 65536 bytes differ"), (1, "a copy didn't answer meanwhile")]
 )
 @on_loop
@@ -264,11 +280,11 @@ async def test_a_disk_that_is_slow_to_tell_what_it_holds_is_waited_for(
         await answers.wait()
         return found
 
-    async def create(*_: object, **__: object) -> str:
+    async def made(*_: object, **__: object) -> str:
         return "/dev/sdx is blank"
 
     monkeypatch.setattr("recovery_kits.mirror.control._SOON_S", 0.01)
-    monkeypatch.setattr("recovery_kits.mirror.creation.create", create)
+    monkeypatch.setattr("recovery_kits.mirror.creation.create", made)
     monkeypatch.setattr(kit._controls, "_look", look)
     kit._own.holds = Holds.BLANK
     assert "is being made the first copy" in await kit.control("create", {})
@@ -279,6 +295,32 @@ async def test_a_disk_that_is_slow_to_tell_what_it_holds_is_waited_for(
     job = kit._controls.jobs.details() or {}
     assert job["state"] == ended[0]
     assert job["text"].startswith(ended[1])
+
+
+@pytest.mark.parametrize(
+    ("mkfs", "stop", "ran"),
+    [
+        ("", "", ["create", "mkfs.xfs", "stop"]),
+        (failed("mkfs.xfs"), "", ["create", "mkfs.xfs", "stop", "wipefs", "dd"]),
+        (FileNotFoundError("mkfs.xfs"), "", ["create", "mkfs.xfs", "stop", "wipefs", "dd"]),
+        (failed("mkfs.xfs"), failed("mdadm"), ["create", "mkfs.xfs", "stop"]),  # somebody uses the array
+    ],
+)
+@on_loop
+async def test_a_failed_mkfs_leaves_nothing_that_passes_for_a_copy(
+    mkfs: str | Exception, stop: str | Exception, ran: list[str]
+) -> None:
+    run = Table()
+    run.answer()
+    run.answer("mkfs.xfs", by=mkfs)
+    run.answer("stop", by=stop)
+    array: Any = SimpleNamespace(
+        device="/dev/md/m", create=lambda **_: run("create"), stop=lambda: run("stop")
+    )
+    why = "install xfsprogs" if isinstance(mkfs, FileNotFoundError) else "exited with 1"
+    with pytest.raises((CommandFailed, FileNotFoundError), match=why) if mkfs else nullcontext():
+        await create(array, PLACE, chunk_kib=64, filesystem="xfs", run=run)
+    assert list(dict.fromkeys(argv[0] for argv in run.calls)) == ran
 
 
 @pytest.mark.parametrize("filesystem", ["btrfs", "xfs; reboot", "../../bin/sh"])

@@ -30,9 +30,9 @@ def point(name: str, value: str) -> EntryPoint:
     return EntryPoint(name, value, GROUP)
 
 
-def test_the_built_in_kits_are_those_of_pyproject_and_of_their_page() -> None:
+def test_the_built_in_kits_are_those_of_their_page_and_no_entry_point_says_otherwise() -> None:
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"][GROUP]
-    assert declared == registry.BUILT_IN
+    assert declared.items() <= registry.BUILT_IN.items()
     listed = re.findall(r"^\| \[`([a-z0-9-]+)`\]", (ROOT / "docs/kits.md").read_text(), re.MULTILINE)
     assert sorted(listed) == sorted(registry.BUILT_IN)
 

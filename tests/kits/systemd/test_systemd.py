@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from pathlib import Path
 
 import pytest
 
@@ -16,6 +17,13 @@ from tests.kits.fakes import Table, failed
 
 UNIT = "web.service"
 NO_BUS = failed("systemctl", output="Failed to connect to bus: No such file or directory")
+
+
+@pytest.fixture(autouse=True)
+def _installed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """The kit looks for the program, which this machine may lack."""
+    (tmp_path / "systemctl").touch(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
 
 
 class Systemd:
