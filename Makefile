@@ -1,7 +1,7 @@
 # `make help` lists the targets. Each installs what it alone needs first: requirements/needs.toml.
 # `make test ONLY="tests/spec -k lost"` runs a part of the tests.
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-lab test test-lab test-long test-fresh lab providers terraform lint bench soak simulate search \
+.PHONY: help demo demo-lab test test-slow test-lab test-long test-fresh lab providers terraform lint bench soak simulate search \
 	mutants docs reference packages audit release setup lock clean
 
 PYTHON := .venv/bin/python
@@ -24,65 +24,82 @@ demo: setup-demo$(if $(WEB),+web) ## Two nodes and an arbiter; the active one is
 demo-lab: lab ## The same nodes as virtual machines, with their data on a mirror (as root; Debian); some minutes
 	$(PYTHON) -m tests.demo lab $(ARGS)
 
-# Agents in virtual machines (ALONE) have the processors to themselves, but for what runs at a low priority. Other files
-# share them; those that take longest begin (FIRST), or one would go on when all others have ended. What takes hours (LONG),
-# and what is shown otherwise as well, is left to `make test-long`: the lab and a mirror's parts (PARTS), which whole
-# mirrors show; an upgrade and a restart of systemd-networkd in a virtual machine (OTHERWISE), since tests/packaging has
-# one under a systemd, and tests/cluster the other in a namespace; and further power cuts, for after one the copy that
-# was mended is compared with the other.
+# Which target has which tests. In each list of files those that take longest begin, or one would go on when all others
+# have ended.
+cluster-tests = $(patsubst %,tests/cluster/test_%.py,$(1))
 lab-tests = $(patsubst %,tests/lab/test_%.py,$(1))
-ALONE := $(call lab-tests,quickstart replicated)
-FIRST := $(call lab-tests,mirror) tests/terraform/test_lab.py $(call lab-tests,encrypted behind)
+# `make test`: all that isn't named below, and these real clusters.
+DECISIVE := $(call cluster-tests,guarding nodes networks applications agents moves)
+CALCULATING := tests/scenarios tests/simulation tests/spec
+# `make test-slow`: what builds packages, or runs a browser or other people's servers; and the other real clusters.
+SLOW := tests/packaging tests/setup tests/systemd tests/machines tests/pools/test_running.py \
+	$(patsubst %,tests/console/test_%.py,pages page_commands signing_in) $(patsubst %,tests/docs/test_%.py,backup postgresql_example) \
+	$(addprefix tests/kits/,container databases haproxy filesystem/test_real.py ocf/test_real.py)
+SEARCHING := tests/simulation/test_search.py
+LONGEST := $(call cluster-tests,quorum pools configuration gates replacing many_changes)
+CLUSTERS := $(LONGEST) $(filter-out $(LONGEST) $(DECISIVE),$(sort $(wildcard tests/cluster/test_*.py)))
+# `make test-lab`: guests of User-Mode Linux, and a look whether emulated ones work.
+FIRST := tests/terraform/test_lab.py $(call lab-tests,quickstart replicated mirror mirror_disks)
+EMULATED := $(addprefix $(call lab-tests,lab)::test_, \
+	a_guest_has_the_tools_and_modules_that_replication_needs the_project_and_its_interpreter_run_in_a_guest)
+# `make test-long`: what takes hours (LONG); the lab and a mirror's parts, which whole mirrors show (PARTS); what
+# tests/packaging and tests/cluster show without a virtual machine (OTHERWISE); and clusters whose agents restart twice,
+# one after the other, or that have 16 of them (PATIENT).
 LONG := $(call lab-tests,postgresql replacing gray three trio behind_trio fileserver left_alone lvm nights) $(patsubst %,tests/terraform/test_%.py,bare_roots existing_vpc second_interface)
 PARTS := $(call lab-tests,lab array nbd)
 OTHERWISE := $(addprefix $(call lab-tests,quickstart)::test_, \
 	an_upgrade_restarts_the_agent_and_leaves_its_service_running \
 	clients_hardly_notice_that_systemd_networkd_is_restarted)
-# Minutes each: agents restart twice, one after the other, or there are 16 of them.
-PATIENT := tests/cluster/test_adding.py tests/cluster/test_crowd.py $(addprefix tests/cluster/test_replacing.py::test_, \
+PATIENT := $(call cluster-tests,adding crowd) $(addprefix tests/cluster/test_replacing.py::test_, \
 	another_arbiter_takes_the_place_of_the_one_before_by_one_command \
 	an_instance_that_terraform_makes_anew_joins_without_a_command_on_the_other_node)
+
 PYTEST := $(PYTHON) -m pytest
-# More workers than processors, for tests also wait: small ones and clusters half of their time, machines a third.
-SMALL := --numprocesses $(shell expr 2 \* $$(nproc)) --dist
-SHARED := --numprocesses $(shell expr 3 \* $$(nproc) / 2) --dist
+# More workers than processors, for tests wait half of their time.
+SHARED := $(PYTEST) --durations 10 --numprocesses $(shell expr 2 \* $$(nproc))
+BY_TEST := $(SHARED) --dist worksteal
+BY_FILE := $(SHARED) --dist loadfile --no-loadscope-reorder
 # What only calculates goes on beside the others at a low priority, so it has more time for each test.
-CALCULATING := tests/scenarios tests/simulation tests/spec
-CALCULATED := build/calculated.log
+BESIDE := nice -n 15 $(PYTEST) --durations 10 --timeout 1800 --numprocesses $$(nproc) --dist worksteal
 
-test: setup-lint+test lint $(if $(findstring tests/lab,$(ONLY)),lab) ## Format, lint, types, and the tests, those of real agents in namespaces included
+test: setup-lint+test$(if $(ONLY),+slow) lint $(if $(findstring tests/lab,$(ONLY)),lab) ## Format, lint, types, and the tests, the decisive ones with real agents in namespaces included; 8 minutes (ONLY="tests/spec -k lost": a part, after the lint)
 ifdef ONLY
 	$(PYTEST) $(ONLY)
 else
-	@status=0; mkdir -p $(dir $(CALCULATED)); \
-	$(PRIORITY) $(PYTEST) --timeout 1800 --numprocesses $$(nproc) --dist worksteal --durations 10 $(CALCULATING) >$(CALCULATED) 2>&1 & \
-	$(PYTEST) $(SMALL) worksteal --durations 10 \
-		$(addprefix --ignore ,$(CALCULATING) tests/cluster tests/lab tests/terraform) || status=1; \
-	$(PYTEST) $(SMALL) loadfile --durations 10 tests/cluster $(addprefix --deselect ,$(PATIENT)) || status=1; \
-	wait $$! || status=1; cat $(CALCULATED); \
+	@status=0; mkdir -p build; \
+	$(BESIDE) $(CALCULATING) --ignore $(SEARCHING) >build/$@.log 2>&1 & \
+	$(BY_TEST) $(addprefix --ignore ,$(CALCULATING) $(SLOW) tests/cluster tests/lab tests/terraform) || status=1; \
+	$(BY_FILE) $(DECISIVE) || status=1; \
+	wait $$! || status=1; cat build/$@.log; \
 	exit $$status
 endif
 
-test-lab: lab setup-terraform ## The tests in virtual machines (as root; Debian), and those of Terraform's modules
+test-slow: setup-test+slow ## The tests of packages, of the console in a browser, of databases and balancers, and of the other real clusters; 9 minutes
+	@status=0; mkdir -p build; \
+	$(BESIDE) $(SEARCHING) >build/$@.log 2>&1 & \
+	$(BY_TEST) $(SLOW) || status=1; \
+	$(BY_FILE) $(CLUSTERS) $(addprefix --deselect ,$(PATIENT)) || status=1; \
+	wait $$! || status=1; cat build/$@.log; \
+	exit $$status
+
+test-lab: lab setup-terraform ## The tests in virtual machines (as root; Debian), and those of Terraform's modules; 9 minutes
 ifdef ONLY
 	$(PYTEST) $(ONLY)
 else
-	@status=0; export KAGE_KILLS=1 KAGE_TARGET_KILLS=1; \
-	$(PYTEST) --durations 10 $(ALONE) $(addprefix --deselect ,$(OTHERWISE)) || status=1; \
-	$(PYTEST) $(SHARED) loadfile --no-loadscope-reorder --durations 10 $(FIRST) \
-		$(filter-out $(FIRST) $(ALONE) $(LONG) $(PARTS),$(wildcard tests/lab/test_*.py tests/terraform/test_*.py)) || status=1; \
-	exit $$status
+	@KAGE_KILLS=1 KAGE_TARGET_KILLS=1 $(BY_FILE) $(addprefix --deselect ,$(OTHERWISE)) $(FIRST) $(EMULATED) \
+		$(filter-out $(FIRST) $(LONG) $(PARTS),$(wildcard tests/lab/test_*.py tests/terraform/test_*.py))
 endif
 
-test-long: lab setup-test ## What is too long for each change: 50 power cuts, PostgreSQL's page typed to the letter and 50 more, a machine replaced under load, 20 killed targets, bad disks, three nodes, a file server, an upgrade, who goes on alone, power cuts in a full copy, every edit met by every restart, 50 changes amid failures, six kinds of servers, ten minutes of any requests, each state of the console in each width, first boots of bare systems, both comm paths by each network daemon, a cluster in an existing VPC; four to five hours
+test-long: lab setup-test+slow ## Four to five hours, before a release: 50 power cuts, PostgreSQL's page typed to the letter and 50 more, a machine replaced under load, 20 killed targets, bad disks, three nodes, a file server, an upgrade, who goes on alone, power cuts in a full copy, every edit met by every restart, 50 changes amid failures, six kinds of servers, ten minutes of any requests, each state of the console in each width, first boots of bare systems, both comm paths by each network daemon, a cluster in an existing VPC
 	$(PYTHON) -m tests.lab.debian database
 	$(PYTHON) -m tests.cluster.servers
 	KAGE_EDITS=all KAGE_CHANGES=50 KAGE_SERVERS=all $(PYTEST) $(PATIENT) \
-		$(patsubst %,tests/cluster/test_%.py,edits many_changes servers)
+		$(call cluster-tests,edits many_changes servers)
 	KAGE_BALANCER=all $(PYTEST) $(patsubst %,tests/kits/haproxy/test_%.py,affinity haproxy requests)
 	KAGE_REQUESTS_S=150 $(PYTEST) tests/console/test_any_request.py
-	KAGE_PAGES=all $(PYTEST) $(SHARED) worksteal tests/console/test_pages.py -k every
-	KAGE_KILLS=50 KAGE_TARGET_KILLS=20 $(PYTEST) -s $(PARTS) $(LONG) $(call lab-tests,mirror quickstart replicated)
+	KAGE_PAGES=all $(BY_TEST) tests/console/test_pages.py -k every
+	KAGE_GUESTS=emulated KAGE_KILLS=50 KAGE_TARGET_KILLS=20 $(PYTEST) -s $(PARTS) $(LONG) \
+		$(call lab-tests,mirror mirror_disks encrypted behind nfs quickstart replicated)
 
 test-fresh: setup-fresh ## The README's commands on a bare Debian of its own, with their times (as root; ARGS="--suite trixie demo test")
 	$(PYTHON) -m tests.setup.fresh $(ARGS)

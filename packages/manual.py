@@ -17,6 +17,7 @@ FILES = {
 }
 ENVIRONMENT = {
     "KAGE_CONFIG": "in place of --config",
+    "KAGE_LANG": "ja: events, timelines and the first lines of status in Japanese",
     "KAGE_SOCKET": "in place of --socket",
     "NO_COLOR": "no colours on a terminal",
 }

@@ -20,6 +20,7 @@ import functools
 import hashlib
 import importlib.util
 import json
+import locale
 import os
 import shutil
 import subprocess
@@ -77,6 +78,7 @@ class Record:
 def main(targets: Sequence[str]) -> int:
     """Prepare for these targets, for all of them if none is named; 1 and one sentence if that can't be."""
     try:
+        require_plain_path()
         table = tomllib.loads((ROOT / "requirements/needs.toml").read_text())
         with alone():
             needs = needed(table, targets or (EVERYTHING,), root=os.geteuid() == 0)
@@ -95,6 +97,16 @@ def main(targets: Sequence[str]) -> int:
         print("\nsetup: interrupted; the next run begins again", file=sys.stderr)
         return 130
     return 0
+
+
+def require_plain_path() -> None:
+    """Python reads the checkout's path from .venv in the locale's encoding, and doesn't start if it can't."""
+    try:
+        os.fsencode(ROOT).decode(locale.getencoding())
+    except UnicodeDecodeError:
+        raise CannotPrepare(
+            "this locale can't spell the checkout's path: set LC_ALL=C.UTF-8, or move the checkout"
+        ) from None
 
 
 def say(text: str) -> None:
@@ -241,7 +253,8 @@ def make_venv(venv: Path) -> None:
         raise CannotPrepare(f"{sys.executable} couldn't make {venv}: {last_words(done)}")
     pip = (str(venv / "bin/python"), "-m", "pip", "--disable-pip-version-check", "--quiet", "--retries", "2")
     how = ("--no-deps", "--require-hashes", "--only-binary", ":all:")
-    fetch((*pip, "install", *how, "--requirement", "requirements/installer.lock"), dict(os.environ))
+    here = {**os.environ, "PIP_USER": "0"}  # counts more than pip's files
+    fetch((*pip, "install", *how, "--requirement", "requirements/installer.lock"), here)
 
 
 @functools.cache

@@ -7,12 +7,13 @@ import os
 import signal
 import sys
 from collections.abc import Generator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests import harmless
-from tests.logs import LOGS, pressure
+from tests.logs import LOGS, cause, pressure
 
 # A shell starts what runs in its background with Ctrl-C ignored, and children inherit that: those of the
 # tests that send it would never end.
@@ -23,8 +24,19 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # servers that the tests start would compile its modules again, and so would each worker these tests.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+os.environ.pop("PYTHONUNBUFFERED", None)  # it would hide that a program doesn't flush its output
 
 harmless.cover()  # before any test, and whatever a test gets wrong
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """What modules and tests are made of stays: looking for garbage among it took a fifth of this time."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 def pytest_collection_finish() -> None:
@@ -55,9 +67,12 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[Any]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Show a failed test's logs with it."""
+    """Show a failed test's logs with it, and note its cause in the file KAGE_FAILURES."""
     report = yield
     if report.failed:
+        if call.excinfo is not None and (failures := os.environ.get("KAGE_FAILURES")):
+            with Path(failures).open("a") as file:
+                file.write(cause(item, call.excinfo))
         for node in item.listchain():
             if LOGS in node.stash:
                 report.sections.append(("the machines' logs", node.stash[LOGS]()))

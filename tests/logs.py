@@ -9,9 +9,16 @@ import pytest
 
 from tests.machines.logs import tails
 
-__all__ = ("LOGS", "pressure", "tails")
+__all__ = ("LOGS", "cause", "pressure", "tails")
 
 LOGS = pytest.StashKey[Callable[[], str]]()
+
+
+def cause(item: pytest.Item, failure: pytest.ExceptionInfo[BaseException]) -> str:
+    """A failure in a few lines, for the end of a long output: the test, its line, and what was raised."""
+    lines = [f"line {each.lineno + 1}" for each in failure.traceback if each.path == item.path]
+    said = [f"    {line[:200]}\n" for line in failure.exconly().splitlines()[:8]]
+    return f"{', '.join([item.nodeid, *lines])}\n{''.join(said)}"
 
 
 def pressure() -> str:

@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.bench.figures import Figure
 from tests.bench.outages import RESOURCE
 from tests.machines.lab import NODES, ClusterLab
-from tests.machines.reference import RUNTIME
+from tests.machines.reference import RUNTIME, WITHOUT_QUORUM
 from tests.machines.settings import Settings
 
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
@@ -21,6 +21,7 @@ APPLICATIONS = ("cyss_cbgrn", "cyde_5_0")
 DEFAULT_CHECKS: Settings = {f"{RESOURCE}.{tag}.check_interval": None for tag in APPLICATIONS}
 WITHOUT_AWS: Settings = {
     **DEFAULT_CHECKS,
+    **WITHOUT_QUORUM,
     f"{RESOURCE}.route-vip": None,
     f"{RESOURCE}.ip-vip.depends_on": ["cyss_cbgrn"],
 }
@@ -41,7 +42,7 @@ def idle(seconds: float) -> Iterator[Figure]:
             with_scripts.append(100 * (agent + scripts) / took)
         yield Figure("idle agent, both nodes: CPU", "% of a core", tuple(own), 1.0)
         yield Figure("idle agent and the commands it runs: CPU", "% of a core", tuple(with_scripts))
-        yield Figure("idle agent with AWS clients: memory (RSS)", "MB", _rss_mb(lab), 110)
+        yield Figure("idle agent with AWS clients: memory (RSS)", "MB", _rss_mb(lab), 70)
 
 
 def memory_without_aws() -> Iterator[Figure]:

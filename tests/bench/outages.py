@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 
 from agent.api.reports import TimelineReport
@@ -12,6 +13,7 @@ from tests.machines.settings import Settings
 
 CALM_S = 0.5  # how long the client must have been served before and after a measurement
 WITHIN_S = 30.0
+VOTES_AGAIN_S = 3.0  # until a node that is back does, the owner counts as alone: see `arbiter_silence`
 RESOURCE = f"hierarchy.{HIERARCHY}.resource"
 ADDRESS_AND_ROUTE: Settings = {
     f"{RESOURCE}.cyss_cbgrn": None,
@@ -96,6 +98,7 @@ def _failover(lab: ClusterLab, client: Client) -> tuple[float, TimelineReport]:
     seen = _after(lab, client, since, standby)
     lab.start(active)
     _ready(lab, client)
+    time.sleep(VOTES_AGAIN_S)
     return seen
 
 

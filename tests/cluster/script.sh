@@ -10,6 +10,11 @@ echo "${up%.*}${up#*.}0 $KAGE_TAG $KAGE_ACTION" >>/mnt/disk/calls
 fault=/mnt/disk/faults/$KAGE_TAG.$KAGE_ACTION
 [ ! -e "$fault" ] || . "$fault"
 
+# The example asks its engine by a Python, twice a second here: that was half of what an idle cluster costs.
+# A good answer to the same question spares it; whatever is wrong the example's script finds and says.
+ping='exec 3<>/dev/tcp/127.0.0.1/3770 && echo >&3 && read -rt 0.5 word _ <&3 && [ "$word" = ok ]'
+[ "$KAGE_ID $KAGE_ACTION" != "cyde quick-check" ] || ! bash -c "$ping" 2>/dev/null || exit 0
+
 scripts=$KAGE_INFO/$KAGE_ID
 case $KAGE_ACTION in
 quick-check) exec "$scripts/quickCheck" "$@" ;;

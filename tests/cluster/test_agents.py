@@ -67,6 +67,7 @@ def test_what_an_operator_holds_out_of_service_stays_so_when_all_agents_start_an
     cluster.wait_connected()
     for node in NODES:
         cluster.wait_heartbeats(node, 40)
+        cluster.wait_down(node)  # its first checks may take longer than that
         assert cluster.hierarchy(node).held
         assert cluster.states(node) == {"OSU"}
         assert not cluster.since(mark, node, "ownership-sought")
@@ -74,3 +75,10 @@ def test_what_an_operator_holds_out_of_service_stays_so_when_all_agents_start_an
 
     cluster.kage("db-02", "in-service", HIERARCHY)
     assert cluster.in_service("db-01")
+
+
+def test_a_tests_agent_has_nothing_but_its_own_machine_though_it_was_forked_outside(cluster: Cluster) -> None:
+    machine, pid = cluster.machines["db-01"], cluster.agents["db-01"].pid()
+    for kind in ("mnt", "net", "pid", "user", "uts"):
+        inits, agents = machine.run("readlink", f"/proc/1/ns/{kind}", f"/proc/{pid}/ns/{kind}").split()
+        assert agents == inits

@@ -49,6 +49,7 @@ SCRIPT = """#!/bin/sh
 cd {home}/site-$KAGE_NODE || exit 9
 case $KAGE_ACTION in
 restore)
+    test ! -e broken || exit 1
     echo "$KAGE_NODE begins" >> {home}/turns
     {{ echo "$KAGE_NODE $(cat {home}/version)"; head -c 20000 /dev/zero | tr '\\0' .; }} > quick
     ln -f quick slow
@@ -189,7 +190,8 @@ class Shop(Workers):
             for pid in (group / "cgroup.procs").read_text().split():
                 with suppress(ProcessLookupError):
                     os.kill(int(pid), signal.SIGKILL)
-            wait_until(lambda group=group: not (group / "cgroup.procs").read_text(), WITHIN_S)
+            events = group / "cgroup.events"  # cgroup.procs leaves out who is ending still
+            wait_until(lambda events=events: "populated 0" in events.read_text(), WITHIN_S)
             group.rmdir()
 
 
@@ -255,3 +257,17 @@ def test_instances_that_have_had_many_requests_begin_anew_one_after_the_other(sh
         wait_until(lambda: len(shop.turns()) == before + 4, WITHIN_S)
     turns = [[f"{node} has ended", f"{node} begins"] for node in (first, second)]
     assert shop.turns()[before:] in (turns[0] + turns[1], turns[1] + turns[0])
+    assert shop.agents["a"].api.apply_config(text, dry_run=False).accepted
+
+
+def test_a_broken_version_gets_no_further_than_the_first_node_and_no_visitor_notices(shop: Shop) -> None:
+    upgrade = shop.home / "upgrade"
+    upgrade.write_text(f"#!/bin/sh\ntouch {shop.home}/site-$KAGE_NODE/broken\n")
+    upgrade.chmod(0o755)
+    wait_until(lambda: (pool := shop.pool("a")) is not None and not pool.rolling, WITHIN_S)
+    with shop.visited():
+        assert shop.agents["b"].api.order_pool("shop", "roll", program=str(upgrade), settle_s=0.1).accepted
+        wait_until(lambda: (pool := shop.pool("a")) is not None and pool.halted, WITHIN_S)
+    (broken,) = (node for node in WORKERS if (shop.home / f"site-{node}/broken").exists())
+    told = [each.text for each in shop.agents["a"].events("pool-changed") if each.severity == "alarm"]
+    assert told == [f"shop: the rolling change halted: it failed on {broken}"]

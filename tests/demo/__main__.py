@@ -81,6 +81,7 @@ def run(demo: Demo[L, F]) -> int:
     for number in (signal.SIGINT, signal.SIGTERM):  # as a job in the background INT is ignored at first
         signal.signal(number, signal.default_int_handler)
     figures = demo.figures()
+    print("Making the networks, and a server that takes AWS's place …", flush=True)
     try:
         with demo.lab() as lab:
             try:

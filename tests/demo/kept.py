@@ -30,7 +30,7 @@ def tell(lab: ClusterLab, _figures: Measured) -> None:
     fully_up(lab, "db-01")
     print(lab.kage_text("db-01", "status"))
     _tell_doors(lab)
-    say(f"Each node's file is {CONFIG} there. Ctrl-C here ends and removes everything.")
+    say("Ctrl-C here ends and removes everything.")
     while True:
         time.sleep(LOOK_EVERY_S)
         for node in lab.nodes:
@@ -101,6 +101,7 @@ def _switch(lab: ClusterLab, consoles: Consoles, node: str, on: bool) -> None:
         lab.network.cut(node)  # else its kernel would refuse connections for a moment
         lab.power_off(node)
         consoles.end(node)
+        _door_of(lab, node).write_text(f"#!/bin/sh\necho '{node} has no power' >&2\nexit 1\n")
         say(f"{node} has no power")
 
 
@@ -108,6 +109,7 @@ def _tell_doors(lab: ClusterLab) -> None:
     for node in lab.nodes:
         door = _door(lab, node)
         say(f"a shell on {node}: {door}    one command there: {door} kage status")
+    say(f"Each node's file is {CONFIG} there. Each has its own /mnt/DIR1: no data is replicated.")
 
 
 def _door(lab: ClusterLab, node: str) -> Path:
@@ -118,7 +120,11 @@ def _door(lab: ClusterLab, node: str) -> Path:
         "KAGE_CONFIG": CONFIG,
         "PS1": f"{node}# ",
     }
-    return door(lab.directory / f"on-{node}", lab.machines[node], setting)
+    return door(_door_of(lab, node), lab.machines[node], setting)
+
+
+def _door_of(lab: ClusterLab, node: str) -> Path:
+    return lab.directory / f"on-{node}"
 
 
 def door(path: Path, machine: Machine, setting: Mapping[str, str]) -> Path:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.core.effects import Kind
-from agent.notify.words import WORDS
+from agent.words import texts
 from tests.docs.alarms import raised
 
 INTRODUCTION = """\
@@ -21,11 +21,12 @@ Those with a link can be alarms; [alarms.md](../alarms.md) says what to do about
 
 def page() -> str:
     """The whole page, in the order of the names."""
-    return INTRODUCTION + "".join(f"{_row(kind)}\n" for kind in sorted(WORDS, key=lambda kind: kind.value))
+    return INTRODUCTION + "".join(f"{_row(kind)}\n" for kind in sorted(Kind, key=lambda kind: kind.value))
 
 
 def _row(kind: Kind) -> str:
     name = f"`{kind.value}`"
     if kind in raised():
         name = f"[{name}](../alarms.md#{kind.value})"
-    return f"| {name} | {WORDS[kind].happened} | {WORDS[kind].did} |"
+    words = texts().notice[kind.value]
+    return f"| {name} | {words.happened} | {words.did} |"

@@ -7,12 +7,12 @@ import ast
 import pytest
 
 from agent.core.effects import Kind
-from agent.notify.words import NOTHING, WORDS
+from agent.words import texts
 from tests.docs.alarms import raised, raised_in
 
 
 def test_what_can_be_an_alarm_says_what_is_left_to_do() -> None:
-    assert [kind for kind in raised() if WORDS[kind].left == NOTHING] == []
+    assert [kind for kind in raised() if texts().notice[kind.value].left == "Nothing."] == []
 
 
 def kinds(source: str) -> set[Kind]:

@@ -63,19 +63,21 @@ class VmCluster(ReferenceCluster[Guest]):
     LOOK_EVERY_S = LOOK_S
     BEFORE_AN_AGENT = ()  # a guest may reset its own kernel
 
-    def __init__(self, settings: Settings | None = None, disk_mb: int = DISK_MB) -> None:
+    def __init__(
+        self, settings: Settings | None = None, disk_mb: int = DISK_MB, kind: type[Guest] = Guest
+    ) -> None:
         image.require()
-        self._disk_mb = disk_mb
+        self._disk_mb, self._kind = disk_mb, kind
         self._cards: dict[str, tuple[Card, ...]] = {}
         self._files: dict[str, dict[str, tuple[str, int]]] = {name: {} for name in NODES}
         super().__init__({**SETTINGS, **(settings or {})})
 
     def _machine(self, name: str) -> Guest:
-        return Guest(name, self.vpc, self.directory, self._disk_mb)
+        return self._kind(name, self.vpc, self.directory, self._disk_mb)
 
     def _build(self) -> None:
         super()._build()
-        self._cards = {name: cards(self.network, name) for name in NODES}
+        self._cards = {name: cards(self.network, name, self._kind.user) for name in NODES}
 
     def _put(self, node: str, path: str, text: str, mode: int) -> None:
         self._files[node][path] = (text, mode)

@@ -6,10 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lab import image
-from tests.lab.lab import VmLab
+from tests.lab import image, pair
+from tests.lab.lab import QUICK, VmLab
+from tests.lab.mirror_lab import MirrorLab
 from tests.lab.replicated import Replicated
-from tests.logs import LOGS
+from tests.logs import LOGS, tails
 from tests.machines.settings import Settings
 
 
@@ -31,6 +32,25 @@ def lab(built: None) -> Iterator[VmLab]:
 
 
 @pytest.fixture(scope="module")
+def mirror(built: None, request: pytest.FixtureRequest) -> Iterator[MirrorLab]:
+    """In service on db-01, whole on both, mounted."""
+    with VmLab(pair.NODES, pair.DISK_MB, kind=QUICK) as lab:
+        request.node.stash[LOGS] = lambda: tails(lab.logs)
+        lab.start()
+        mirror = MirrorLab(lab)
+        mirror.begin()
+        yield mirror
+
+
+@pytest.fixture
+def calm(mirror: MirrorLab) -> Iterator[MirrorLab]:
+    """The same, and both networks work again afterwards."""
+    mirror.wait_leg(pair.SOURCE, "in-sync")
+    yield mirror
+    mirror.lab.mend()
+
+
+@pytest.fixture(scope="module")
 def settings() -> Settings:
     """What a module wants its `cluster` to have beside the usual."""
     return {}
@@ -39,7 +59,7 @@ def settings() -> Settings:
 @pytest.fixture(scope="module")
 def cluster(built: None, settings: Settings, request: pytest.FixtureRequest) -> Iterator[Replicated]:
     """The reference cluster on a mirror: in service, both copies whole. Each test leaves it so."""
-    with Replicated(settings) as cluster:
+    with Replicated(settings, kind=QUICK) as cluster:
         request.node.stash[LOGS] = cluster.log_tails
         cluster.begin()
         yield cluster

@@ -1,4 +1,4 @@
-"""Debian 12 on disk images of their own, for guests that boot systemd: build/lab/NAME.img.
+"""Debian 12 on disk images of their own, for guests of `uml.py`: build/lab/NAME.img.
 
 `python -m tests.lab.debian [NAME]` makes one by mmdebstrap from Debian's mirror; again only when this file or
 the lab's hands changed. BARE (`make lab`) holds what a fresh machine has that its owner reaches by ssh, and
@@ -18,34 +18,32 @@ from pathlib import Path
 from tests.lab import image, uml
 
 PACKAGES = ("systemd-sysv", "dbus", "iproute2", "openssh-server", "openssh-client", "python3")
-PROGRAMS = ("mmdebstrap", "debugfs", uml.LINUX)
+PROGRAMS = ("mmdebstrap", "debugfs")
 HANDS = Path(__file__).with_name("inside.py")
-UNIT = """[Service]
-ExecStart=/usr/bin/python3 -I -S -B /usr/local/lib/inside.py
+UNIT = f"""[Service]
+ExecStart=/usr/bin/python3 -I -S -B /usr/local/lib/inside.py {uml.LINE}
 Restart=always
 [Install]
 WantedBy=multi-user.target
 """
-# A login from one node to the other, as root; $1 is the tree. Without udev nobody would announce the console.
+# A login from one node to the other, as root; $1 is the tree. Without what takes long to start and nobody
+# needs here.
 PREPARE = """
+echo 127.0.0.1 localhost >"$1/etc/hosts"
 mkdir -p -m 700 "$1/root/.ssh"
 chroot "$1" ssh-keygen -q -t ed25519 -N "" -f /root/.ssh/id_ed25519
 cp "$1/root/.ssh/id_ed25519.pub" "$1/root/.ssh/authorized_keys"
 echo "StrictHostKeyChecking accept-new" >"$1/root/.ssh/config"
 systemctl --root="$1" --quiet enable lab
-systemctl --root="$1" --quiet mask serial-getty@ttyS0
+systemctl --root="$1" --quiet mask serial-getty@ttyS0 e2scrub_reap systemd-logind getty@tty0 getty@tty1
 """
-# With udev, which would give the network cards other names, and what its kernel needs: modules, and a line
-# for the lab's hands. Without what takes long to start and nobody needs here.
+# With udev, which would give the network cards other names, and its kernel's modules.
 PREPARE_DATABASE = f"""
 ln -s /dev/null "$1/etc/systemd/network/99-default.link"
 mkdir -p "$1/etc/systemd/system.conf.d"
-echo 127.0.0.1 localhost >"$1/etc/hosts"
 rm -rf "$1/usr/lib/modules"
-cp -r {uml.MODULES} "$1/usr/lib"
-chroot "$1" depmod "$(ls {uml.MODULES})"
-sed -i "s|inside.py$|& {uml.LINE}|" "$1/etc/systemd/system/lab.service"
-systemctl --root="$1" --quiet mask e2scrub_reap systemd-logind getty@tty0 getty@tty1
+cp -r {image.UML_MODULES} "$1/usr/lib"
+chroot "$1" depmod "$(ls {image.UML_MODULES})"
 """
 
 
@@ -99,7 +97,7 @@ class Root:
         return self._stamp.exists() and self._stamp.read_text() == self._wanted()
 
     def _wanted(self) -> str:
-        kernel = Path(uml.LINUX).read_bytes() if self.prepare else b""  # whose modules it has
+        kernel = image.UML.read_bytes() if self.prepare else b""  # whose modules it has
         return hashlib.sha256(Path(__file__).read_bytes() + HANDS.read_bytes() + kernel).hexdigest()
 
     @property

@@ -10,7 +10,6 @@ from __future__ import annotations
 import signal
 import subprocess
 import threading
-import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -86,30 +85,21 @@ class Spawned:
 
 
 class Guest:
-    """One guest, off until `boot`."""
+    """One guest, emulated by QEMU; off until `boot`."""
 
     user = 0  # who its network cards belong to
 
-    def __init__(
-        self, name: str, vpc: Machine, directory: Path, disk_mb: int, root: Path | None = None
-    ) -> None:
-        """Its disks and sockets lie in `directory`, named after it; both disks are new.
-
-        With `root`, an image, its first disk begins as a copy of that and is its root.
-        """
+    def __init__(self, name: str, vpc: Machine, directory: Path, disk_mb: int) -> None:
+        """Its disks and sockets lie in `directory`, named after it; both disks are new."""
         self.name, self.logs = name, vpc.logs
         self._vpc, self._directory = vpc, directory
-        self._own_root = root is not None
-        if root is not None:
-            copy = ("cp", "--sparse=always", str(root), str(directory / f"{name}.data.img"))
-            subprocess.run(copy, check=True, timeout=60)
         self.data = Disk(directory / f"{name}.data.img", disk_mb)
         self.state = Disk(directory / f"{name}.state.img", STATE_MB)
         subprocess.run(["mke2fs", "-q", "-t", "ext4", str(self.state.image)], check=True, timeout=60)
         self._spawned: dict[int, Spawned] = {}
         self._up = threading.Event()
-        self._qemu: Process | None = None
-        self._root: Process | None = None  # virtiofsd
+        self._process: Process | None = None
+        self._server: Process | None = None  # of its root, or of its disks
         self._channel: Channel | None = None
         self._monitor: qemu.Monitor | None = None
 
@@ -123,7 +113,7 @@ class Guest:
     @property
     def on(self) -> bool:
         """Whether it has power; false soon after its kernel rebooted or ended."""
-        return self._qemu is not None and self._qemu.running
+        return self._process is not None and self._process.running
 
     def boot(self, cards: tuple[qemu.Card, ...]) -> None:
         """Power on, with these network cards; returns before it is up."""
@@ -135,11 +125,11 @@ class Guest:
         self.data.plug_in(disks["data"])
         self.state.plug_in(disks["state"])
         sockets.root.unlink(missing_ok=True)
-        self._root = self._vpc.spawn(*qemu.virtiofsd_argv(sockets.root), log=f"{self.name}.virtiofsd.log")
+        self._server = self._vpc.spawn(*qemu.virtiofsd_argv(sockets.root), log=f"{self.name}.virtiofsd.log")
         wait_until(sockets.root.exists, 20, f"{self.name}: virtiofsd listens")
-        argv = qemu.qemu_argv(self.name, sockets, cards, self.console, own_root=self._own_root)
+        argv = qemu.qemu_argv(self.name, sockets, cards, self.console)
         with listen(sockets.control) as control, listen(sockets.monitor) as monitor:
-            self._qemu = self._vpc.spawn(*argv, log=f"{self.name}.qemu.log")
+            self._process = self._vpc.spawn(*argv, log=f"{self.name}.qemu.log")
             self._channel = Channel(self.name, control, self._on_message)
             self._monitor = qemu.Monitor(monitor)
 
@@ -154,15 +144,15 @@ class Guest:
     def power_cut(self, keep: Keep = disk.nothing) -> None:
         """Every process is dead when this returns. A guest that is off already loses nothing more."""
         keep = keep if self.on else disk.everything
-        if self._qemu is not None:
+        if self._process is not None:
             self._send(signal.SIGKILL)
-            wait_until(self._has_ended, END_LIMIT_S, f"{self.name}: QEMU ended")
-        if self._root is not None:
-            self._root.stop()
+            wait_until(self._has_ended, END_LIMIT_S, f"{self.name}: it has ended")
+        if self._server is not None:
+            self._server.stop()
         for end in (self._channel, self._monitor):
             if end is not None:
                 end.close()
-        self._qemu = self._root = self._channel = self._monitor = None
+        self._process = self._server = self._channel = self._monitor = None
         self.data.unplug(keep)
         self.state.unplug(keep)
         for each in self._spawned.values():
@@ -171,15 +161,15 @@ class Guest:
 
     def _send(self, number: signal.Signals) -> None:
         """To what the guest runs in."""
-        assert self._qemu
-        self._qemu.send(number)
+        assert self._process
+        self._process.send(number)
 
     def power_off(self) -> None:
         """Cut the power."""
         self.power_cut()
 
     def everything(self) -> list[int]:
-        """The host's numbers of its processes: none. Its QEMU is one of the VPC's."""
+        """The host's numbers of its processes: none. What it runs in is one of the VPC's."""
         return []
 
     def restart(self) -> None:
@@ -193,9 +183,9 @@ class Guest:
 
     def thaw(self) -> None:
         """Let it go on; its clocks have gone on meanwhile."""
-        assert self._qemu
+        assert self._process
         self._send(signal.SIGCONT)
-        self._qemu.resume()
+        self._process.resume()
 
     def carrier(self, device: str, *, up: bool) -> None:
         """Pull a network card's cable, or plug it in again."""
@@ -203,8 +193,8 @@ class Guest:
         self._monitor.set_link(device, up=up)
 
     def _has_ended(self) -> bool:
-        assert self._qemu
-        self._qemu.resume()
+        assert self._process
+        self._process.resume()
         return not self.on
 
     # What runs in it
@@ -220,15 +210,11 @@ class Guest:
         """Run a command to its end; its standard output. Raises CommandFailed unless it exits with 0.
 
         After `within_s` seconds it is killed, and subprocess.TimeoutExpired raised, even if it hangs in
-        the kernel; Silent if the guest itself hangs, or its clock is wrong.
+        the kernel; Silent if the guest itself hangs.
         """
         request = {"argv": argv, "env": dict(env or {}), "stdin": stdin, "within_s": within_s}
-        began = time.monotonic()
         done = self._ask("run", within_s + ANSWER_MARGIN_S, **request)
         if done["code"] is None:
-            took_s = time.monotonic() - began
-            if took_s < within_s / 2:  # seen once, on a host with too much to do
-                raise Silent(f"{self.name}'s clock is wrong: {within_s:g} s of it took {took_s:.1f} s")
             raise subprocess.TimeoutExpired(argv, within_s, done["out"], done["err"])
         if check and done["code"] != 0:
             raise CommandFailed(self.name, argv, done["code"], done["out"] + done["err"])

@@ -22,6 +22,8 @@ from tests.machines.machine import PROJECT
 
 BUILD = PROJECT / "build/lab"
 KERNEL, INITRAMFS, TOOLS = BUILD / "vmlinuz", BUILD / "initramfs", BUILD / "tools.img"
+UML, UML_MODULES = Path("/usr/bin/linux.uml"), Path("/usr/lib/uml/modules")  # Debian's user-mode-linux
+UML_INITRAMFS = BUILD / "initramfs.uml"
 PACKAGES = (
     "linux-image-cloud-amd64",  # the family that EC2 instances run
     "busybox-static",
@@ -35,7 +37,7 @@ PACKAGES = (
     "lvm2",
 )
 VIRTIOFSD = "/usr/lib/qemu/virtiofsd"
-PROGRAMS = ("qemu-system-x86_64", VIRTIOFSD, "mke2fs", "depmod")
+PROGRAMS = ("qemu-system-x86_64", VIRTIOFSD, str(UML), "mke2fs", "depmod")
 MERGED = ("bin", "lib", "lib64", "sbin")  # links into /usr, on the host and so in the image as well
 LIMIT_S = 600.0
 
@@ -87,6 +89,9 @@ def build() -> None:
         _run("depmod", "-b", str(tree / "usr"), modules.name)
         shutil.copyfile(tree / f"boot/vmlinuz-{modules.name}", KERNEL)
         INITRAMFS.write_bytes(initramfs(modules, tree / "usr/bin/busybox"))
+        (theirs,) = UML_MODULES.iterdir()
+        UML_INITRAMFS.write_bytes(initramfs(theirs, tree / "usr/bin/busybox"))
+        (modules.parent / theirs.name).symlink_to(theirs)
         _make_image(tree)
         for folder in (packages, tree):
             shutil.rmtree(folder)
@@ -141,7 +146,7 @@ def _stamp() -> Path:
 
 def _wanted() -> str:
     sources = [Path(__file__), *(Path(__file__).with_name(name) for name in ("initramfs.py", "init.sh"))]
-    return hashlib.sha256(b"".join(source.read_bytes() for source in sources)).hexdigest()
+    return hashlib.sha256(b"".join(source.read_bytes() for source in (*sources, UML))).hexdigest()
 
 
 def build_if_possible(why_not: str, build: Callable[[], None]) -> None:

@@ -15,7 +15,6 @@ from tests.lab import debian
 from tests.lab.guest import Guest
 from tests.lab.lab import VmLab
 from tests.lab.qemu import Card
-from tests.lab.uml import UmlGuest
 from tests.machines import cloud
 from tests.machines.network import Device, Network
 from tests.machines.reference import CLIENTS, VIRTUAL_ADDRESS, environment
@@ -29,7 +28,7 @@ class Instances(VmLab):
     def __init__(self, disk_mb: int, files: dict[str, Path]) -> None:
         """`files` are on both from the beginning: path there -> file."""
         debian.DATABASE.require()
-        super().__init__(disk_mb=debian.DATABASE.size_mb, root=debian.DATABASE.image)
+        super().__init__(root=debian.DATABASE.image)
         self.cloud = cloud.Cloud(self.directory / "aws.sock")
         self.world: World
         self._empty_mb, self._files = disk_mb, files
@@ -59,9 +58,6 @@ class Instances(VmLab):
         self._cards[node] = tuple(Card(card.device, card.tap, device.mac) for card, device in wires)
         self.guests[node] = self._guest(node)
         self._equip(self.guests[node])
-
-    def _guest(self, name: str) -> Guest:
-        return UmlGuest(name, self.vpc, self.directory, self._disk_mb, self._root)
 
     def _furnish(self) -> Network:
         network = Network(self.vpc, (cloud.ADDRESS, *CLIENTS))

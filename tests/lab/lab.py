@@ -12,6 +12,7 @@ up; `Guest.carrier` takes that away as well.
 
 from __future__ import annotations
 
+import os
 import shutil
 import tempfile
 from contextlib import ExitStack
@@ -22,6 +23,7 @@ from tests.lab import disk, image
 from tests.lab.disk import Keep
 from tests.lab.guest import BOOT_LIMIT_S, Guest
 from tests.lab.qemu import Card
+from tests.lab.uml import InstalledGuest, UmlGuest
 from tests.machines.lifetime import Lifetime
 from tests.machines.machine import Machine
 from tests.machines.network import Device, Network
@@ -33,6 +35,9 @@ ADDRESSES = {
     "db-02": ("10.0.6.4", "10.0.14.4"),
     "db-03": ("10.0.7.4", "10.0.15.4"),
 }
+
+# For the tests of each change. `make test-long` has them emulated, with the kernel that EC2 instances run.
+QUICK = Guest if os.environ.get("KAGE_GUESTS") == "emulated" else UmlGuest
 
 
 def devices(node: str) -> tuple[Device, ...]:
@@ -53,9 +58,13 @@ class VmLab(Lifetime):
     """Guests and their network. Use it as a context manager; raises image.NotBuilt."""
 
     def __init__(
-        self, nodes: tuple[str, ...] = NODES, disk_mb: int = DISK_MB, root: Path | None = None
+        self,
+        nodes: tuple[str, ...] = NODES,
+        disk_mb: int = DISK_MB,
+        root: Path | None = None,
+        kind: type[Guest] = Guest,
     ) -> None:
-        """With `root`, an image, the nodes have one of their own, as `Guest` says."""
+        """With `root`, an image, each node boots a copy of that."""
         image.require()
         self.nodes = nodes
         self.directory = Path(tempfile.mkdtemp(prefix="kage-vm-lab-"))
@@ -63,7 +72,7 @@ class VmLab(Lifetime):
         self.vpc = Machine("vpc", self.logs)
         self.guests: dict[str, Guest] = {}
         self.network: Network
-        self._disk_mb, self._root = disk_mb, root
+        self._disk_mb, self._root, self._kind = disk_mb, root, kind
         self._cards: dict[str, tuple[Card, ...]] = {}
 
     def _build(self) -> None:
@@ -75,7 +84,9 @@ class VmLab(Lifetime):
             self._cards[name] = cards(self.network, name, self.guests[name].user)
 
     def _guest(self, name: str) -> Guest:
-        return Guest(name, self.vpc, self.directory, self._disk_mb, self._root)
+        if self._root is not None:
+            return InstalledGuest(name, self.vpc, self.directory, self._root)
+        return self._kind(name, self.vpc, self.directory, self._disk_mb)
 
     def _furnish(self) -> Network:
         """The network, and what else there is in the VPC before any guest."""

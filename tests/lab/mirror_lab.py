@@ -7,7 +7,7 @@ import json
 import os
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,7 @@ from tests.lab.disk import Keep, everything
 from tests.lab.guest import Spawned, look_until
 from tests.lab.hands import SOCKET, ask
 from tests.lab.lab import ADDRESSES, VmLab
-from tests.lab.writes import LIMIT_S, Writes, writing
+from tests.lab.writes import LIMIT_S, MOUNT, Writes, writing
 from tests.machines.machine import PROJECT, wait_until
 
 DEAD_AFTER_MS = 10_000  # the guests are slow; what is promised is counted in this
@@ -39,6 +39,20 @@ class MirrorLab:
         self.lab, self.parameters = lab, {"disk": disk, "name": "dir1", "tls": False, **parameters}
         self._leg_mb, self.dead_after_ms = leg_mb, DEAD_AFTER_MS
         self.hands: dict[str, Spawned] = {}
+
+    def begin(self) -> None:
+        """Make it: in service on the first node, whole on all, mounted."""
+        first, *others = self.lab.nodes
+        for node in self.lab.nodes:
+            self.start_hands(node)
+        self.control(first, "create", mkfs="ext4")
+        assert (job := self.job(first))["state"] == "done", job
+        for node in others:
+            self.ask(node, "stand_by")
+        self.promote(first, in_sync=(first,))
+        for node in others:
+            assert self.wait_leg(first, "in-sync", node=node)["last_resync"]["kind"] == "full"
+        self.lab.guests[first].run("mount", "/dev/md/dir1", MOUNT)
 
     def start_hands(self, node: str) -> None:
         """Start them; the module of softdog and the like are no part of it."""
@@ -116,6 +130,18 @@ class MirrorLab:
         text: str = self.ask(where, "control", verb=verb, arguments=arguments)
         return text
 
+    def refused_job(self, node: str, verb: str, **arguments: str) -> str:
+        """Why it wasn't done: said at once, or by the job where the look at the disk took long."""
+        request = {"do": "control", "verb": verb, "arguments": arguments}
+        answer = json.loads(
+            self.lab.guests[node].http(SOCKET, "POST", "/", json.dumps(request), LIMIT_S)["text"]
+        )
+        if "error" in answer:
+            return str(answer["error"])
+        job = self.job(node)
+        assert job["state"] == "failed", job
+        return str(job["text"])
+
     def job(self, node: str) -> dict[str, Any]:
         """How the job ended that was begun last."""
 
@@ -139,6 +165,10 @@ class MirrorLab:
         what = f"the leg of {node or 'the other node'} is {' or '.join(states)}"
         look_until(lambda: self.leg(source, node)["state"] in states, LIMIT_S, what)
         return self.leg(source, node)
+
+    def wait_settled(self, most_bytes: int) -> None:
+        """As the function; the first node is the source."""
+        wait_settled([self.lab.disk(node) for node in self.lab.nodes], most_bytes)
 
     def promote(self, node: str, *, in_sync: tuple[str, ...]) -> None:
         """Bring the mirror in service, where the voters know these copies as whole."""
@@ -172,24 +202,23 @@ def differences(lab: VmLab) -> int:
     return sum(len(set(blocks)) > 1 for blocks in zip(*legs, strict=True))
 
 
-def events(lab: VmLab, node: str) -> int:
-    """How many changes of the array's state a node's leg has seen; the guest may run."""
-    return _leg(lab.disk(node)).superblock.events
+def wait_settled(images: Sequence[Path], most_bytes: int) -> None:
+    """Until every leg tells that at most this much may differ, and knows of all that the first has seen.
 
-
-def settled(lab: VmLab, since_event: int, most_bytes: int) -> bool:
-    """Whether every node's leg tells that at most this much may differ, and that it knew of all legs by then.
-
-    md writes both down some seconds after the last write. A leg that takes over before is behind: what the
-    others lack can't be told from its bitmap, or the bits of the first copy are still set in it.
+    md writes both down some seconds after a write. A leg that takes over before is behind: what the others
+    lack can't be told from its bitmap, or the bits of the first copy are still set in it.
     """
-    found = [_leg(lab.disk(node)).bitmap for node in lab.nodes]
-    return all(
-        bitmap is not None
-        and bitmap.header.events_cleared >= since_event
-        and len(bitmap.dirty) * bitmap.header.chunk_bytes <= most_bytes
-        for bitmap in found
-    )
+    before = _leg(images[0]).superblock.events - 1  # md counts one back when it falls idle
+
+    def settled() -> bool:
+        return all(
+            bitmap is not None
+            and bitmap.header.events_cleared >= before
+            and len(bitmap.dirty) * bitmap.header.chunk_bytes <= most_bytes
+            for bitmap in (_leg(image).bitmap for image in images)
+        )
+
+    wait_until(settled, LIMIT_S, "all legs have settled", every_s=1)
 
 
 def _leg(image: Path) -> Leg:

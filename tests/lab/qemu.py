@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.lab import image
+from tests.lab import image, tsc
 from tests.machines.machine import PROJECT
 
 MEMORY_MB = 512
@@ -38,7 +38,7 @@ class Sockets:
     root: Path  # virtiofsd
     control: Path
     monitor: Path
-    disks: Mapping[str, Path]  # serial number -> NBD server; the first is /dev/vda
+    disks: Mapping[str, Path]  # serial number -> NBD server; `init.sh` knows them by their order
 
 
 def virtiofsd_argv(path: Path) -> tuple[str, ...]:
@@ -52,16 +52,14 @@ def virtiofsd_argv(path: Path) -> tuple[str, ...]:
     )
 
 
-def qemu_argv(
-    name: str, sockets: Sockets, cards: tuple[Card, ...], console: Path, *, own_root: bool
-) -> tuple[str, ...]:
+def qemu_argv(name: str, sockets: Sockets, cards: tuple[Card, ...], console: Path) -> tuple[str, ...]:
     """A guest that ends, rather than starts anew, when its kernel reboots; its root as `init.sh` says."""
     return (
         *("qemu-system-x86_64", "-name", name, "-nodefaults", "-no-user-config", "-display", "none"),
         *("-M", "q35,accel=tcg,memory-backend=memory", "-cpu", CPU, "-m", str(MEMORY_MB), "-no-reboot"),
         *("-object", f"memory-backend-memfd,id=memory,size={MEMORY_MB}M,share=on"),
         *("-kernel", str(image.KERNEL), "-initrd", str(image.INITRAMFS)),
-        *("-append", _kernel_options(name, own_root), "-serial", f"file:{console}"),
+        *("-append", _kernel_options(name), "-serial", f"file:{console}"),
         *("-chardev", f"socket,id=root,path={sockets.root}"),
         *("-device", "vhost-user-fs-pci,chardev=root,tag=host,queue-size=256"),
         *("-chardev", f"socket,id=control,path={sockets.control}"),
@@ -73,13 +71,13 @@ def qemu_argv(
     )
 
 
-def _kernel_options(name: str, own_root: bool) -> str:
-    root = "own" if own_root else "host"
-    quick = "quiet mitigations=off nokaslr random.trust_cpu=on tsc=reliable cryptomgr.notests"
+def _kernel_options(name: str) -> str:
+    quick = "quiet mitigations=off nokaslr random.trust_cpu=on cryptomgr.notests"
+    clock = f"tsc=reliable tsc_early_khz={tsc.khz()}"
     starved = "no_timer_check"  # a host with too much to do isn't a broken timer, which the kernel panics at
     same = "norandmaps"  # QEMU translates a library's code once, not for each process at another address
-    lab = f"lab.name={name} lab.project={PROJECT} lab.root={root}"
-    return f"console=ttyS0 panic=1 {quick} {same} {starved} {lab}"
+    lab = f"lab.name={name} lab.project={PROJECT}"
+    return f"console=ttyS0 panic=1 {quick} {clock} {same} {starved} {lab}"
 
 
 def _card(card: Card) -> tuple[str, ...]:
@@ -98,7 +96,7 @@ def _disk(serial: str, path: Path) -> tuple[str, ...]:
 
 
 def _tools() -> tuple[str, ...]:
-    file = {"driver": "file", "filename": str(image.TOOLS)}
+    file = {"driver": "file", "filename": str(image.TOOLS), "locking": "off"}  # other guests' kernels lock it
     disk = {"driver": "raw", "node-name": "tools", "read-only": True, "file": file}
     return ("-blockdev", json.dumps(disk), "-device", "virtio-blk-pci,drive=tools,serial=tools")
 

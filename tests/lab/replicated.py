@@ -16,6 +16,7 @@ from agent.api.mirrors import MirrorReport, ResyncDetails
 from agent.api.reports import AnswerReport
 from tests.lab.cluster import VmCluster
 from tests.lab.creating import create
+from tests.lab.guest import Guest
 from tests.machines.machine import TimedOut
 from tests.machines.records import Records, missing
 from tests.machines.reference import CLIENTS, HIERARCHY, NODES, PORT, RESOURCE, VIRTUAL_ADDRESS
@@ -48,12 +49,14 @@ class Replicated(VmCluster):
 
     order: tuple[str, ...] = ORDER
 
-    def __init__(self, settings: Settings | None = None, filesystem: str = "ext4") -> None:
+    def __init__(
+        self, settings: Settings | None = None, filesystem: str = "ext4", kind: type[Guest] = Guest
+    ) -> None:
         self.filesystem = filesystem
         self._firsts = count(1, 1_000_000)  # numbers of records: no two writers have the same
         self.resets = 0  # a starved guest loses its authority, though nothing is wrong with the cluster
         own: Settings = {**SETTINGS, f"{RESOURCE}.fs-dir1.type": filesystem}
-        super().__init__({**own, **(settings or {})}, DISK_MB[filesystem])
+        super().__init__({**own, **(settings or {})}, DISK_MB[filesystem], kind)
 
     def begin(self, first: str = NODES[0]) -> None:
         """From empty disks to a service whose data both nodes have."""

@@ -118,6 +118,16 @@ class Shop:
 
         self._wait(whole, "both copies are whole")
 
+    def wait_granted(self, owner: str) -> None:
+        """Return once the other node votes for it: a node that has just started doesn't, for `dead_after`."""
+
+        def granted() -> bool:
+            authority = self.hierarchy(owner).authority
+            vote = authority.votes.get(OTHER[owner]) if authority is not None else None
+            return vote is not None and vote.left_ms is not None
+
+        self._wait(granted, f"{OTHER[owner]} votes for {owner}")
+
     def start_rows(self) -> Rows:
         """Begin to write through the virtual address; returns once some were stored."""
         rows = Rows(self.lab.vpc, VIRTUAL_ADDRESS, PORT, CLIENTS[0], next(self._firsts))

@@ -8,7 +8,7 @@ import pytest
 
 from tests.lab.disk import Trouble, nothing
 from tests.lab.guest import Guest, look_until
-from tests.lab.lab import NODES, VmLab
+from tests.lab.lab import NODES, QUICK, VmLab
 from tests.lab.mirror_lab import MirrorLab, differences, shut_down
 from tests.lab.writes import LIMIT_S, MOUNT
 
@@ -23,18 +23,10 @@ MOST_BYTES, WITHIN_MS = 1 << 20, 20_000
 @pytest.fixture(scope="module")
 def mirror(built: None) -> Iterator[MirrorLab]:
     """In service on one node, whole on both, mounted."""
-    with VmLab(NODES, disk_mb=DISK_MB) as lab:
+    with VmLab(NODES, disk_mb=DISK_MB, kind=QUICK) as lab:
         lab.start()
         mirror = MirrorLab(lab, mode="async", lag_most_bytes=MOST_BYTES, lag_within_ms=WITHIN_MS)
-        for node in NODES:
-            mirror.start_hands(node)
-        first, second = NODES
-        mirror.control(first, "create", mkfs="ext4")
-        assert (job := mirror.job(first))["state"] == "done", job
-        mirror.ask(second, "stand_by")
-        mirror.promote(first, in_sync=(first,))
-        mirror.wait_leg(first, "in-sync")
-        lab.guests[first].run("mount", DEVICE, MOUNT)
+        mirror.begin()
         yield mirror
 
 

@@ -8,11 +8,10 @@ import pytest
 
 from tests.lab.disk import Trouble, nothing, some
 from tests.lab.guest import look_until
-from tests.lab.lab import ADDRESSES, VmLab
-from tests.lab.mirror_lab import DEAD_AFTER_MS, MirrorLab, differences, events, settled, shut_down
+from tests.lab.lab import ADDRESSES, QUICK, VmLab
+from tests.lab.mirror_lab import DEAD_AFTER_MS, MirrorLab, differences, shut_down
 from tests.lab.writes import LIMIT_S, MOUNT
 from tests.logs import LOGS, tails
-from tests.machines.machine import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_500)]
 
@@ -25,21 +24,12 @@ MOST_BYTES, WITHIN_MS = 1 << 20, 20_000
 @pytest.fixture
 def mirror(built: None, request: pytest.FixtureRequest) -> Iterator[MirrorLab]:
     """In service on the first node, whole on all, mounted."""
-    with VmLab(NODES, disk_mb=DISK_MB) as lab:
+    with VmLab(NODES, disk_mb=DISK_MB, kind=QUICK) as lab:
         request.node.stash[LOGS] = lambda: tails(lab.logs)
         lab.start()
         mirror = MirrorLab(lab, mode="async", tls=True, lag_most_bytes=MOST_BYTES, lag_within_ms=WITHIN_MS)
-        for node in NODES:
-            mirror.start_hands(node)
-        mirror.control(FIRST, "create", mkfs="ext4")
-        assert mirror.job(FIRST)["state"] == "done"
-        for node in (SECOND, THIRD):
-            mirror.ask(node, "stand_by")
-        mirror.promote(FIRST, in_sync=(FIRST,))
-        for node in (SECOND, THIRD):
-            mirror.wait_leg(FIRST, "in-sync", node=node)
+        mirror.begin()
         look_until(lambda: mirror.asked(FIRST)[-1] == list(NODES), LIMIT_S, "all copies count")
-        lab.guests[FIRST].run("mount", "/dev/md/dir1", MOUNT)
         yield mirror
 
 
@@ -47,9 +37,8 @@ def test_a_lost_target_is_made_whole_and_a_lost_source_costs_no_more_than_the_bo
     mirror: MirrorLab,
 ) -> None:
     lab, source, heir = mirror.lab, mirror.lab.guests[FIRST], mirror.lab.guests[THIRD]
-    before = events(lab, FIRST) - 1  # md counts one back when it falls idle
     source.shell(f"echo kept >{MOUNT}/kept; sync {MOUNT}/kept")
-    wait_until(lambda: settled(lab, before, DISK_MB << 17), LIMIT_S, "all legs have settled", every_s=1)
+    mirror.wait_settled(DISK_MB << 17)
     with mirror.writing(FIRST) as writes:
         mirror.power_cut(SECOND, some(seed=1))
         look_until(lambda: mirror.asked(FIRST)[-1] == [FIRST, THIRD], LIMIT_S, "it goes on without it")

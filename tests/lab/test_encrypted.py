@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.lab.guest import look_until
-from tests.lab.lab import VmLab
+from tests.lab.lab import QUICK, VmLab
 from tests.lab.mirror_lab import MirrorLab, differences, shut_down
 from tests.lab.writes import LIMIT_S, MOUNT
 
@@ -21,18 +21,11 @@ DISK_MB = 16  # an emulated machine encrypts slowly
 @pytest.fixture(scope="module")
 def mirror(built: None) -> Iterator[MirrorLab]:
     """In service on db-01, whole on both, mounted."""
-    with VmLab(NODES, disk_mb=DISK_MB) as lab:
+    with VmLab(NODES, disk_mb=DISK_MB, kind=QUICK) as lab:
         lab.start()
         mirror = MirrorLab(lab, tls=None)  # as where the file doesn't say
         mirror.dead_after_ms = 20_000  # to load what speaks TLS takes seconds here
-        for node in NODES:
-            mirror.start_hands(node)
-        mirror.control(SOURCE, "create", mkfs="ext4")
-        assert (job := mirror.job(SOURCE))["state"] == "done", job
-        mirror.ask(TARGET, "stand_by")
-        mirror.promote(SOURCE, in_sync=(SOURCE,))
-        mirror.wait_leg(SOURCE, "in-sync")
-        lab.guests[SOURCE].run("mount", "/dev/md/dir1", MOUNT)
+        mirror.begin()
         yield mirror
 
 
@@ -42,8 +35,8 @@ def relays(mirror: MirrorLab) -> list[str]:
 
 
 def test_a_new_target_gets_everything_and_counts_only_then(mirror: MirrorLab) -> None:
-    asked = mirror.asked(SOURCE)
-    assert (asked[0], asked[-1]) == ([SOURCE], list(NODES))
+    look_until(lambda: mirror.asked(SOURCE)[-1] == list(NODES), LIMIT_S, "the voters are asked")
+    assert mirror.asked(SOURCE)[0] == [SOURCE]
     assert mirror.leg(SOURCE)["last_resync"]["kind"] == "full"
     assert mirror.ask(SOURCE, "details")["encrypted"]
     assert mirror.ask(TARGET, "details")["encrypted"]

@@ -6,6 +6,7 @@ import json
 import signal
 import subprocess
 import sys
+import time
 from functools import partial
 from pathlib import Path
 
@@ -54,6 +55,16 @@ def test_a_guest_has_a_kernel_a_name_disks_and_the_reference_addresses(lab: VmLa
     assert (
         boot_id(lab, "db-01") != boot_id(lab, "db-02") != Path("/proc/sys/kernel/random/boot_id").read_text()
     )
+
+
+def test_a_guests_clock_runs_as_quickly_as_the_hosts(lab: VmLab) -> None:
+    def look() -> tuple[float, float, float]:
+        return time.monotonic(), float(lab.guests["db-01"].read("/proc/uptime").split()[0]), time.monotonic()
+
+    asked, before, answered = look()
+    time.sleep(3)
+    asked_again, after, answered_again = look()
+    assert asked_again - answered - 0.02 <= after - before <= answered_again - asked + 0.02
 
 
 def test_a_guest_has_the_tools_and_modules_that_replication_needs(lab: VmLab) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.lab.disk import nothing
 from tests.lab.guest import look_until
-from tests.lab.lab import VmLab
+from tests.lab.lab import QUICK, VmLab
 from tests.lab.nfs_client import (
     LIMIT_S,
     SHARE,
@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 @pytest.fixture(scope="module")
 def nfs(built: None) -> Iterator[NfsLab]:
     """db-01 serves."""
-    with VmLab((*SERVERS, CLIENT), DISK_MB) as lab:
+    with VmLab((*SERVERS, CLIENT), DISK_MB, kind=QUICK) as lab:
         nfs = NfsLab(lab)
         nfs.begin()
         nfs.serve(SERVERS[0])

@@ -124,6 +124,8 @@ def test_no_acknowledged_row_is_missing_however_often_the_active_node_loses_its_
     owner = "db-02"
     for kill in range(KILLS if way == NEW else 1):
         shop.wait_whole(owner)
+        if kill % 10 != 1:  # else it may be alone with the arbiter, whose vote the heir waits long for
+            shop.wait_granted(owner)
         rows = shop.start_rows()
         rows.wait_more(chance.randrange(5, 200), WITHIN_S)
         since, heir = now_s(), OTHER[owner]

@@ -72,7 +72,7 @@ while True:
             longest = max(longest, now - last)
         last, answers = now, answers + 1
 """
-WITHIN_S = 240.0  # emulated: a tenth of it on a real machine
+WITHIN_S = 240.0  # for a busy host
 
 
 @pytest.fixture(scope="module")
@@ -94,7 +94,7 @@ def lab(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[VmL
     root = tmp_path_factory.mktemp("root") / "root.img"
     shutil.copyfile(debian.BARE.image, root)
     debian.put(root, {f"/root/{package.name}": package})
-    with VmLab(disk_mb=debian.BARE.size_mb, root=root) as lab:
+    with VmLab(root=root) as lab:
         lab.start(within_s=WITHIN_S)
         for guest in lab.guests.values():
             guest.shell(FORGETFUL)
@@ -173,7 +173,7 @@ def test_the_node_that_was_cut_joins_by_itself_and_the_service_stays(lab: VmLab)
 def test_a_killed_agent_is_started_again_and_its_service_goes_on(lab: VmLab) -> None:
     node, peer = lab.guests["db-02"], lab.guests["db-01"]
     agent, web = main_pid(lab, "kagemusha"), main_pid(lab, "hello")
-    peer.shell("systemctl stop kagemusha")  # an emulated agent may start for longer than its peer is patient
+    peer.shell("systemctl stop kagemusha")  # a slow agent may start for longer than its peer is patient
     node.shell(f"kill -KILL {agent}")
     wait_until(lambda: main_pid(lab, "kagemusha") not in ("0", agent), WITHIN_S, "it is started again", 1.0)
     Reader(lab).wait_in_service("db-02", seen_by="db-02")
@@ -223,8 +223,14 @@ def test_an_active_machine_hands_over_before_it_goes_off(
     lab: VmLab, verb: str, active: str, other: str
 ) -> None:
     reader, there = Reader(lab), GuestClient(lab.guests[other])
+
+    def may_take_over() -> bool:
+        return GuestClient(lab.guests[active]).status().hierarchies[0].nodes[other].eligible
+
+    wait_until(may_take_over, WITHIN_S, f"{active} knows that {other} may take over", 1.0)
     before = there.events(1)[-1].id
-    lab.guests[active].shell(f"systemctl --no-block {verb}")
+    with suppress(Silent):  # the lab's hands may be stopped before they answer
+        lab.guests[active].shell(f"systemctl --no-block {verb}")
     wait_until(lambda: not lab.guests[active].on, WITHIN_S, f"{active} is off")
     reader.wait_in_service(other, seen_by=other)
     kinds = [event.kind for event in there.events(100, after=before)]

@@ -6,6 +6,7 @@ import os
 
 import pytest
 
+from tests.lab.mirror_lab import wait_settled
 from tests.lab.power_cuts import cut_often
 from tests.lab.replicated import ORDER, OTHER, WITHIN_S, Replicated
 from tests.machines.reference import NODES
@@ -41,6 +42,8 @@ def test_parted_nodes_go_on_with_one_copy_and_are_the_same_again_when_they_meet(
     owner = cluster.any_owner()
     other = OTHER[owner]
     records = cluster.start_records()
+    size = cluster.disk_bytes(other)
+    wait_settled([cluster.machines[node].data.image for node in (owner, other)], size // 4)
     cluster.network.part(*NODES)
     cluster.wait_until(
         lambda: cluster.hierarchy(owner).in_sync == [owner], WITHIN_S, f"{owner} goes on without {other}"
@@ -52,7 +55,7 @@ def test_parted_nodes_go_on_with_one_copy_and_are_the_same_again_when_they_meet(
     cluster.wait_whole(owner)
     records.stop()
     assert cluster.missing(records, owner) == []
-    resync, size = cluster.last_resync(owner, other), cluster.disk_bytes(other)
+    resync = cluster.last_resync(owner, other)
     assert resync.kind == "union"
     assert resync.bytes < size // 2
     print(f"{resync.bytes} of {size} bytes copied, longest wait {records.longest_wait_s():.1f} s")

@@ -8,10 +8,9 @@ import pytest
 
 from tests.lab.disk import some
 from tests.lab.guest import look_until
-from tests.lab.lab import ADDRESSES, VmLab
-from tests.lab.mirror_lab import MirrorLab, differences, events, settled, shut_down
+from tests.lab.lab import ADDRESSES, QUICK, VmLab
+from tests.lab.mirror_lab import MirrorLab, differences, shut_down
 from tests.lab.writes import LIMIT_S, MOUNT
-from tests.machines.machine import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_500)]  # two minutes on a quiet machine
 
@@ -23,19 +22,10 @@ SIZE_BYTES = LEG_MB << 20
 @pytest.fixture
 def mirror(built: None) -> Iterator[MirrorLab]:
     """In service on the first node, whole on all, mounted."""
-    with VmLab(NODES, disk_mb=LARGER_MB) as lab:
+    with VmLab(NODES, disk_mb=LARGER_MB, kind=QUICK) as lab:
         lab.start()
         mirror = MirrorLab(lab, "/dev/dm-0", leg_mb=LEG_MB)
-        for node in NODES:
-            mirror.start_hands(node)
-        mirror.control(FIRST, "create", mkfs="ext4")
-        assert mirror.job(FIRST)["state"] == "done"
-        for node in (SECOND, THIRD):
-            mirror.ask(node, "stand_by")
-        mirror.promote(FIRST, in_sync=(FIRST,))
-        for node in (SECOND, THIRD):
-            assert mirror.wait_leg(FIRST, "in-sync", node=node)["last_resync"]["kind"] == "full"
-        lab.guests[FIRST].run("mount", "/dev/md/dir1", MOUNT)
+        mirror.begin()
         yield mirror
 
 
@@ -66,9 +56,8 @@ def test_two_sources_die_one_after_the_other_and_nothing_acknowledged_is_missing
     counted = [[FIRST], [FIRST, SECOND], [FIRST, THIRD], list(NODES)]
     assert all(asked in counted for asked in mirror.asked(FIRST))
     assert mirror.asked(FIRST)[-1] == list(NODES)
-    before = events(lab, FIRST) - 1  # md counts one back when it falls idle
     guests[FIRST].shell(f"echo kept >{MOUNT}/kept; sync {MOUNT}/kept")
-    wait_until(lambda: settled(lab, before, SIZE_BYTES // 8), LIMIT_S, "all legs have settled", every_s=1)
+    mirror.wait_settled(SIZE_BYTES // 8)
 
     with mirror.writing(FIRST, "first") as first:
         mirror.power_cut(FIRST, some(seed=1))

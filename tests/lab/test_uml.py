@@ -14,7 +14,7 @@ import pytest
 from tests.lab import debian
 from tests.lab.lab import VmLab
 from tests.lab.uml import USER, UmlGuest
-from tests.machines.machine import processes, wait_until
+from tests.machines.machine import PROJECT, processes, wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -24,13 +24,6 @@ INIT = """#!/bin/sh
 echo it runs
 while :; do (:); done
 """
-
-
-class Lab(VmLab):
-    """A lab with such guests."""
-
-    def _guest(self, name: str) -> UmlGuest:
-        return UmlGuest(name, self.vpc, self.directory, self._disk_mb, self._root)
 
 
 @pytest.fixture
@@ -48,7 +41,7 @@ def guest(built: None, tmp_path: Path) -> Iterator[UmlGuest]:
     init.write_text(INIT)
     init.chmod(0o755)
     subprocess.run(["mke2fs", "-q", "-t", "ext4", "-d", str(tree), str(root), "16M"], check=True)
-    with Lab(("db-01",), 16, root) as lab:
+    with VmLab(("db-01",), root=root) as lab:
         guest = lab.guests["db-01"]
         guest.boot(())
         wait_until(lambda: "it runs" in guest.console.read_text(), 60, "it starts programs")
@@ -72,3 +65,14 @@ def test_nothing_of_a_guest_has_rights_here_or_outlives_its_kernel(guest: UmlGue
     os.kill(guest.kernel, signal.SIGKILL)
     wait_until(lambda: not guest.on, 20, "it is off")
     assert processes(inside) == []
+
+
+def test_a_guest_that_sees_this_machine_s_programs_can_write_to_nothing_but_its_own(built: None) -> None:
+    with VmLab(("db-01",), kind=UmlGuest) as lab:
+        lab.start()
+        guest = lab.guests["db-01"]
+        assert "Invariants" in guest.read(str(PROJECT / "tests/lab/guest.py"))
+        mounts = [line.split() for line in Path(f"/proc/{guest.kernel}/mountinfo").read_text().splitlines()]
+        writable = {place for _, _, _, _, place, options, *_ in mounts if "rw" in options.split(",")}
+        assert writable == {"/", "/tmp", "/data", "/state"}  # two in memory, and the sockets of its disks
+        assert rights(guest.kernel) == ({str(USER)}, {f"{0:016x}"})

@@ -1,7 +1,7 @@
 """A client that writes through the virtual IP from both app subnets, and measures the outage it sees.
 
-`python -m tests.machines.client FILE ADDRESS PORT SOURCE…` writes every 5 ms from each source
-address: one connection, one line, one answer, all within 200 ms or it counts as failed. Each answer
+`python -m tests.machines.client FILE ADDRESS PORT SECONDS SOURCE…` writes every so many seconds from each
+source address: one connection, one line, one answer, all within 200 ms or it counts as failed. Each answer
 "ok N" adds a line "SOURCE SECONDS" (CLOCK_BOOTTIME) to FILE.
 """
 
@@ -32,10 +32,13 @@ def now_s() -> float:
 class Client:
     """The running client, and what it has seen."""
 
-    def __init__(self, vpc: Machine, address: str, port: int, sources: tuple[str, ...]) -> None:
+    def __init__(
+        self, vpc: Machine, address: str, port: int, sources: tuple[str, ...], every_s: float = EVERY_S
+    ) -> None:
         self._sources = sources
         self.seen = vpc.logs / f"client-{time.monotonic_ns()}.txt"
-        argv = (sys.executable, "-m", "tests.machines.client", str(self.seen), address, str(port), *sources)
+        how = (str(self.seen), address, str(port), str(every_s))
+        argv = (sys.executable, "-m", "tests.machines.client", *how, *sources)
         self._process: Process = vpc.spawn(*argv, log="client.log")
 
     def successes(self, source: str) -> list[float]:
@@ -71,11 +74,11 @@ class Client:
 class _Writer:
     """All writes under way, in one thread without a framework: the client shares two cores with the rest."""
 
-    def __init__(self, address: str, port: int, sources: list[str], seen: TextIO) -> None:
-        self._to, self._sources, self._seen = (address, port), sources, seen
+    def __init__(self, address: str, port: int, every_s: float, sources: list[str], seen: TextIO) -> None:
+        self._to, self._every_s, self._sources, self._seen = (address, port), every_s, sources, seen
         self._selector = selectors.DefaultSelector()
         self._under_way: deque[tuple[float, socket.socket]] = deque()  # by deadline
-        self._most = len(sources) * round(ANSWER_LIMIT_S / EVERY_S)
+        self._most = len(sources) * round(ANSWER_LIMIT_S / every_s)
 
     def run(self) -> None:
         """Until the process ends."""
@@ -90,7 +93,7 @@ class _Writer:
             for source in self._sources:
                 if len(self._under_way) < self._most:
                     self._begin(source)
-            next_at = max(next_at + EVERY_S, now_s())  # a pause of this process is no burst of writes
+            next_at = max(next_at + self._every_s, now_s())  # a pause of this process is no burst of writes
 
     def _begin(self, source: str) -> None:
         connection = socket.socket()
@@ -126,4 +129,4 @@ class _Writer:
 
 if __name__ == "__main__":
     with Path(sys.argv[1]).open("a", buffering=1) as seen_file:
-        _Writer(sys.argv[2], int(sys.argv[3]), sys.argv[4:], seen_file).run()
+        _Writer(sys.argv[2], int(sys.argv[3]), float(sys.argv[4]), sys.argv[5:], seen_file).run()

@@ -30,9 +30,9 @@ esac
 class Crowd(PlainCluster):
     """Use it as a context manager, then `start`."""
 
-    def __init__(self, workers: int, spare: int = 0) -> None:
+    def __init__(self, workers: int, spare: int = 0, preset: str = "balanced") -> None:
         """So many workers, of which all but `spare` run an instance."""
-        self._least = workers - spare
+        self._least, self._preset = workers - spare, preset
         self.workers = tuple(f"app-{number:02}" for number in range(1, workers + 1))
         super().__init__((*VOTERS, *self.workers))
 
@@ -56,6 +56,7 @@ class Crowd(PlainCluster):
             return {f"{what}.kit": "generic", f"{what}.id": "app", **scripts}
 
         return {
+            "cluster.preset": self._preset,
             "cluster.workers": self.workers,
             "hierarchy.database.nodes": VOTERS[:2],
             **run("hierarchy.database.resource.db"),

@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from tests.forked import Forked, Supervisor
 from tests.harmless import COVER
 
 PROJECT = Path(__file__).resolve().parents[2]
@@ -78,7 +79,7 @@ def wait_until(condition: Callable[[], object], within_s: float, what: str, ever
 class Process:
     """A program spawned on a machine; its output goes to a file."""
 
-    def __init__(self, entered: subprocess.Popen[bytes], log: Path) -> None:
+    def __init__(self, entered: subprocess.Popen[bytes] | Forked, log: Path) -> None:
         self._entered, self.log = entered, log  # nsenter, which waits for the program itself
 
     @property
@@ -88,18 +89,18 @@ class Process:
 
     def send(self, number: signal.Signals) -> None:
         """Send the program a signal; none if it has ended."""
-        for pid in children(self._entered.pid):
+        for pid in children(self.entered_pid):
             _kill(pid, number)
 
     @property
     def entered_pid(self) -> int:
         """The host's number of nsenter, the program's parent."""
-        return self._entered.pid
+        return self._entered.waiter_pid if isinstance(self._entered, Forked) else self._entered.pid
 
     def resume(self) -> None:
         """Let nsenter go on: it stops itself when it sees its program stopped."""
         if self.running:
-            _kill(self._entered.pid, signal.SIGCONT)
+            _kill(self.entered_pid, signal.SIGCONT)
 
     def wait(self, within_s: float) -> int:
         """Its exit code; raises subprocess.TimeoutExpired."""
@@ -228,9 +229,19 @@ class Machine:
                 stdout=out,
                 stderr=subprocess.STDOUT,
             )
-        self._spawned = [each for each in self._spawned if each.running]
-        self._spawned.append(Process(entered, path))
-        return self._spawned[-1]
+        return self._keep(Process(entered, path))
+
+    def fork_agent(
+        self, arguments: Sequence[str], *, log: str, env: Mapping[str, str], supervisor: Supervisor
+    ) -> Process:
+        """As `spawn` of that supervisor, whose first agent is forked."""
+        path = self.logs / log
+        entered = Forked(arguments, _environment(env), path, beside=self._init_pid, supervisor=supervisor)
+        return self._keep(Process(entered, path))
+
+    def _keep(self, process: Process) -> Process:
+        self._spawned = [*(each for each in self._spawned if each.running), process]
+        return process
 
     def end_spawned(self, but: Process) -> None:
         """End what was spawned here, but for one."""

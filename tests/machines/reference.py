@@ -23,7 +23,7 @@ from agent.api.reports import EventView, HierarchyView, StatusReport, TimelineRe
 from tests.aws_server import REGION, World
 from tests.harmless import PROGRAM
 from tests.machines import cloud, machine
-from tests.machines.client import Client
+from tests.machines.client import EVERY_S, Client
 from tests.machines.lifetime import Lifetime
 from tests.machines.logs import tails
 from tests.machines.machine import PROJECT, Machine, Process
@@ -64,7 +64,9 @@ class ReferenceCluster(Lifetime, Generic[M]):
     """Everything the reference cluster needs, on this machine. Use it as a context manager."""
 
     LOOK_EVERY_S = 0.02  # while waiting
+    WRITE_EVERY_S = EVERY_S  # its client
     BEFORE_AN_AGENT: tuple[str, ...] = (*PROGRAM, CONFIG)  # it can't reset this machine
+    SUPERVISED = Supervised
 
     def __init__(self, settings: Settings | None = None) -> None:
         self.nodes = NODES
@@ -137,8 +139,8 @@ class ReferenceCluster(Lifetime, Generic[M]):
 
     def _supervised(self, name: str, **env: str) -> Supervised:
         """A node's agent, not started yet; `env` is added to its environment."""
-        env = environment(name) | env
-        return Supervised(self.machines[name], agent_argv(name), env, self.BEFORE_AN_AGENT)
+        kind = Supervised if "PYTHONPATH" in env else self.SUPERVISED  # that is another version
+        return kind(self.machines[name], agent_argv(name), environment(name) | env, self.BEFORE_AN_AGENT)
 
     # What nodes are made of
 
@@ -185,7 +187,7 @@ class ReferenceCluster(Lifetime, Generic[M]):
 
     def start_client(self) -> Client:
         """Start writing through the virtual address; ends with the lab."""
-        return Client(self.vpc, VIRTUAL_ADDRESS, PORT, CLIENTS)
+        return Client(self.vpc, VIRTUAL_ADDRESS, PORT, CLIENTS, self.WRITE_EVERY_S)
 
     # Configuration
 

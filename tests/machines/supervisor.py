@@ -8,7 +8,8 @@ from __future__ import annotations
 import signal
 from collections.abc import Mapping
 
-from tests.machines.machine import wait_until
+from tests.forked import Supervisor
+from tests.machines.machine import Machine, wait_until
 from tests.machines.runs import Running, Runs
 
 # $1: the file for the agent's process number. The pause keeps a broken agent from using up a core.
@@ -51,7 +52,10 @@ class Supervised:
         if self._first:
             self._machine.run(*self._first)
         argv = ("sh", "-c", _SUPERVISE, "supervisor", self._pid_file, *self._argv)
-        self._process = self._machine.spawn(*argv, log=self.log, env={**self._env, **env})
+        self._process = self._begin(argv, {**self._env, **env})
+
+    def _begin(self, supervisor: tuple[str, ...], env: Mapping[str, str]) -> Running:
+        return self._machine.spawn(*supervisor, log=self.log, env=env)
 
     @property
     def log(self) -> str:
@@ -87,3 +91,12 @@ class Supervised:
 
     def _read_pid(self) -> str:
         return self._machine.run("cat", self._pid_file, check=False)
+
+
+class ForkedAtFirst(Supervised):
+    """The same for this version's `kage` on a machine of namespaces, at a smaller cost: `tests.forked`."""
+
+    def _begin(self, supervisor: tuple[str, ...], env: Mapping[str, str]) -> Running:
+        assert isinstance(self._machine, Machine)
+        later = Supervisor(supervisor, self._pid_file)
+        return self._machine.fork_agent(self._argv[1:], log=self.log, env=env, supervisor=later)

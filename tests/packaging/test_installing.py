@@ -167,7 +167,8 @@ def test_a_purge_leaves_nothing(root: ScratchRoot, built: Built) -> None:
     package = root.add(built.without_libraries().package(build_deb, "0.9.0"))
     root.run(f"dpkg --install {package}; mkdir -p /var/lib/kagemusha; touch /etc/kagemusha/cluster.key")
     root.run("dpkg --purge kagemusha")
-    left = root.run("find /etc /opt /usr/bin /usr/lib/systemd /usr/share/doc /var/lib -name '*kage*' || true")
+    places = "/etc /opt/kagemusha /usr/bin /usr/lib/systemd /usr/share/doc /var/lib"
+    left = root.run(f"find {places} -name '*kage*' 2>/dev/null || true")
     assert [each for each in left.splitlines() if "kagemusha" in each] == []
 
 

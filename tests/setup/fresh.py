@@ -50,8 +50,10 @@ mount -t tmpfs tmpfs run
 mount -t tmpfs -o mode=755 tmpfs dev
 for each in null zero full random urandom tty; do touch dev/$each; mount --bind /dev/$each dev/$each; done
 [ ! -e proc/sysrq-trigger ] || mount --bind dev/null proc/sysrq-trigger # it is the host's
-ln -s /proc/self/fd dev/fd
-mkdir dev/shm
+ln -s /proc/self/fd pts/ptmx dev
+ln -s fd/0 dev/stdin; ln -s fd/1 dev/stdout; ln -s fd/2 dev/stderr
+mkdir dev/shm dev/pts
+mount -t devpts -o newinstance,ptmxmode=666 devpts dev/pts
 mkdir -p old
 pivot_root . old
 cd /home/user/kagemusha

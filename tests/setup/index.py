@@ -6,6 +6,7 @@ import hashlib
 import threading
 import zipfile
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.metadata import distribution
@@ -84,6 +85,10 @@ class Index:
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
                 index.answer(self)
+
+            def handle(self) -> None:
+                with suppress(ConnectionError):  # an installer that is killed
+                    super().handle()
 
             def log_message(self, format: str, *arguments: object) -> None:  # noqa: A002 (its name there)
                 """Say nothing."""

@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 from tests.machines.machine import PROJECT
@@ -32,7 +33,7 @@ def test_every_part_is_run_and_timed(tmp_path: Path) -> None:
     assert code == 0
     assert [line for line in summary if not re.match(r" +\d+ s  (passed  make \S|in all$)", line)] == []
     run = {word for line in summary for word in line[17:].split()}
-    assert {"test", "test-lab", "simulate", "demo"} <= run
+    assert {"test", "test-slow", "test-lab", "simulate", "demo"} <= run
 
 
 def test_one_part_that_fails_fails_all_and_stops_none(tmp_path: Path) -> None:
@@ -40,3 +41,19 @@ def test_one_part_that_fails_fails_all_and_stops_none(tmp_path: Path) -> None:
     assert code == 1
     assert [line[9:] for line in summary if "FAILED" in line] == ["FAILED  make test"]
     assert len(summary) > 5
+
+
+def test_the_line_and_the_cause_of_a_failed_test_are_repeated_at_the_end(tmp_path: Path) -> None:
+    """Whoever keeps only the end of the output has them."""
+    shutil.copytree(PROJECT / ".ci", tmp_path / ".ci")
+    (tmp_path / "test_sum.py").write_text("def test_sum():\n    assert 1 + 1 == 3\n")
+    pytest = f"PYTHONPATH={PROJECT} {sys.executable} -m pytest -p tests.conftest test_sum.py"
+    (tmp_path / "make").write_text(f'#!/bin/sh\n[ "$1" != test ] || {pytest} >/dev/null\n')
+    (tmp_path / "make").chmod(0o755)
+    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    command = ["bash", tmp_path / ".ci/run"]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
+    assert (
+        "tests failed\ntest_sum.py::test_sum, line 2\n    AssertionError: assert (1 + 1) == 3\n"
+        in done.stdout
+    )

@@ -93,7 +93,7 @@ def new(index: Index, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A checkout that nobody has set up."""
     folder = tmp_path_factory.mktemp("new")
     (folder / "pip.conf").write_text(
-        f"[global]\nindex-url = {index.url}\nfind-links = /nowhere\nretries = 0\n"
+        f"[global]\nindex-url = {index.url}\nfind-links = /nowhere\nretries = 0\n[install]\nuser = yes\n"
     )
     requirements = folder / "checkout/requirements"
     requirements.mkdir(parents=True)
@@ -180,6 +180,15 @@ def test_an_environment_is_made_anew_when_it_was_moved_its_python_is_gone_or_a_l
 def test_a_target_that_isnt_known_is_named_with_those_that_are(new: Path) -> None:
     done = Checkout(new / "checkout").run("dmeo")
     assert done.stderr == "setup: requirements/needs.toml has no dmeo; it has demo, lint\n"
+
+
+def test_a_path_that_the_locale_can_not_spell_is_refused_with_what_to_do(new: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(new / "checkout", tmp_path / "影武者")
+    command = [folder / "requirements/bootstrap.sh", "demo"]
+    environment = {"PATH": os.environ["PATH"], "LC_ALL": "C"}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 1
+    assert "set LC_ALL=C.UTF-8" in done.stderr
 
 
 def test_a_python_that_is_too_old_is_named_with_where_a_newer_one_is(new: Path, tmp_path: Path) -> None:

@@ -1,0 +1,140 @@
+"""The mirror kit on real kernels: what it promises when disks fail, hang or are meddled with."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from tests.lab.disk import Trouble
+from tests.lab.mirror_lab import DEAD_AFTER_MS, MirrorLab
+from tests.lab.pair import BOTH, LITTLE_BYTES, NODES, SIZE_BYTES, SOURCE, TARGET, begin_full_copy
+from tests.lab.writes import MOUNT
+from tests.machines.machine import CommandFailed, wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+
+
+def quick_check(mirror: MirrorLab) -> str:
+    """Why the source's quick check fails, or ""."""
+    why: str = mirror.ask(SOURCE, "quick_check")["why"]
+    return why
+
+
+def test_a_copy_that_is_served_can_not_be_assembled_or_mounted_by_hand(calm: MirrorLab) -> None:
+    for argv in (
+        ("mdadm", "--assemble", "--run", "--config=none", "/dev/md/by-hand", "/dev/vda"),
+        ("mkfs.ext4", "-F", "/dev/vda"),
+    ):
+        with pytest.raises(CommandFailed, match=r"busy|in use"):
+            calm.lab.guests[TARGET].run(*argv)
+    assert calm.leg(SOURCE)["state"] == "in-sync"
+
+
+def test_what_a_filesystem_frees_makes_no_difference(calm: MirrorLab) -> None:
+    source = calm.lab.guests[SOURCE]
+    source.shell(f"dd if=/dev/urandom of={MOUNT}/freed bs=1M count=8 conv=fsync 2>&1; rm {MOUNT}/freed")
+    with pytest.raises(CommandFailed, match="not supported"):
+        source.run("fstrim", MOUNT)
+    calm.control(SOURCE, "verify")
+    assert calm.job(SOURCE)["text"] == "the copies are the same"
+
+
+def test_a_copy_that_was_changed_behind_the_mirrors_back_is_found_and_made_anew(calm: MirrorLab) -> None:
+    """In the middle of the disk, which md copies and nothing uses."""
+    calm.lab.guests[TARGET].shell(
+        f"dd if=/dev/urandom of=/dev/vda bs=64k seek={SIZE_BYTES // 2 >> 16} count=1 conv=fsync 2>&1"
+    )
+    calm.control(SOURCE, "verify")
+    found = calm.job(SOURCE)
+    assert found["state"] == "failed"
+    assert "bytes differ" in found["text"]
+    begin_full_copy(calm)
+    calm.control(SOURCE, "throttle", bytes_per_s="0")
+    wait_until(lambda: calm.leg(SOURCE)["lag_s"] is None, 180, "the copy counts again")
+    calm.control(SOURCE, "verify")
+    assert calm.job(SOURCE)["text"] == "the copies are the same"
+
+
+@pytest.mark.parametrize("trouble", [Trouble.HANG, Trouble.FAIL, Trouble.FULL], ids=str)
+def test_a_target_whose_disk_takes_no_write_is_gone_on_without_once_the_voters_agree(
+    calm: MirrorLab, trouble: Trouble
+) -> None:
+    """Whether the disk says so or not: md hears of no error, or it would decide by itself."""
+    disk = calm.lab.guests[TARGET].data
+    with calm.writing(SOURCE) as writes:
+        calm.wait_settled(LITTLE_BYTES)  # md notes how far the legs go together with a write
+        calm.ask(SOURCE, "voters", open=False)
+        try:
+            disk.trouble(trouble)
+            wait_until(lambda: calm.asked(SOURCE)[-1] == [SOURCE], 90, "the voters are asked")
+            before = writes.count()
+            wait_until(lambda: calm.leg(SOURCE)["stalled_ms"] > 2 * DEAD_AFTER_MS, 90, "a while has passed")
+            assert writes.count() <= before + 1  # one may have been answered as the voters were asked
+            assert calm.lab.guests[SOURCE].shell("cat /sys/block/md*/md/degraded") == "0\n"
+            calm.ask(SOURCE, "voters", open=True)
+            calm.wait_leg(SOURCE, "dropped", "unreachable")
+            writes.go_on()
+            if trouble is Trouble.FULL:
+                wait_until(lambda: "takes no write" in calm.leg(SOURCE)["why"], 90, "it is told why")
+        finally:
+            disk.trouble(Trouble.NONE)
+            calm.ask(SOURCE, "voters", open=True)
+        resync = calm.wait_leg(SOURCE, "in-sync")["last_resync"]
+        writes.go_on()
+    assert resync["kind"] == "union"
+    calm.control(SOURCE, "verify")
+    assert calm.job(SOURCE)["text"] == "the copies are the same"
+
+
+def test_a_target_that_is_slow_is_told_and_keeps_its_copy(calm: MirrorLab) -> None:
+    disk = calm.lab.guests[TARGET].data
+    disk.slow_s = 1.0  # twice `slow_after`
+    with calm.writing(SOURCE) as writes:
+        try:
+            disk.trouble(Trouble.SLOW)
+            began = time.monotonic()
+            wait_until(lambda: "kage mirror pause" in quick_check(calm), 90, "it is told")
+            print(f"told after {time.monotonic() - began:.1f} s: {quick_check(calm)}")
+            assert calm.asked(SOURCE)[-1] == BOTH, "its copy counts"
+            writes.go_on()
+        finally:
+            disk.trouble(Trouble.NONE)
+        wait_until(lambda: quick_check(calm) == "", 90, "it is quick again")
+
+
+def test_a_disk_that_hangs_is_told_and_holds_up_nobody_who_asks(calm: MirrorLab) -> None:
+    disk, guest = calm.lab.guests[SOURCE].data, calm.lab.guests[SOURCE]
+    try:
+        disk.trouble(Trouble.HANG)
+        guest.spawn("dd", "if=/dev/zero", f"of={MOUNT}/hanging", "bs=4k", "count=1", "conv=fsync", log="dd")
+        wait_until(lambda: "has answered nothing" in quick_check(calm), 90, "it is told")
+        assert "another node's copy must take over" in calm.refusal(SOURCE, "recover")
+    finally:
+        disk.trouble(Trouble.NONE)
+    calm.ask(SOURCE, "attend")
+    wait_until(lambda: quick_check(calm) == "", 90, "it answers again")
+
+
+def test_a_source_whose_disk_fails_says_whose_copy_is_whole_and_gets_its_own_back(calm: MirrorLab) -> None:
+    source, target = calm.lab.guests[SOURCE], calm.lab.guests[TARGET]
+    source.shell(f"echo kept >{MOUNT}/kept; sync {MOUNT}/kept")
+    calm.wait_settled(LITTLE_BYTES)
+    source.data.trouble(Trouble.FAIL)
+    source.shell(f"dd if=/dev/urandom of={MOUNT}/elsewhere bs=1M count=1 conv=fsync 2>&1")
+    wait_until(lambda: calm.asked(SOURCE)[-1] == [TARGET], 90, "only the target's copy counts")
+    assert "has failed" in quick_check(calm)
+    source.run("umount", MOUNT)
+    calm.ask(SOURCE, "remove")
+    source.data.trouble(Trouble.NONE)
+    calm.promote(TARGET, in_sync=(TARGET,))
+    assert target.shell(f"mount /dev/md/dir1 {MOUNT}; wc -c <{MOUNT}/elsewhere") == "1048576\n"
+    calm.ask(SOURCE, "stand_by")
+    resync = calm.wait_leg(TARGET, "in-sync")["last_resync"]
+    assert resync["kind"] == "union"
+    target.run("umount", MOUNT)
+    calm.ask(TARGET, "remove")
+    calm.ask(TARGET, "stand_by")
+    calm.promote(SOURCE, in_sync=NODES)
+    source.run("mount", "/dev/md/dir1", MOUNT)
+    calm.wait_leg(SOURCE, "in-sync")
