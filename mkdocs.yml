@@ -89,6 +89,8 @@ nav:
       - The kits' parameters: docs/reference/kits.md
       - Every verb of kage: docs/reference/cli.md
       - Events: docs/reference/events.md
+      - Limits: docs/limits.md
+      - Versions: docs/versions.md
       - A mirror's copies: docs/reference/copies.md
   - Project:
       - Architecture: docs/architecture.md
