@@ -144,5 +144,6 @@ def test_a_hierarchy_renamed_in_the_file_runs_once_whoever_is_restarted(
         cluster.wait_until(lambda: cluster.in_service("db-01"), WITHIN_S, "the service is looked after")
         mark = now_ms()
     assert cluster.hierarchy("db-02").owner == "db-01"
+    cluster.wait_down("db-02")  # its first checks may still run
     assert cluster.states("db-02") == {"OSU"}
     cluster.write_config(before)
