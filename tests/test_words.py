@@ -15,6 +15,9 @@ from agent.config.notify import NotifyTable
 from agent.core.effects import Kind
 from agent.core.enums import REASONS, Outcome, PeerStanding
 from agent.core.phrases import say
+from agent.pools.model import Mode
+from agent.pools.planner import Why
+from agent.runtime.announcements import DOES
 from agent.words import LANGUAGES, file, texts
 
 
@@ -86,6 +89,9 @@ FAMILIES = {
     "was-": [each.value for each in PeerStanding if each is not PeerStanding.ALIVE],
     "reason-": TAKING,
     "cause-": ["failover", "switchover", "start"],
+    "pool-for-": [each.value for each in Why],
+    "pool-mode-": [each.value for each in Mode],
+    "aws-": [*DOES.values()],
 }
 
 

@@ -68,6 +68,7 @@ from agent.runtime.reload import Reloader
 from agent.runtime.reloaded import FileRefused
 from agent.runtime.slices import in_slices
 from agent.runtime.tasks import Tasks
+from agent.words import in_english
 
 
 class Facade:
@@ -96,7 +97,7 @@ class Facade:
             quorum=cluster.quorum.value,
             time=time.time(),
             warnings=[
-                *(str(each) for each in [self.only_cluster.namesake] if each),
+                *(in_english(each.warning) for each in [self.only_cluster.namesake] if each),
                 *warnings(agent, self._reloader, node, arbiter),
             ],
             nodes=[node_view(agent, node, name) for name in cluster.nodes],

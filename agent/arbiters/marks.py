@@ -19,6 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.config.model import Config
+from agent.core.phrases import Phrase, say
 
 BOTH_RUN = 2  # turns
 
@@ -69,24 +70,21 @@ class Namesake:
     its: ClusterMark
     runs: bool  # certainly; else it was there, and may be gone
 
-    def __str__(self) -> str:
-        return f"{self.problem}; {self.remedy}"
+    @property
+    def warning(self) -> Phrase:
+        """The problem, and its remedy."""
+        return say("clauses", clauses=[self.problem, self.remedy])
 
     @property
-    def problem(self) -> str:
+    def problem(self) -> Phrase:
         """For people."""
-        also = "runs" if self.runs else "was here, and may still run"
-        return (
-            f"another cluster called {self.name} {also} with the same arbiter; two of one name take each "
-            f"other's votes. Its nodes: {self.its}; the nodes here: {self.mine}"
-        )
+        its, mine = str(self.its), str(self.mine)
+        return say("namesake-runs" if self.runs else "namesake-was", name=self.name, its=its, mine=mine)
 
     @property
-    def remedy(self) -> str:
+    def remedy(self) -> Phrase:
         """What to do about it."""
-        if self.its.has_node_of(self.mine):
-            return "if these are the same nodes, compare their key files; else give one cluster another name"
-        return "give one of them another cluster.name, or an arbiter's table or bucket of its own"
+        return say("compare-keys" if self.its.has_node_of(self.mine) else "rename-cluster")
 
 
 def mark_of(config: Config, key_ids: Sequence[bytes]) -> ClusterMark:

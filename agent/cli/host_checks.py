@@ -31,6 +31,7 @@ from agent.notify import findings as notices
 from agent.runtime.hostcheck import below, doubles
 from agent.runtime.kitbox import KitBox
 from agent.runtime.outside import PROBE_LIMIT_S, reaches
+from agent.words import in_english
 from recovery_kits.contract import EVERY_PART, Finding, Kit, KitError, Unanswered
 from recovery_kits.ports import strangers
 
@@ -163,7 +164,9 @@ async def _namesake(config: Config, arbiter: Arbiter) -> list[Finding]:
     except (keys.KeyFileError, ArbiterUnanswered, ArbiterRefused):
         return []  # the first is a finding by itself; the others answered a moment ago
     found = namesake(config.cluster.name, mine, marks)
-    return [] if found is None else [Finding(found.problem, found.remedy, certain=found.runs)]
+    if found is None:
+        return []
+    return [Finding(in_english(found.problem), in_english(found.remedy), certain=found.runs)]
 
 
 def _fences(config: Config, node: NodeId, stack: ExitStack) -> list[Look]:

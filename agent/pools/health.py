@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 from agent.core.ids import HierarchyId
+from agent.core.phrases import Phrase, say
 
 
 class PolicyMode(Enum):
@@ -83,18 +84,18 @@ def seen(policy: Policy, record: HealthRecord, figures: Figures, at_ms: int) -> 
     )
 
 
-def breach(policy: Policy, record: HealthRecord, figures: Figures, at_ms: int) -> str:
-    """What is wrong by a policy; empty: nothing."""
+def breach(policy: Policy, record: HealthRecord, figures: Figures, at_ms: int) -> Phrase | None:
+    """What is wrong by a policy, if anything is."""
     lasting_ms = policy.lasting_ms
     if record.full_since_ms is not None and at_ms - record.full_since_ms >= lasting_ms:
-        return f"it has had more than {policy.memory_above} % of its memory for {lasting_ms // 1_000} s"
+        return say("breach-memory", percent=policy.memory_above or 0, seconds=lasting_ms // 1_000)
     if record.slow_since_ms is not None and at_ms - record.slow_since_ms >= lasting_ms:
-        return f"it has taken more than {policy.slower_than_ms} ms to answer for {lasting_ms // 1_000} s"
+        return say("breach-slow", ms=policy.slower_than_ms or 0, seconds=lasting_ms // 1_000)
     if _exceeds(figures.requests, policy.requests_above):
-        return f"it has had more than {policy.requests_above} requests"
+        return say("breach-requests", count=policy.requests_above or 0)
     if policy.older_than_ms is not None and _exceeds(figures.age_ms, policy.older_than_ms):
-        return f"it has run for more than {policy.older_than_ms // 60_000} min"
-    return ""
+        return say("breach-age", minutes=policy.older_than_ms // 60_000)
+    return None
 
 
 def _exceeds(figure: float | None, most: float | None) -> bool:

@@ -17,6 +17,7 @@ from enum import Enum
 from functools import partial
 
 from agent.core.ids import HierarchyId, NodeId
+from agent.core.phrases import Phrase, Words, say
 from agent.pools.model import InstanceState, Mode, PoolSpec, Worker
 from agent.pools.page import Page
 
@@ -30,16 +31,15 @@ _RUNS = (InstanceState.UP, InstanceState.STARTING, InstanceState.STOPPING)
 
 
 class Why(Enum):
-    """What a change is for."""
+    """What a change is for; its text is `pool-for-VALUE` in agent/words."""
 
-    MISSING = "fewer than the least number run"
-    LOST = "it doesn't work where it was"
-    BUSY = "the instances have been busy for a minute"
-    LATE = "a class of requests has missed its goal for a minute"
-    IDLE = "one fewer has been enough for ten minutes"
-    BALANCE = "it evens out how busy the nodes are"
-    MOST = "more than the greatest number run"
-    ASKED = "an operator asked for it"
+    MISSING = "missing"
+    LOST = "lost"
+    BUSY = "busy"
+    LATE = "late"
+    IDLE = "idle"
+    BALANCE = "balance"
+    MOST = "most"
 
 
 @dataclass(frozen=True)
@@ -51,7 +51,7 @@ class Change:
     start: NodeId | None = None
     stop: NodeId | None = None
     not_again_until_ms: int = 0  # it failed where it stops
-    because: str = field(default="", compare=False)  # more than `why` says
+    because: Words = field(default="", compare=False)  # more than `why` says
 
     @property
     def matter(self) -> str:
@@ -122,14 +122,18 @@ def free_nodes(spec: PoolSpec, page: Page, view: View) -> list[NodeId]:
     return _Pool(spec, page, view, Counter()).free()
 
 
-def shortage(spec: PoolSpec, page: Page, view: View) -> str:
-    """Why too few instances are there, though nothing is to change; empty: enough are, or soon will be."""
+def shortage(spec: PoolSpec, page: Page, view: View) -> Phrase | None:
+    """Why too few instances are there, though nothing is to change; None: enough are, or soon will be."""
     pool, is_manual = _Pool(spec, page, view, Counter()), page.mode_at(spec, view.at_ms) is Mode.MANUAL
     least, there = len(page.runs) if is_manual else spec.least, len(pool.working)
     if page.stopped or there >= least or set(spec.after).difference(view.in_service):
-        return ""
-    why = "it is manual" if is_manual else "" if any(pool.urgent()) else "no other worker can take one"
-    return why and f"{there} of at least {least} instances {'is' if there == 1 else 'are'} there, and {why}"
+        return None
+    if not is_manual and any(pool.urgent()):
+        return None
+    why = say("pool-is-manual" if is_manual else "no-worker-free")
+    return say(
+        "pool-has-one" if there == 1 else "pool-has", pool=spec.name, count=there, least=least, why=why
+    )
 
 
 def lost(spec: PoolSpec, page: Page, view: View) -> list[NodeId]:
@@ -263,19 +267,21 @@ class _Pool:
             if places := free or rest:
                 yield Change(self._spec.name, Why.MISSING, start=places.pop(0))
 
-    def _why_lost(self, node: NodeId) -> str:
+    def _why_lost(self, node: NodeId) -> Words:
         """Why it isn't there, nor about to be; "": it is."""
         worker, state = self._view.workers.get(node), self._state_on(node)
         if worker is None or not worker.heard:
-            return f"{node} isn't heard"
+            return say("instance-unheard", node=node)
         if node in self._page.not_on:
-            return f"an operator stopped it on {node}"
+            return say("instance-stopped", node=node)
         if state is None:
-            return f"{node} hasn't applied the configuration with that pool"
+            return say("instance-unconfigured", node=node)
         if worker.resting and state is InstanceState.DOWN:
-            return f"{node} is in maintenance, and starts nothing"
+            return say("instance-in-maintenance", node=node)
         if state is InstanceState.FAILED:
-            return f"it failed on {node}: {worker.why.get(self._spec.name, 'the reason is unknown')}"
+            return say(
+                "instance-failed", node=node, why=worker.why.get(self._spec.name, say("reason-unknown"))
+            )
         return ""
 
     def _state_on(self, node: NodeId) -> InstanceState | None:

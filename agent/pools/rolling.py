@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from agent.core.ids import NodeId
+from agent.core.phrases import Phrase, say
 from agent.pools.model import InstanceState, PoolSpec, Worker
 from agent.pools.page import Page, Roll, Step
 
@@ -30,7 +31,20 @@ class Look:
     down: Collection[NodeId] = ()  # whose instance runs, and fails a load balancer's check
 
 
-def go_on(spec: PoolSpec, page: Page, look: Look) -> Page:
+@dataclass(frozen=True)
+class Halt:
+    """The change can't continue."""
+
+    page: Page
+    roll: Roll
+    why: Phrase
+
+    def noted(self, why: str) -> Page:
+        """The page from then on; `why`: in English, as every version reads it."""
+        return replace(self.page, roll=replace(self.roll, halted=why))
+
+
+def go_on(spec: PoolSpec, page: Page, look: Look) -> Page | Halt:
     """The next thing to do, if it is time for one."""
     roll = page.roll
     if roll is None or roll.halted:
@@ -39,19 +53,18 @@ def go_on(spec: PoolSpec, page: Page, look: Look) -> Page:
         return _next_turn(spec, page, roll, look)
     worker = look.workers.get(roll.now)
     if roll.now in page.not_on and not roll.is_spare:
-        return _halted(page, roll, f"it was stopped on {roll.now}")
+        return Halt(page, roll, say("halt-stopped", node=roll.now))
     for_ms = look.at_ms - roll.since_ms
     if worker is None or not worker.heard:
         is_lost = worker is None or (worker.silent_ms or for_ms) > AWAY_FOR_MS  # 0: it was never heard here
-        return _halted(page, roll, f"{roll.now} is lost") if is_lost else page
+        return Halt(page, roll, say("node-lost", node=roll.now)) if is_lost else page
     state = worker.instances.get(spec.name, InstanceState.DOWN)
     if state is InstanceState.FAILED:
-        what = "it can't be stopped on" if roll.step is Step.STOP else "it failed on"
-        return _halted(page, roll, f"{what} {roll.now}")
+        return Halt(page, roll, say("halt-stuck" if roll.step is Step.STOP else "halt-failed", node=roll.now))
     if roll.step in (Step.START, Step.SETTLE) and roll.now not in page.runs:
         return _turn_over(page, roll)  # it was replaced meanwhile
     if roll.step is Step.START and state is not InstanceState.UP and for_ms > STARTS_WITHIN_MS:
-        return _halted(page, roll, f"it doesn't start on {roll.now}")
+        return Halt(page, roll, say("halt-no-start", node=roll.now))
     return _next_step(page, roll, state, look.at_ms)
 
 
@@ -68,17 +81,17 @@ def _next_step(page: Page, roll: Roll, state: InstanceState, at_ms: int) -> Page
     return page
 
 
-def ran(page: Page, node: NodeId, trouble: str, at_ms: int) -> Page:
+def ran(page: Page, node: NodeId, trouble: str, at_ms: int) -> Page | Halt:
     """The program has ended on a node."""
     roll = page.roll
     if roll is None or roll.now != node or roll.step is not Step.RUN or roll.halted:
         return page
     if trouble:
-        return _halted(page, roll, f"the program failed on {node}: {trouble}")
+        return Halt(page, roll, say("halt-program", node=node, why=trouble))
     return _turn_over(page, roll) if roll.is_spare else _start(page, roll, at_ms)
 
 
-def _next_turn(spec: PoolSpec, page: Page, roll: Roll, look: Look) -> Page:
+def _next_turn(spec: PoolSpec, page: Page, roll: Roll, look: Look) -> Page | Halt:
     roll = replace(roll, left=tuple(node for node in roll.left if node in page.runs or roll.program))
     turns = [node for node in roll.left if node in page.runs and node != roll.extra]
     if not turns:
@@ -86,7 +99,7 @@ def _next_turn(spec: PoolSpec, page: Page, roll: Roll, look: Look) -> Page:
     known = [look.workers[node] for node in page.runs if node in look.workers]
     states = [each.instances.get(spec.name) if each.heard else None for each in known]
     if InstanceState.FAILED in states:
-        return _halted(page, roll, f"it has failed on {known[states.index(InstanceState.FAILED)].node}")
+        return Halt(page, roll, say("halt-has-failed", node=known[states.index(InstanceState.FAILED)].node))
     up = [state for state in states if state is InstanceState.UP]
     heard = {each.node for each in known if each.heard}
     unused = [node for node in turns if node in look.down and node in heard]  # the change may repair them
@@ -98,13 +111,13 @@ def _next_turn(spec: PoolSpec, page: Page, roll: Roll, look: Look) -> Page:
         return _step(replace(page, runs=rest), replace(roll, now=now), Step.STOP, look.at_ms)
     if look.free:
         return replace(page, runs=(*page.runs, look.free[0]), roll=replace(roll, extra=look.free[0]))
-    cure = "add one to `nodes`, or lower `least`"
+    cure = say("add-a-node")
     if page.not_on:
-        cure = f"`kage pool start {spec.name} --node {page.not_on[0]}` frees the one that an operator stopped"
-    return _halted(page, roll, f"{spec.least} have to run, and no other node is free: {cure}")
+        cure = say("free-a-node", pool=spec.name, node=page.not_on[0])
+    return Halt(page, roll, say("halt-no-room", least=spec.least, remedy=cure))
 
 
-def _next_spare(page: Page, roll: Roll, look: Look) -> Page:
+def _next_spare(page: Page, roll: Roll, look: Look) -> Page | Halt:
     """All instances are changed, and the one that ran meanwhile goes: the program alone is left to run."""
     page = replace(page, runs=tuple(node for node in page.runs if node != roll.extra))
     left = [node for node in roll.left if node not in page.runs]
@@ -115,7 +128,7 @@ def _next_spare(page: Page, roll: Roll, look: Look) -> Page:
         silent_ms = look.workers[left[0]].silent_ms if left[0] in look.workers else 0
         if (silent_ms or look.at_ms - roll.since_ms) <= AWAY_FOR_MS:
             return page
-        return _halted(page, roll, f"{left[0]} isn't heard, and the program has yet to run there")
+        return Halt(page, roll, say("halt-unheard", node=left[0]))
     return _step(page, replace(roll, now=heard[0], extra=None, is_spare=True), Step.STOP, look.at_ms)
 
 
@@ -131,7 +144,3 @@ def _turn_over(page: Page, roll: Roll) -> Page:
 def _start(page: Page, roll: Roll, at_ms: int) -> Page:
     assert roll.now is not None, roll
     return _step(replace(page, runs=(*page.runs, roll.now)), roll, Step.START, at_ms)
-
-
-def _halted(page: Page, roll: Roll, why: str) -> Page:
-    return replace(page, roll=replace(roll, halted=why))

@@ -19,24 +19,25 @@ from agent.aws.errors import AwsError
 from agent.core import maintenance
 from agent.core.effects import Kind, Severity
 from agent.core.messages import Maintain, Maintenance
-from agent.core.phrases import say
+from agent.core.phrases import Phrase, say
 from agent.files import replace_file
 from agent.runtime.agent import Agent
 from agent.runtime.disk import Disk
-from agent.runtime.tasks import Open, Taken, Task, number_of
+from agent.runtime.tasks import Open, Task, TaskResult, number_of
+from agent.words import in_english
 from recovery_kits.blocking import Blocking
 
 LOOK_EVERY_S = 30.0
 ASK_LIMIT_S, DISK_LIMIT_S = 5.0, 5.0
 BEFORE_S = 900.0  # what runs here moves so long before
 AFTER_S = 3_600.0  # the node takes nothing over for so long after, unless AWS says before that it is done
-DOES = {
+DOES = {  # by AWS's code; the text of each is `aws-…` in agent/words
     "instance-reboot": "reboots",
-    "system-reboot": "reboots the host of",
-    "system-maintenance": "works on the host of",
+    "system-reboot": "reboots-host",
+    "system-maintenance": "works-on-host",
     "instance-retirement": "retires",
     "instance-stop": "stops",
-    "spot-terminate": "takes back",
+    "spot-terminate": "takes-back",
     "spot-stop": "stops",
     "spot-hibernate": "hibernates",
 }
@@ -100,7 +101,7 @@ class Announcements:
         for each in self._known:
             if self._answers.get(each.id, False) is None:
                 me = self._agent.me
-                question = f"{self._what(each)}. Move its services to other nodes 15 min earlier?"
+                question = f"{in_english(self._what(each))}. Move its services to other nodes 15 min earlier?"
                 yield Open(
                     Task(number=number_of(me, each.id), node=me, question=question),
                     partial(self._answer, each),
@@ -115,15 +116,13 @@ class Announcements:
         self._agent.tell(Kind.ANNOUNCED, severity, text)
         await self._keep(each, None if asks else True)
 
-    async def _answer(self, each: Announcement, accept: bool) -> Taken:
+    async def _answer(self, each: Announcement, accept: bool) -> TaskResult:
         await self._keep(each, accept)
         if not accept:
-            return Taken(accepted=True, text=f"{self._agent.me} keeps its services")
+            return TaskResult(accepted=True, says=say("keeps-services", node=self._agent.me))
         await self._move(time.time())
-        return Taken(
-            accepted=True,
-            text=f"{self._agent.me} moves its services to other nodes at {_clock(each.begins - BEFORE_S)}",
-        )
+        says = say("moves-services", node=self._agent.me, when=_clock(each.begins - BEFORE_S))
+        return TaskResult(accepted=True, says=says)
 
     async def _keep(self, each: Announcement, answer: bool | None) -> None:
         known = {other.id for other in self._known}
@@ -155,9 +154,11 @@ class Announcements:
         elif not due and word is not None and word.announced:
             await self._agent.command(Maintain(word=Maintenance(node=me, since_ms=now_ms, until_ms=0)))
 
-    def _what(self, each: Announcement) -> str:
-        does = DOES.get(each.code, f"announces {each.code} of")
-        return f"AWS {does} {self._agent.me} at {_clock(each.begins)}"
+    def _what(self, each: Announcement) -> Phrase:
+        node, when = self._agent.me, _clock(each.begins)
+        if each.code in DOES:
+            return say(f"aws-{DOES[each.code]}", node=node, when=when)
+        return say("aws-announces", code=each.code, node=node, when=when)
 
 
 def _clock(at: float) -> str:

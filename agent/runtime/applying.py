@@ -294,12 +294,13 @@ class Applying:
             if asked.do != "reserve":
                 self._busy = "", 0.0
 
-    async def _take(self, asked: _Asked, how: str = "to all nodes") -> Reloaded:
+    async def _take(self, asked: _Asked, *, late: bool = False) -> Reloaded:
         """Put it in force; without a number it is no new version, and only has to stand in the file."""
         number, text = asked.number, asked.text
         version = Version(number=number, digest="", text=text, time=time.time(), node=asked.by, applied=True)
-        by = f" by {asked.user}" if asked.user else ""
-        self._book.expected = Expected(version, f"{how}{by}") if number else None
+        how = say("applied-while-away" if late else "applied-to-all")
+        how = say("applied-by", how=how, user=asked.user) if asked.user else how
+        self._book.expected = Expected(version, how) if number else None
         result = await self._reloader.apply(text)
         if result.accepted:
             self._book.enter(self._agent.config)  # by this node's own file it may have been in force before
@@ -362,7 +363,7 @@ class Applying:
             return
         result = await self._reloader.preview(text)
         if result.accepted:
-            result = await self._take(_Asked("apply", peer, told.number, text), "while this node was away")
+            result = await self._take(_Asked("apply", peer, told.number, text), late=True)
         if result.accepted:
             return
         known, again_at = self._untaken, time.monotonic() + TAKE_AGAIN_S

@@ -17,10 +17,11 @@ from agent.core.enums import PeerStanding, Phase
 from agent.core.events import Departing
 from agent.core.ids import NodeId, PathId, Tag, later
 from agent.core.node import Node
-from agent.core.phrases import say
+from agent.core.phrases import Phrase, say
 from agent.runtime.agent import Agent
 from agent.runtime.clock import boottime_ms
 from agent.runtime.colleagues import Silent
+from agent.words import in_english
 
 TOPIC = "drill"
 WITHIN_S = 2.0
@@ -39,9 +40,11 @@ class _DrillRequest(msgspec.Struct, frozen=True):
     user: str = ""
 
     @property
-    def whence(self) -> str:
+    def whence(self) -> Phrase:
         """Whose wish it is, for people."""
-        return f"asked for by {self.user} at {self.by}" if self.user else f"asked for at {self.by}"
+        return (
+            say("asked-by-at", user=self.user, node=self.by) if self.user else say("asked-at", node=self.by)
+        )
 
 
 class Drilling:
@@ -83,11 +86,12 @@ class Drilling:
     async def _begin(self, body: bytes) -> bytes:
         """Why this node doesn't do it, or nothing."""
         asked, agent = msgspec.json.decode(body, type=_DrillRequest), self._agent
-        why = f"a drill, {asked.whence}"
+        drill = say("drill", whence=asked.whence)
+        why = in_english(drill)
         loop = asyncio.get_running_loop()
         match asked.event:
             case "node-lost":
-                agent.tell(Kind.FENCING_MYSELF, Severity.ALARM, say("drill", whence=asked.whence))
+                agent.tell(Kind.FENCING_MYSELF, Severity.ALARM, drill)
                 loop.call_later(FIRST_S, agent.fence_this_node, why)
             case "path-lost":
                 agent.comm.deafen(PathId(asked.name), PATH_FOR * agent.config.cluster.heartbeat.dead_after_ms)
@@ -99,7 +103,11 @@ class Drilling:
                 self._restart_once_left(loop.time() + LEFT_WITHIN_S)
             case _:
                 return f"{agent.me} doesn't know the drill {asked.event}: install the same version".encode()
-        agent.tell(Kind.DRILL, Severity.INFO, f"{asked.event} {asked.name}, {asked.whence}")
+        agent.tell(
+            Kind.DRILL,
+            Severity.INFO,
+            say("drill-begun", event=asked.event, name=asked.name, whence=asked.whence),
+        )
         return b""
 
     def _fail(self, tag: Tag, why: str) -> str:

@@ -25,7 +25,7 @@ from agent.core.events import BeginningAnew
 from agent.core.fitness import next_node
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService
-from agent.core.phrases import Phrase, say
+from agent.core.phrases import Phrase, Words, say
 from agent.core.reconcile import why_no_restart
 from agent.pools.health import (
     Figures,
@@ -42,7 +42,8 @@ from agent.pools.health import (
 from agent.pools.shown import PolicyShown
 from agent.runtime.agent import Agent
 from agent.runtime.clock import boottime_ms
-from agent.runtime.tasks import Open, Taken, Task, number_of
+from agent.runtime.tasks import Open, Task, TaskResult, number_of
+from agent.words import in_english
 
 LOOK_S = 10.0
 
@@ -56,7 +57,7 @@ class PolicySubject(NamedTuple):
 
 Restart = Callable[[Policy, PolicySubject], Awaitable[str]]  # begin it anew; why it can't be, or ""
 Spares = Callable[[Policy, PolicySubject], bool]  # is it left alone now, whatever is wrong with it?
-Hinders = Callable[[PolicySubject], str]  # what an operator has to do before it can begin anew; "": nothing
+Hinders = Callable[[PolicySubject], Words]  # what an operator has to do before it can begin anew; "": nothing
 
 
 class HealthWatch:
@@ -67,15 +68,15 @@ class HealthWatch:
     ) -> None:
         self._agent, self._restart, self._spares, self._hinders = agent, restart, spares, hinders
         self._records: dict[tuple[str, PolicySubject], HealthRecord] = {}
-        self._told: dict[tuple[str, PolicySubject], tuple[str, Phrase | None]] = {}  # why, and what follows
-        self._asked: dict[int, tuple[HealthSetup, PolicySubject, str]] = {}
+        self._told: dict[tuple[str, PolicySubject], tuple[Words, Phrase | None]] = {}  # why, and what follows
+        self._asked: dict[int, tuple[HealthSetup, PolicySubject, Words]] = {}
         self._breached: dict[tuple[str, PolicySubject], bool] = {}  # of all at the last look
         self._restarts = Counter[tuple[str, PolicySubject]]()
 
     async def look(self, figures: Mapping[PolicySubject, Figures]) -> None:
         """At all of them, as they are now."""
         asked, breached = (
-            dict[int, tuple[HealthSetup, PolicySubject, str]](),
+            dict[int, tuple[HealthSetup, PolicySubject, Words]](),
             dict[tuple[str, PolicySubject], bool](),
         )
         for setup in self._agent.config.health:
@@ -83,7 +84,7 @@ class HealthWatch:
             self._see(setup.policy, things, figures)
             for thing in things:
                 record = self._records[setup.policy.name, thing]
-                why = breach(setup.policy, record, figures[thing], _now_ms())
+                why = breach(setup.policy, record, figures[thing], _now_ms()) or ""
                 breached[setup.policy.name, thing] = bool(why)
                 mode = setup.policy.mode if why and self._may_begin_anew(setup, thing) else None
                 number = number_of("health", setup.policy.name, thing)
@@ -114,8 +115,8 @@ class HealthWatch:
     def open(self) -> Iterator[Open]:
         """What operators are asked."""
         for number, (setup, thing, why) in self._asked.items():
-            what = f"{thing.name} on {thing.node}: {why} (health policy {setup.policy.name})"
-            task = Task(number=number, node=self._agent.me, question=f"{what}. Restart it?")
+            what = say("unwell", name=thing.name, node=thing.node, why=why, policy=setup.policy.name, then="")
+            task = Task(number=number, node=self._agent.me, question=f"{in_english(what)}. Restart it?")
             yield Open(task, partial(self._answer, number))
 
     def _see(
@@ -128,7 +129,7 @@ class HealthWatch:
             now = seen(policy, record, figures.get(thing, Figures()), _now_ms())
             self._records[policy.name, thing] = now
 
-    def _tell(self, policy: Policy, thing: PolicySubject, why: str, number: int | None) -> None:
+    def _tell(self, policy: Policy, thing: PolicySubject, why: Words, number: int | None) -> None:
         """What is wrong, and what operators can do: each once. `number`: of the question to them."""
         key, then = (policy.name, thing), None
         record = self._records[key]
@@ -155,7 +156,7 @@ class HealthWatch:
             is_due(policy, record, _now_ms()) and not is_hopeless(policy, record) and not self._hinders(thing)
         )
 
-    async def _begin_anew(self, setup: HealthSetup, thing: PolicySubject, why: str) -> str:
+    async def _begin_anew(self, setup: HealthSetup, thing: PolicySubject, why: Words) -> str:
         """Why it can't be; empty: it begins."""
         if trouble := await self._restart(setup.policy, thing):
             return trouble
@@ -166,17 +167,17 @@ class HealthWatch:
         self._agent.tell(Kind.UNWELL, Severity.INFO, text)
         return ""
 
-    async def _answer(self, number: int, accept: bool) -> Taken:
+    async def _answer(self, number: int, accept: bool) -> TaskResult:
         asked = self._asked.pop(number, None)
         if asked is None:
-            return Taken(accepted=False, text=f"task {number} was answered a moment ago")
+            return TaskResult(accepted=False, says=f"task {number} was answered a moment ago")
         setup, thing, why = asked
         if not accept:
             key = setup.policy.name, thing
             self._records[key] = replace(self._records[key], restarted_ms=_now_ms())  # asked again as late
-            return Taken(accepted=True, text="it keeps running")
+            return TaskResult(accepted=True, says=say("keeps-running"))
         trouble = await self._begin_anew(setup, thing, why)
-        return Taken(accepted=not trouble, text=trouble or f"{thing.name} is restarted")
+        return TaskResult(accepted=not trouble, says=trouble or say("is-restarted", name=thing.name))
 
 
 class HierarchyHealth:

@@ -64,7 +64,7 @@ class OnlyCluster:
     def _tell(self, found: Namesake | None) -> None:
         """Once when it comes, and once when it has gone."""
         if found is not None and self.namesake is None:
-            self._agent.tell(Kind.UNGUARDED, Severity.ALARM, str(found))
+            self._agent.tell(Kind.UNGUARDED, Severity.ALARM, found.warning)
         elif found is None and self.namesake is not None:
             self._agent.tell(Kind.UNGUARDED, Severity.INFO, say("only-cluster", name=self.namesake.name))
         self.namesake = found

@@ -28,7 +28,7 @@ from agent.core.effects import Kind, Severity
 from agent.core.events import Retiring
 from agent.core.ids import Tag
 from agent.core.node import Node
-from agent.core.phrases import say
+from agent.core.phrases import Words, say
 from agent.core.state import Activity
 from agent.fencing.secretfiles import all_exposed
 from agent.runtime.agent import Agent
@@ -60,7 +60,7 @@ class Reloader:
         self.refused: FileRefused | None = None  # as long as the file isn't what is in force
         self.unkept = ""  # why what is in force isn't on disk for the next start
         # Told each configuration that comes into force; answers what to call it.
-        self.on_loaded: Callable[[Config], str] = lambda _config: "a new configuration"
+        self.on_loaded: Callable[[Config], Words] = lambda _config: "a new configuration"
         if beginning is not None and beginning.refused:
             self.refused = FileRefused(beginning.refused, time.time(), beginning.refused_digest)
         self._disk = Disk(READ_LIMIT_S)

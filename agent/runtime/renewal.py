@@ -21,7 +21,7 @@ from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId, later
 from agent.core.node import Node
-from agent.core.phrases import say
+from agent.core.phrases import Words, say
 from agent.runtime.agent import Agent
 from agent.runtime.clock import boottime_ms
 from agent.runtime.judging import NeedsRestart
@@ -148,7 +148,7 @@ class Renewal:
                 error.strerror,
             )
 
-    def _why_wait(self, config: Config) -> str:
+    def _why_wait(self, config: Config) -> Words:
         """For what this agent's restart waits."""
         agent, node = self._agent, self._agent.node
         assert node is not None, "it runs"
@@ -156,14 +156,12 @@ class Renewal:
         for name in self._others:
             peer = node.state.peers[name]
             if peer.standing is not PeerStanding.ALIVE or boottime_ms() < later(peer.since, rest_ms):
-                return f"{name} isn't back yet"
+                return say("not-back-yet", node=name)
             if (
                 self._rank(node, name) < self._rank(node, agent.me)
                 and known[name].config_digest != config.digest
             ):
-                return (
-                    f"{name} comes first; if its agent was restarted by hand, apply the configuration again"
-                )
+                return say("restarts-first", node=name)
         return self._why_not(config)
 
     @staticmethod

@@ -19,10 +19,11 @@ from agent.core.effects import Kind, Severity
 from agent.core.enums import Reason
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Confirm
-from agent.core.phrases import say
+from agent.core.phrases import Words, say
 from agent.runtime.agent import Agent
 from agent.runtime.clock import boottime_ms
 from agent.runtime.colleagues import Silent
+from agent.words import in_english
 
 LIST_TOPIC, ANSWER_TOPIC = "tasks", "task-answer"
 LISTED_WITHIN_S, ANSWERED_WITHIN_S = 2.0, 6.0
@@ -54,21 +55,23 @@ class Taken(msgspec.Struct, frozen=True, kw_only=True):
     text: str
 
 
+class TaskResult(NamedTuple):
+    """The same on the node that asked, whose event is made from it."""
+
+    accepted: bool
+    says: Words
+
+
 class Open(NamedTuple):
     """A question of this node, and what an answer does."""
 
     task: Task
-    take: Callable[[bool], Awaitable[Taken]]
+    take: Callable[[bool], Awaitable[TaskResult]]
 
 
 def number_of(*reason: object) -> int:
     """Four digits for what is asked; made from it, for no node could count for all."""
     return 1_000 + zlib.crc32(repr(reason).encode()) % 9_000
-
-
-def answers(number: int) -> str:
-    """What operators type."""
-    return f"kage accept {number}, or kage deny {number}"
 
 
 class Tasks:
@@ -127,11 +130,11 @@ class Tasks:
         asked = next((each for each in self._here() if each.task.number == given.number), None)
         if asked is None:
             return Taken(accepted=False, text=f"task {given.number} was answered a moment ago")
-        taken = await asked.take(given.accept)
+        result = await asked.take(given.accept)
         what = f"{'accept' if given.accept else 'deny'} {given.number}"
         by = say("asked-by", what=what, user=given.user or say("an-operator"))
-        self._agent.tell(Kind.COMMAND, Severity.INFO, say("about", what=by, why=taken.text))
-        return taken
+        self._agent.tell(Kind.COMMAND, Severity.INFO, say("about", what=by, why=result.says))
+        return Taken(accepted=result.accepted, text=in_english(result.says))
 
     def _here(self) -> list[Open]:
         return [each for source in self._sources for each in source()]
@@ -157,6 +160,6 @@ class Tasks:
             )
             yield Open(task, partial(self._confirm, name))
 
-    async def _confirm(self, name: HierarchyId, accept: bool) -> Taken:
+    async def _confirm(self, name: HierarchyId, accept: bool) -> TaskResult:
         answer = await self._agent.command(Confirm(hierarchy=name, take=accept))
-        return Taken(accepted=answer.accepted, text=answer.text)
+        return TaskResult(accepted=answer.accepted, says=answer.text)

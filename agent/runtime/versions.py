@@ -18,8 +18,10 @@ import msgspec
 
 from agent.config.model import Config
 from agent.core.ids import NodeId
+from agent.core.phrases import Words, say
 from agent.files import replace_file
 from agent.runtime.disk import Disk
+from agent.words import in_english
 
 HISTORY = "configurations.json"  # in the state directory
 WAITING = "waiting.json"  # there, too: what was applied to all nodes and only the agent's next life takes up
@@ -95,12 +97,12 @@ class Expected(NamedTuple):
     """A version that is about to come into force here."""
 
     version: Version
-    how: str  # it was applied
+    how: Words  # it was applied; in English on disk
 
 
 def await_restart(state_dir: Path, expected: Expected) -> None:
     """An agent that is killed before its turn comes goes on with this; raises OSError."""
-    replace_file(state_dir / WAITING, msgspec.json.encode(expected))
+    replace_file(state_dir / WAITING, msgspec.json.encode(expected._replace(how=in_english(expected.how))))
 
 
 def forget_restart(state_dir: Path) -> None:
@@ -143,7 +145,7 @@ class VersionBook:
                 await self._open.wait()
         return "" if self._open.is_set() else f"{self.versions.path} can't be read yet: try again later"
 
-    def enter(self, config: Config) -> str:
+    def enter(self, config: Config) -> Words:
         """It is in force; what to call it."""
         newest, expected = self.versions.newest, self.expected
         if not self.versions.loaded:
@@ -151,9 +153,9 @@ class VersionBook:
         if expected is not None and expected.version.text == config.text:
             self.expected = None
             version = msgspec.structs.replace(expected.version, digest=config.digest, time=time.time())
-            how = f"applied on {version.node} {expected.how}"
+            which = say("version-applied", number=version.number, node=version.node, how=expected.how)
         elif newest is not None and newest.digest == config.digest:
-            return f"version {newest.number}"
+            return say("version", number=newest.number)
         else:
             version = Version(
                 number=(newest.number if newest else 0) + 1,
@@ -162,10 +164,10 @@ class VersionBook:
                 time=time.time(),
                 node=self._me,
             )
-            how = "from this node's file"
+            which = say("version-from-file", number=version.number)
         self.versions.add(version)
         self._saving = asyncio.create_task(self._save(), name="versions")
-        return f"version {version.number}, {how},"
+        return which
 
     async def _save(self) -> None:
         try:

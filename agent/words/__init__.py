@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 LANGUAGES = ("en", "ja")
+_BETWEEN = {"clauses": "semicolon", "turns": "then"}  # the items of a fact of that name; else a comma
 
 Values = Mapping[str, str | Sequence[str]]
 
@@ -58,7 +59,7 @@ class Texts(msgspec.Struct, frozen=True):
             facts = {name: self._told(name, each) for name, each in fact.items()}
             return self.phrase[facts["id"]].format_map(facts)
         if isinstance(fact, (list, tuple)):
-            between = self.page["semicolon" if name == "clauses" else "comma"]
+            between = self.page[_BETWEEN.get(name, "comma")]
             return between.join(self._told("", each) for each in fact)
         return str(fact)
 
@@ -81,6 +82,11 @@ class Texts(msgspec.Struct, frozen=True):
 def texts(language: str = "en") -> Texts:
     """All texts of one of LANGUAGES."""
     return _languages()[language]
+
+
+def in_english(words: Mapping[str, Any] | str) -> str:
+    """For answers, and for fields that every version reads as a text."""
+    return words if isinstance(words, str) else texts().tell(words)
 
 
 @functools.cache

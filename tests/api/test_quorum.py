@@ -218,5 +218,5 @@ def test_another_cluster_of_the_same_name_is_the_first_warning(agent: Agent) -> 
     facade, mine = Facade(agent, Reloader(agent)), mark_of(agent.config, agent.keyring.ids)
     its = ClusterMark(("0badc0de",), {"app-1": ("10.9.0.1",)})
     facade.only_cluster.namesake = Namesake("shop", mine, its, runs=True)
-    assert facade.status().warnings[0] == str(facade.only_cluster.namesake)
+    assert facade.status().warnings[0].startswith("another cluster called shop runs with the same arbiter")
     assert "app-1 (10.9.0.1)" in facade.status().warnings[0]

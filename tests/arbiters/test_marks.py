@@ -14,6 +14,7 @@ from agent.comm.keys import KEY_BYTES, Keyring
 from agent.runtime import onlycluster
 from agent.runtime.agent import Agent
 from agent.runtime.onlycluster import SETTLED, OnlyCluster
+from agent.words import in_english
 from tests.arbiters.benches import Bench
 from tests.arbiters.fake import ScriptedArbiter, ScriptedStore, Trouble
 from tests.runtime.inside import ME, PEER, make_agent, read_config, told, write_config
@@ -39,7 +40,7 @@ class Looker:
     async def look(self) -> str:
         """What `kage status` warns of then."""
         await self._one.look(self._arbiter)
-        return str(self._one.namesake or "")
+        return in_english(self._one.namesake.warning) if self._one.namesake else ""
 
 
 @pytest.fixture
@@ -139,7 +140,7 @@ def test_a_node_that_was_replaced_is_of_the_same_cluster_and_a_copy_of_all_elsew
     found = namesake("shop", ours, Marks(newest=copy))
     assert found is not None
     assert not found.runs
-    assert "a (10.9.1.1), b (10.9.1.2)" in found.problem
+    assert "a (10.9.1.1), b (10.9.1.2)" in in_english(found.problem)
 
 
 def test_marks_are_kept_in_every_place_and_replaced_only_by_who_read_them(

@@ -29,48 +29,50 @@ from agent.pools.health import (
 from agent.runtime import health
 from agent.runtime.agent import Agent
 from agent.runtime.health import HealthWatch, PolicySubject
-from agent.words import texts
+from agent.words import in_english, texts
 
 SHOP, AT_MS, HOUR_MS = HierarchyId("shop"), 10**12, 3_600_000
 LEAK = Policy(name="leak", of=(SHOP,), memory_above=85, lasting_ms=300_000)
 THING = PolicySubject(SHOP, NodeId("app-01"))
 
 
+def wrong(policy: Policy, record: HealthRecord, figures: Figures, at_ms: int) -> str:
+    return in_english(breach(policy, record, figures, at_ms) or "")
+
+
 def test_memory_breaches_a_policy_only_when_it_lasts() -> None:
     full = Figures(memory=90.0)
     record = seen(LEAK, HealthRecord(), full, AT_MS)
-    assert breach(LEAK, record, full, AT_MS + 299_999) == ""
-    assert breach(LEAK, record, full, AT_MS + 300_000) == "it has had more than 85 % of its memory for 300 s"
+    assert wrong(LEAK, record, full, AT_MS + 299_999) == ""
+    assert wrong(LEAK, record, full, AT_MS + 300_000) == "it has had more than 85 % of its memory for 300 s"
     assert seen(LEAK, record, Figures(memory=84.0), AT_MS + 1).full_since_ms is None
     assert seen(LEAK, record, Figures(), AT_MS + 1).full_since_ms is None, "what is unknown is no breach"
 
 
 def test_what_is_old_breaches_a_policy() -> None:
     old = Policy(name="old", of=(SHOP,), older_than_ms=HOUR_MS)
-    assert breach(old, HealthRecord(), Figures(age_ms=HOUR_MS), AT_MS) == ""
-    assert (
-        breach(old, HealthRecord(), Figures(age_ms=HOUR_MS + 1), AT_MS) == "it has run for more than 60 min"
-    )
-    assert breach(old, HealthRecord(), Figures(), AT_MS) == ""
+    assert wrong(old, HealthRecord(), Figures(age_ms=HOUR_MS), AT_MS) == ""
+    assert wrong(old, HealthRecord(), Figures(age_ms=HOUR_MS + 1), AT_MS) == "it has run for more than 60 min"
+    assert wrong(old, HealthRecord(), Figures(), AT_MS) == ""
 
 
 def test_slow_answers_breach_a_policy_only_when_they_last() -> None:
     policy = Policy(name="slow", of=(SHOP,), slower_than_ms=500, lasting_ms=60_000)
     record = seen(policy, HealthRecord(), Figures(answer_ms=501), AT_MS)
-    assert breach(policy, record, Figures(answer_ms=501), AT_MS + 59_999) == ""
-    told = breach(policy, record, Figures(answer_ms=501), AT_MS + 60_000)
+    assert wrong(policy, record, Figures(answer_ms=501), AT_MS + 59_999) == ""
+    told = wrong(policy, record, Figures(answer_ms=501), AT_MS + 60_000)
     assert told == "it has taken more than 500 ms to answer for 60 s"
     for well in (Figures(answer_ms=500), Figures()):
-        assert breach(policy, seen(policy, record, well, AT_MS + 1), well, AT_MS + 60_000) == ""
+        assert wrong(policy, seen(policy, record, well, AT_MS + 1), well, AT_MS + 60_000) == ""
 
 
 def test_many_requests_breach_a_policy() -> None:
     policy = Policy(name="worn", of=(SHOP,), requests_above=1_000)
-    assert breach(policy, HealthRecord(), Figures(requests=1_000), AT_MS) == ""
+    assert wrong(policy, HealthRecord(), Figures(requests=1_000), AT_MS) == ""
     assert (
-        breach(policy, HealthRecord(), Figures(requests=1_001), AT_MS) == "it has had more than 1000 requests"
+        wrong(policy, HealthRecord(), Figures(requests=1_001), AT_MS) == "it has had more than 1000 requests"
     )
-    assert breach(policy, HealthRecord(), Figures(), AT_MS) == ""
+    assert wrong(policy, HealthRecord(), Figures(), AT_MS) == ""
 
 
 def test_what_new_starts_dont_help_is_left_alone_until_it_was_well_for_long() -> None:
@@ -119,7 +121,7 @@ class Watched:
         policy = policy or Policy(name="old", of=(SHOP,), older_than_ms=HOUR_MS, mode=mode)
         setup = HealthSetup(policy, (parse_hours(spares),) if spares else ())
         self.told, self.begun, self.now_ms, self.spares = list[str](), list[PolicySubject](), AT_MS, False
-        self.alarms = list[str]()
+        self.alarms, self.japanese = list[str](), list[str]()
         agent = SimpleNamespace(me="db-01", config=SimpleNamespace(health=(setup,)), tell=self._tell)
         self.watch = HealthWatch(cast(Agent, agent), self._begin, lambda *_: self.spares)
         monkeypatch.setattr(health, "_now_ms", lambda: self.now_ms)
@@ -130,6 +132,7 @@ class Watched:
         if severity is Severity.ALARM:
             self.alarms.append(text)
         self.told.append(text)
+        self.japanese.append(texts("ja").tell(says))
 
     async def _begin(self, _policy: Policy, thing: PolicySubject) -> str:
         self.begun.append(thing)
@@ -144,6 +147,7 @@ def test_a_policy_that_monitors_tells_once(monkeypatch: pytest.MonkeyPatch) -> N
     watched.look()
     watched.look()
     assert watched.told == ["shop on app-01: it has run for more than 60 min (health policy old)"]
+    assert "稼働時間が 60 分を超えました" in watched.japanese[0]
     assert watched.begun == []
 
 

@@ -12,13 +12,15 @@ from agent.pools.model import Mode, PoolSpec
 from agent.pools.page import Page, Roll, Step
 from agent.pools.shown import Order
 from agent.runtime.pools.orders import ordered, progress
+from agent.words import in_english
 
 ONE, TWO, THREE = NODES = tuple(NodeId(f"app-0{i}") for i in (1, 2, 3))
 SPEC = PoolSpec(hierarchy=Hierarchy(name=HierarchyId("shop"), resources=(), nodes=NODES), least=1, most=2)
 
 
 def said(page: Page, do: str, at_ms: int = 1_000, **more: object) -> tuple[Page | None, str]:
-    return ordered(SPEC, page, Order(pool="shop", do=do, **more), at_ms)
+    after, what = ordered(SPEC, page, Order(pool="shop", do=do, **more), at_ms)
+    return after, in_english(what)
 
 
 def test_what_was_stopped_stays_stopped_until_it_is_started() -> None:
@@ -62,7 +64,7 @@ def test_an_instance_that_is_lost_does_not_count_as_one_that_runs() -> None:
     order = Order(pool="shop", do="start", node=THREE)
     page, text = ordered(SPEC, Page(runs=(ONE, TWO)), order, 1_000, lost=[TWO])
     assert page == Page(runs=(ONE, THREE))
-    assert text == "shop starts on app-03, in the place of the one on app-02, which isn't there"
+    assert in_english(text) == "shop starts on app-03, in the place of the one on app-02, which isn't there"
 
 
 def test_a_mode_may_end_by_itself() -> None:

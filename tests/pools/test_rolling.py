@@ -8,14 +8,29 @@ import pytest
 
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
+from agent.pools import rolling
 from agent.pools.model import InstanceState, PoolSpec, Worker
 from agent.pools.page import Page, Roll, Step
-from agent.pools.rolling import AWAY_FOR_MS, Look, go_on, ran
+from agent.pools.rolling import AWAY_FOR_MS, Halt, Look
 from agent.runtime.pools.orders import progress
+from agent.words import in_english
 
 SHOP = HierarchyId("shop")
 ONE, TWO, THREE = NODES = tuple(NodeId(f"app-0{i}") for i in (1, 2, 3))
 SPEC = PoolSpec(hierarchy=Hierarchy(name=SHOP, resources=(), nodes=NODES), least=2, most=3)
+
+
+def noted(after: Page | Halt) -> Page:
+    """As the coordinator writes it down."""
+    return after.noted(in_english(after.why)) if isinstance(after, Halt) else after
+
+
+def go_on(spec: PoolSpec, page: Page, look: Look) -> Page:
+    return noted(rolling.go_on(spec, page, look))
+
+
+def ran(page: Page, node: NodeId, trouble: str, at_ms: int) -> Page:
+    return noted(rolling.ran(page, node, trouble, at_ms))
 
 
 class Shop:

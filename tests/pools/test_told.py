@@ -186,3 +186,28 @@ def test_a_question_ends_with_its_reason(tmp_path: Path, monkeypatch: pytest.Mon
         assert len(farm.touched) == 2
 
     farm.run(story)
+
+
+def test_what_happens_to_a_pool_can_be_read_in_japanese_while_answers_and_the_book_stay_english(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=4)
+    farm.language = "ja"
+
+    async def story() -> None:
+        planner = farm.planners[NodeId("a")]
+        await asyncio.sleep(60)
+        done = await planner.order(Order(pool=SHOP, do="roll", user="aoi"))
+        assert done.text.startswith("shop changes on ")
+        await asyncio.sleep(10)
+        farm.kill(WORKERS[0])
+        await asyncio.sleep(60)
+        (pool,) = await planner.show()
+        assert pool.rolling.startswith("halted: 4 have to run, and no other node is free")
+        assert farm.told(f"{WORKERS[0]} で起動します")
+        assert farm.told("の順に変更します")
+        assert len(farm.told("4 個の稼働が必要ですが、ほかに空いているノードがありません")) == 1
+        assert farm.told(f"{WORKERS[0]} から応答がありません。そこでは shop が動いていました")
+        assert farm.told("最低 4 個必要ですが、現在は 3 個です")
+
+    farm.run(story)

@@ -23,7 +23,7 @@ from agent.core.enums import PeerStanding, Phase
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService
 from agent.core.model import Hierarchy
-from agent.core.phrases import Words
+from agent.core.phrases import Phrase
 from agent.pools.model import Mode, PoolSpec
 from agent.runtime import health
 from agent.runtime.colleagues import Silent
@@ -93,6 +93,7 @@ class Farm:
         self._begins_s, self._dead_s = begins_s, dead_s  # since 1970
         self.touched, self.touched_s = list[str](), list[float]()
         self.notices: list[tuple[Kind, Severity, str]] = []
+        self.language = "en"  # of those
         self.start_s = START_S  # from an instance's start until it is up
         self.cpu = 0.7  # of every worker; neither busy nor idle
         self.noise, self.noises = 0.0, Random(seed)  # more or less than that
@@ -141,8 +142,8 @@ class Farm:
         living = [each for node, each in self.instances.items() if node not in self.silent]
         return sum(each.phase is Phase.RUNNING and each.life.trouble is None for each in living)
 
-    def _tell(self, kind: Kind, severity: Severity, says: Words) -> None:
-        self.notices.append((kind, severity, says if isinstance(says, str) else texts().tell(says)))
+    def _tell(self, kind: Kind, severity: Severity, says: Phrase) -> None:
+        self.notices.append((kind, severity, texts(self.language).tell(says)))
 
     def told(self, words: str) -> list[str]:
         """The notices that have these words."""

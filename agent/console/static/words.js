@@ -29,7 +29,7 @@ export const t = (id, values) => fill(words.texts.page[id], values);
 /** A saying of a report: `part` is "headline", "why" or "advice"; what only a newer agent knows is shown as its id. */
 export const say = (part, saying) => fill(words.texts[part][saying.id] ?? saying.id, saying.values);
 const told = (fact, name) => {
-  if (Array.isArray(fact)) return fact.map((each) => told(each)).join(t(name === "clauses" ? "semicolon" : "comma"));
+  if (Array.isArray(fact)) return fact.map((each) => told(each)).join(t({ clauses: "semicolon", turns: "then" }[name] ?? "comma"));
   if (fact?.id === undefined) return fact.toString();
   return words.texts.phrase[fact.id].replace(/{(\w+)}/g, (_, each) => told(fact[each], each));
 };

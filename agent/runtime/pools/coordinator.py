@@ -18,6 +18,7 @@ from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding, Phase
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.node import Node
+from agent.core.phrases import Words, say
 from agent.pools import rolling
 from agent.pools.health import Policy
 from agent.pools.model import InstanceState, Mode, PoolSpec
@@ -35,6 +36,7 @@ from agent.pools.planner import (
     shortage,
     still_needed,
 )
+from agent.pools.rolling import Halt, Look
 from agent.pools.shown import Order, PoolShown, Watched
 from agent.pools.together import Together
 from agent.runtime.agent import Agent
@@ -45,11 +47,12 @@ from agent.runtime.pools.balancers import Balancers
 from agent.runtime.pools.everything import HIERARCHY_OUT, Everything
 from agent.runtime.pools.heard import Heard
 from agent.runtime.pools.lasting import Lasting
-from agent.runtime.pools.orders import ordered, told
+from agent.runtime.pools.orders import done_for, ordered, told
 from agent.runtime.pools.proposals import Proposals
 from agent.runtime.pools.views import Views
 from agent.runtime.pools.wire import ORDER, REPORT, SHOW, UNREADABLE, Done, Errand, Orders, WorkerReport
-from agent.runtime.tasks import Open, Taken
+from agent.runtime.tasks import Open, TaskResult
+from agent.words import in_english
 
 LOOK_S = 0.5
 COMPARE_S = 3.0  # between two looks at the others' books while nothing changes
@@ -72,7 +75,7 @@ class Coordinator:
         self._looked_at = 0.0
         self._proposals = Proposals(agent)
         self._shortages = Lasting(agent, Kind.POOL_SHORT, Severity.ALARM)
-        back = Kind.WORKER_BACK, "it is heard again"
+        back = Kind.WORKER_BACK, say("worker-back")
         self._losses = Lasting(agent, Kind.WORKER_LOST, Severity.WARNING, over=back)
         self._held_up = Lasting(agent, Kind.CONFIG_REFUSED, Severity.WARNING)
         self._health = HealthWatch(agent, self._begin_anew, self._spares, hinders=self._hinders)
@@ -202,7 +205,12 @@ class Coordinator:
             if page.mode_at(specs[change.pool], at_ms) is Mode.AUTOMATIC:
                 pages[change.pool] = carried_out(page, change, at_ms)
                 done.append(change)
-        pages = {name: self._roll(specs[name], page, view) for name, page in pages.items()}
+        rolled = {name: self._roll(specs[name], page, view) for name, page in pages.items()}
+        halts = {name: each for name, each in rolled.items() if isinstance(each, Halt)}
+        pages = {
+            name: each.noted(in_english(each.why)) if isinstance(each, Halt) else each
+            for name, each in rolled.items()
+        }
         pages |= self._proposals.ask([each for each in wanted if each not in done], specs, pages, view)
         followed = self._heard.newest_number()
         is_news = (
@@ -210,13 +218,11 @@ class Coordinator:
         )
         if is_news and not await self._agreement.propose(pages, above=followed, lost=gone):
             for change in done:
-                self._tell(change)
-            for name, page in pages.items():
-                if page.roll is not None and page.roll.halted and page.roll != known.get(name, Page()).roll:
-                    text = f"{name}: the rolling change halted: {page.roll.halted}"
-                    self._agent.tell(Kind.POOL_CHANGED, Severity.ALARM, text)
+                self._agent.tell(Kind.POOL_CHANGED, Severity.INFO, told(change))
+            for name, halt in halts.items():
+                self._agent.tell(Kind.POOL_CHANGED, Severity.ALARM, say("halted", pool=name, why=halt.why))
 
-    def _roll(self, spec: PoolSpec, page: Page, view: View) -> Page:
+    def _roll(self, spec: PoolSpec, page: Page, view: View) -> Page | Halt:
         """The next step of a change that goes through it, if one does."""
         roll = page.roll
         if roll is None or roll.halted:
@@ -224,11 +230,11 @@ class Coordinator:
         for node in spec.nodes:
             done = self._heard.ran(spec.name, node)
             if done is not None and done.roll == roll.number:
-                page = rolling.ran(page, node, done.trouble, view.at_ms)
+                if isinstance(after := rolling.ran(page, node, done.trouble, view.at_ms), Halt):
+                    return after
+                page = after
         free, down = free_nodes(spec, page, view), self._balancers.down(spec.name, page.runs)
-        return rolling.go_on(
-            spec, page, rolling.Look(at_ms=view.at_ms, workers=view.workers, free=free, down=down)
-        )
+        return rolling.go_on(spec, page, Look(at_ms=view.at_ms, workers=view.workers, free=free, down=down))
 
     def _spares(self, _policy: Policy, thing: PolicySubject) -> bool:
         """Do operators want that instance left alone?"""
@@ -238,11 +244,10 @@ class Coordinator:
         page = self._agreement.book.pools.get(thing.name, Page())
         return page.mode_at(spec, _now_ms()) is Mode.MANUAL or self._heard.worker(thing.node).resting
 
-    def _hinders(self, thing: PolicySubject) -> str:
+    def _hinders(self, thing: PolicySubject) -> Words:
         """After a change that failed nobody knows whether an instance that works would start again."""
         roll = self._agreement.book.pools.get(thing.name, Page()).roll
-        is_halted = roll is not None and roll.halted
-        return f"a rolling change is halted: `kage pool end-roll {thing.name}` ends it" if is_halted else ""
+        return say("roll-is-halted", pool=thing.name) if roll is not None and roll.halted else ""
 
     async def _begin_anew(self, _policy: Policy, thing: PolicySubject) -> str:
         """One instance, as a rolling change does it: the others go on."""
@@ -274,9 +279,6 @@ class Coordinator:
             )
         in_service = frozenset(_in_service(node))
         return View(at_ms=at_ms, workers=workers, in_service=in_service, loads=loads, trends=trends)
-
-    def _tell(self, change: Change) -> None:
-        self._agent.tell(Kind.POOL_CHANGED, Severity.INFO, f"{change.pool}: {told(change)}")
 
     # What workers and operators say
 
@@ -342,34 +344,34 @@ class Coordinator:
             pages = self._agreement.book.pools
             known, at_ms = pages.get(spec.name, Page()), _now_ms()
             gone = lost(spec, known, View(at_ms=at_ms, workers=self._heard.workers()))
-            page, text = ordered(spec, known, order, at_ms, lost=gone)
+            page, what = ordered(spec, known, order, at_ms, lost=gone)
+            text = in_english(what)
             if page is None:
                 return Done(accepted=False, text=text)
             if why := await self._agreement.propose({**pages, spec.name: page}):
                 return Done(accepted=False, text=why)
-        by = f", asked for by {order.user}" if order.user else ""
-        self._agent.tell(Kind.COMMAND, Severity.INFO, f"pool {order.do}{by}: {text}")
+        self._agent.tell(Kind.COMMAND, Severity.INFO, done_for(order, what))
         if unsaved := ", ".join(self._agreement.unsaved()):
             text += (
                 f"\n{unsaved} can't write that to disk, and forgets it when its agent ends: free some space"
             )
         return Done(accepted=True, text=text)
 
-    async def _answer(self, number: int, accept: bool) -> Taken:
+    async def _answer(self, number: int, accept: bool) -> TaskResult:
         """An operator's answer to a proposal: whoever comes later finds none."""
         change = self._proposals.take(number)
         if change is None:
-            return Taken(accepted=False, text=f"task {number} was answered a moment ago")
+            return TaskResult(accepted=False, says=f"task {number} was answered a moment ago")
         at_ms = _now_ms()
         async with self._changing:
             pages = self._agreement.book.pools
             page = pages.get(change.pool, Page())
             page = carried_out(page, change, at_ms) if accept else denied(page, change, at_ms + DENIED_FOR_MS)
             if why := await self._agreement.propose({**pages, change.pool: page}):
-                return Taken(accepted=False, text=why)
+                return TaskResult(accepted=False, says=why)
         if accept:
-            self._tell(change)
-        return Taken(accepted=True, text=f"{change.pool}: {told(change)}" if accept else "refused")
+            self._agent.tell(Kind.POOL_CHANGED, Severity.INFO, told(change))
+        return TaskResult(accepted=True, says=told(change) if accept else say("refused"))
 
     @property
     def _dead_after_s(self) -> float:

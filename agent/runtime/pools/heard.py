@@ -12,6 +12,7 @@ import msgspec
 
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
+from agent.core.phrases import Phrase, say
 from agent.pools.health import Figures
 from agent.pools.model import InstanceState, Worker
 from agent.pools.page import Page
@@ -40,7 +41,7 @@ class Heard:
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
         self._reports: dict[NodeId, _LastReport] = {}
-        self.held_up: Mapping[str, str] = {}  # a configuration with which workers wait, and why
+        self.held_up: Mapping[str, Phrase] = {}  # a configuration with which workers wait, and why
         self._broken = ""  # the digest of a configuration that broke an instance, once people know it
 
     def take(self, report: WorkerReport) -> bool:
@@ -70,8 +71,8 @@ class Heard:
         """All of them."""
         return {node: self.worker(node) for node in self._agent.config.guests}
 
-    def losses(self) -> dict[str, str]:
-        """What is wrong with each worker; "": it is heard."""
+    def losses(self) -> dict[str, Phrase | None]:
+        """What is wrong with each worker; None: it is heard."""
         return {node: _loss(worker) for node, worker in self.workers().items()}
 
     async def confirmed(self, wanted: Sequence[Change]) -> list[Change]:
@@ -149,17 +150,19 @@ class Heard:
             return None
         able = [node for node in behind if all(self._can_miss(node, *each) for each in pages.items())]
         if behind and not able:
-            self.held_up = {f"configuration {digest}": self._why_held_up(behind, pages)}
+            self.held_up = {
+                digest: say("workers-wait", digest=digest, nodes=behind, until=self._awaited(pages))
+            }
         return min(able, key=self._is_idle, default=None)
 
-    def _why_held_up(self, behind: list[NodeId], pages: Mapping[HierarchyId, Page]) -> str:
+    def _awaited(self, pages: Mapping[HierarchyId, Page]) -> Phrase:
         lacking = [
-            f"{pool} is up on {node}, or {node} isn't among its nodes any more"
-            for pool, page in pages.items()
-            for node in page.runs
-            if not self._is_up(pool, node)
+            (pool, node) for pool, page in pages.items() for node in page.runs if not self._is_up(pool, node)
         ]
-        return f"{', '.join(behind)} will apply it when {min(lacking, default='all are up')}"
+        if not lacking:
+            return say("all-up")
+        pool, node = min(lacking)
+        return say("up-or-removed", pool=pool, node=node)
 
     def _can_miss(self, node: NodeId, pool: HierarchyId, page: Page) -> bool:
         """Does the pool have all its other instances, if it has one there?"""
@@ -177,18 +180,17 @@ class Heard:
     def _tell_broken(self, digest: str, pool: str, node: str) -> None:
         if self._broken != digest:
             self._broken = digest
-            text = (
-                f"{pool} failed on {node} with the new configuration: the other workers keep theirs until it "
-                "is up there, or another one is applied"
-            )
+            text = say("config-broke", pool=pool, node=node)
             self._agent.tell(Kind.CONFIG_REFUSED, Severity.WARNING, text)
 
     def _known(self, node: NodeId) -> _LastReport | None:
         return self._reports.get(node) if node in self._agent.config.guests else None
 
 
-def _loss(worker: Worker) -> str:
+def _loss(worker: Worker) -> Phrase | None:
     if worker.heard:
-        return ""
+        return None
     ran = [name for name, state in worker.instances.items() if state not in _RUNS_NOT]
-    return f"it isn't heard; {', '.join(ran)} ran there" if ran else "it isn't heard"
+    return (
+        say("worker-lost-with", node=worker.node, pools=ran) if ran else say("worker-lost", node=worker.node)
+    )

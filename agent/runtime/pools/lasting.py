@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable, Mapping
 
 from agent.core.effects import Kind, Severity
+from agent.core.phrases import Phrase, say
 from agent.runtime.agent import Agent
 
 LASTING_S = 30.0  # workers that start at the same time aren't all heard at once
@@ -15,7 +16,7 @@ class Lasting:
     """Troubles of one kind, told once each by whoever plans; `over`: what is told at their end."""
 
     def __init__(
-        self, agent: Agent, kind: Kind, severity: Severity, *, over: tuple[Kind, str] | None = None
+        self, agent: Agent, kind: Kind, severity: Severity, *, over: tuple[Kind, Phrase] | None = None
     ) -> None:
         self._agent, self._kind, self._severity, self._over = agent, kind, severity, over
         self._since = dict[str, float]()
@@ -26,8 +27,8 @@ class Lasting:
         self._since.clear()
         self._told = None
 
-    def look(self, troubles: Mapping[str, str], told: Iterable[str] = ()) -> tuple[str, ...]:
-        """At all that there may be trouble with, as it is now: what is wrong, or an empty text.
+    def look(self, troubles: Mapping[str, Phrase | None], told: Iterable[str] = ()) -> tuple[str, ...]:
+        """At all that there may be trouble with, as it is now: what is wrong, or None.
 
         Returns those that people know of; `told`: the same of whoever looked before this node.
         """
@@ -39,9 +40,9 @@ class Lasting:
             self._told.remove(name)
             if self._over is not None and name in troubles:
                 kind, text = self._over
-                self._agent.tell(kind, Severity.INFO, f"{name}: {text}")
+                self._agent.tell(kind, Severity.INFO, say("about", what=name, why=text))
         for name, since in self._since.items():
-            if now - since >= LASTING_S and name not in self._told:
+            if now - since >= LASTING_S and name not in self._told and (trouble := troubles[name]):
                 self._told.add(name)
-                self._agent.tell(self._kind, self._severity, f"{name}: {troubles[name]}")
+                self._agent.tell(self._kind, self._severity, trouble)
         return tuple(sorted(self._told))

@@ -7,14 +7,14 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from agent.core.ids import NodeId
+from agent.core.phrases import Phrase, Words, say
 from agent.pools.model import Mode, PoolSpec
 from agent.pools.page import Page, Roll
 from agent.pools.planner import Change
 from agent.pools.shown import Order
+from agent.words import in_english
 
-_Answer = tuple[
-    Page | None, str
-]  # the pool's page after it, and what it does; None: it can't be done, and why
+_Answer = tuple[Page | None, Words]  # the page after it, and what it does; None: it can't be done, and why
 
 
 def ordered(spec: PoolSpec, page: Page, order: Order, at_ms: int, *, lost: Sequence[NodeId] = ()) -> _Answer:
@@ -32,8 +32,7 @@ def ordered(spec: PoolSpec, page: Page, order: Order, at_ms: int, *, lost: Seque
         case "end-roll" if page.roll is None:
             return None, f"no rolling change runs in {spec.name}"
         case "end-roll":
-            text = f"the rolling change of {spec.name} is over; instances stay as they are"
-            return replace(page, roll=None), text
+            return replace(page, roll=None), say("roll-ended", pool=spec.name)
     return None, f"{order.do} isn't known here: upgrade this node"
 
 
@@ -42,39 +41,40 @@ def _start(spec: PoolSpec, page: Page, at_ms: int) -> _Answer:
     if page.mode_at(spec, at_ms) is Mode.MANUAL and not runs and page.resumes_on is None:
         return None, f"{spec.name} is manual: say where, by --node"
     page = replace(page, stopped=False, denied=(), runs=runs, resumes_on=None)
-    but = f", but not on {', '.join(page.not_on)}: an operator stopped it there" if page.not_on else ""
-    return page, f"{spec.name} runs on suitable nodes{but}"
+    if page.not_on:
+        return page, say("pool-runs-but", pool=spec.name, nodes=list(page.not_on))
+    return page, say("pool-runs", pool=spec.name)
 
 
 def _start_on(spec: PoolSpec, page: Page, node: NodeId, lost: Sequence[NodeId]) -> _Answer:
     was_stopped, not_on = node in page.not_on, tuple(each for each in page.not_on if each != node)
     page = replace(page, stopped=False, resumes_on=None, not_on=not_on)
     if node in page.runs:
-        return page, f"{spec.name} belongs on {node} already"
+        return page, say("pool-there-already", pool=spec.name, node=node)
     if len(page.runs) >= spec.most and lost:
         runs = tuple(each for each in page.runs if each != lost[0])
-        text = f"{spec.name} starts on {node}, in the place of the one on {lost[0]}, which isn't there"
+        text = say("pool-starts-instead", pool=spec.name, node=node, lost=lost[0])
         return replace(page, runs=(*runs, node)), text
-    full = f"{spec.most} {'instance runs' if spec.most == 1 else 'instances run'} already, the most"
+    full = say("pool-full-one" if spec.most == 1 else "pool-full", most=spec.most)
     if len(page.runs) >= spec.most and was_stopped:
-        return page, f"{spec.name} may run on {node} again; {full}"
+        return page, say("pool-may-run", pool=spec.name, node=node, full=full)
     if len(page.runs) >= spec.most:
-        return None, f"{full}: stop one first, or raise `most`"
-    return replace(page, runs=(*page.runs, node)), f"{spec.name} starts on {node}"
+        return None, f"{in_english(full)}: stop one first, or raise `most`"
+    return replace(page, runs=(*page.runs, node)), say("pool-starts", pool=spec.name, node=node)
 
 
 def _stop(spec: PoolSpec, page: Page, node: NodeId | None, *, with_all: bool) -> _Answer:
     if node is None:
         if with_all and page.stopped:
-            return page, f"{spec.name} is stopped already"
+            return page, say("pool-stopped-already", pool=spec.name)
         resumes_on = page.runs if with_all else None
         page = replace(page, stopped=True, runs=(), roll=None, resumes_on=resumes_on)
-        return page, f"{spec.name} stops on every node, and stays stopped"
+        return page, say("pool-stops", pool=spec.name)
     others = tuple(each for each in page.not_on if each != node)
     resumes_on = page.resumes_on and tuple(each for each in page.resumes_on if each != node)
     runs = tuple(each for each in page.runs if each != node)
     page = replace(page, runs=runs, resumes_on=resumes_on, not_on=(*others, node))
-    return page, f"{spec.name} stops on {node}, and gets no instance there"
+    return page, say("pool-stops-on", pool=spec.name, node=node)
 
 
 def _mode(spec: PoolSpec, page: Page, order: Order, at_ms: int) -> _Answer:
@@ -82,7 +82,8 @@ def _mode(spec: PoolSpec, page: Page, order: Order, at_ms: int) -> _Answer:
     until_ms = at_ms + round(order.for_s * 1_000) if order.for_s else 0
     if mode is None:
         return None, f"there is no mode {order.mode}"
-    return replace(page, mode=mode, mode_until_ms=until_ms, denied=()), f"{spec.name} is {mode.value}"
+    text = say(f"pool-mode-{mode.value}", pool=spec.name)
+    return replace(page, mode=mode, mode_until_ms=until_ms, denied=()), text
 
 
 def _roll(spec: PoolSpec, page: Page, order: Order, at_ms: int) -> _Answer:
@@ -99,9 +100,9 @@ def _roll(spec: PoolSpec, page: Page, order: Order, at_ms: int) -> _Answer:
     spares = [node for node in spec.nodes if order.program and node not in page.runs]
     left, settle_ms = (*page.runs, *spares), round(order.settle_s * 1_000)
     roll = Roll(number=at_ms, left=left, program=order.program, settle_ms=settle_ms)
-    text = f"{spec.name} changes on {', then '.join(page.runs)}"
+    text = say("roll-begun", pool=spec.name, turns=list(page.runs))
     if spares:
-        text += f"; then the program runs on {', '.join(spares)}, without an instance"
+        text = say("roll-spares", first=text, nodes=spares)
     return replace(page, roll=roll), text
 
 
@@ -120,10 +121,17 @@ def progress(page: Page, silent: Collection[NodeId] = (), unready: Sequence[Node
     return f"{roll.step.value} on {roll.now}, {left}"
 
 
-def told(change: Change) -> str:
+def told(change: Change) -> Phrase:
     """What it is, and why."""
+    pool, why = change.pool, change.because or say(f"pool-for-{change.why.value}")
     if change.start is not None and change.stop is not None:
-        what = f"starts on {change.start} in the place of {change.stop}"
-    else:
-        what = f"starts on {change.start}" if change.start is not None else f"stops on {change.stop}"
-    return f"{what}: {change.because or change.why.value}."
+        return say("instance-moves", pool=pool, start=change.start, stop=change.stop, why=why)
+    if change.start is not None:
+        return say("instance-starts", pool=pool, node=change.start, why=why)
+    return say("instance-stops", pool=pool, node=str(change.stop), why=why)
+
+
+def done_for(order: Order, what: Words) -> Phrase:
+    """The event of an order that was carried out."""
+    verb = f"pool {order.do}"
+    return say("about", what=say("asked-by", what=verb, user=order.user) if order.user else verb, why=what)

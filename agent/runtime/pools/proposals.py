@@ -9,12 +9,14 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId
+from agent.core.phrases import Phrase, say
 from agent.pools.model import PoolSpec
 from agent.pools.page import Page
 from agent.pools.planner import Change, View, denied, free_nodes
 from agent.runtime.agent import Agent
 from agent.runtime.pools.orders import told
-from agent.runtime.tasks import Task, answers, number_of
+from agent.runtime.tasks import Task, number_of
+from agent.words import in_english
 
 
 class Proposals:
@@ -39,7 +41,7 @@ class Proposals:
             Task(
                 number=number,
                 node=self._agent.me,
-                question=_question(change),
+                question=in_english(_question(change)),
                 default=False,
                 default_time=until_ms / 1_000,
             )
@@ -59,7 +61,7 @@ class Proposals:
             number = number_of("pool", change.pool, change.start, change.stop)
             until_ms = view.at_ms + specs[change.pool].answer_within_ms
             if number not in self._open:
-                text = f"{_question(change)} {answers(number)}"
+                text = say("how-to-answer", question=_question(change), number=number)
                 self._agent.tell(Kind.POOL_CHANGED, Severity.ALARM, text)
             now[number] = self._open.get(number, (change, until_ms))
         self._open = now
@@ -91,5 +93,5 @@ class Proposals:
             yield same[0] if same else change
 
 
-def _question(change: Change) -> str:
-    return f"{change.pool}: {told(change)} Do that?"
+def _question(change: Change) -> Phrase:
+    return say("proposal", change=told(change))
