@@ -21,18 +21,9 @@ class AddressParameters:
     announce_ms: Annotated[int, Meta(ge=100, le=60_000)] = 2_000
 
 
-class AddressKit:
-    kind: ClassVar[str] = "address"
-    summary: ClassVar[str] = "An address on a device"
-    default_check_interval_ms: ClassVar[int] = 10_000
-    reasserts: ClassVar[bool] = True
+class _PlainKit:
     replicated: ClassVar[bool] = False
     is_application: ClassVar[bool] = True
-    Parameters: ClassVar[type[Any]] = AddressParameters
-
-    @classmethod
-    def can_check(cls, parameters: Any) -> bool:
-        return True
 
     @classmethod
     def may_lose(cls, parameters: Any) -> str:
@@ -49,6 +40,18 @@ class AddressKit:
     @classmethod
     def notes(cls, _parameters: Any) -> tuple[str, ...]:
         return ()
+
+
+class AddressKit(_PlainKit):
+    kind: ClassVar[str] = "address"
+    summary: ClassVar[str] = "An address on a device"
+    default_check_interval_ms: ClassVar[int] = 10_000
+    reasserts: ClassVar[bool] = True
+    Parameters: ClassVar[type[Any]] = AddressParameters
+
+    @classmethod
+    def can_check(cls, parameters: Any) -> bool:
+        return True
 
     @classmethod
     def touches(cls, parameters: Any) -> tuple[Thing, ...]:
@@ -76,35 +79,17 @@ class ScriptParameters:
             raise BadParameter("remove", "is the same script as restore: write two")
 
 
-class ScriptKit:
+class ScriptKit(_PlainKit):
     kind: ClassVar[str] = "script"
     summary: ClassVar[str] = "Anything with scripts"
     default_check_interval_ms: ClassVar[int] = 30_000
     reasserts: ClassVar[bool] = False
-    replicated: ClassVar[bool] = False
-    is_application: ClassVar[bool] = True
     Parameters: ClassVar[type[Any]] = ScriptParameters
 
     @classmethod
     def can_check(cls, parameters: Any) -> bool:
         assert isinstance(parameters, ScriptParameters)
         return parameters.quick_check is not None
-
-    @classmethod
-    def may_lose(cls, parameters: Any) -> str:
-        return ""
-
-    @classmethod
-    def answers_on(cls, _parameters: Any) -> tuple[()]:
-        return ()
-
-    @classmethod
-    def leads(cls, _parameters: Any) -> tuple[()]:
-        return ()
-
-    @classmethod
-    def notes(cls, _parameters: Any) -> tuple[str, ...]:
-        return ()
 
     @classmethod
     def touches(cls, parameters: Any) -> tuple[Thing, ...]:

@@ -15,7 +15,7 @@ from tests.kits.acting import Agent
 from tests.kits.moved_address.private_ip import ADDRESS, Private, make_scene
 from tests.kits.moved_address.scene import Run
 
-ASSIGN, DESCRIBE = "ec2:AssignPrivateIpAddresses", "ec2:DescribeNetworkInterfaces"
+DESCRIBE = "ec2:DescribeNetworkInterfaces"
 NO_INTERFACE = "eni-0123456789abcdef0"
 
 

@@ -8,8 +8,6 @@ from recovery_kits.contract import CommandFailed
 from recovery_kits.filesystem.mounts import Mount
 from recovery_kits.processes import Fits, Process
 
-PIPES = "/var/lib/nfs/rpc_pipefs"
-
 
 def mount(point: str, type_: str) -> Mount:
     """A mount of that type."""
