@@ -41,11 +41,13 @@ def test_an_event_is_shown_in_the_readers_language_or_as_it_was_stored(node: Nod
         structs.replace(event(1, "alarm", "in English"), phrase=both),
         structs.replace(event(2, "alarm", "of a later version"), phrase=say("not-known-here")),
         structs.replace(event(3, "alarm", "with other facts"), phrase=say("dropped")),
+        structs.replace(event(4, "alarm", "a roll"), phrase=say("roll-begun", pool="shop", turns=["a", "b"])),
     ]
     window = Page(browser, node, locale="ja-JP")
     window.wait_for("b なしで書き込みを続けます。ほかのいずれかのノード に譲りました")
     window.wait_for("of a later version")
     window.wait_for("with other facts")
+    window.wait_for("shop を a、b の順に変更します")
     window.page.close()
     assert window.complaints == []
 
