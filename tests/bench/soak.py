@@ -50,6 +50,7 @@ DEADLY: dict[str, Do] = {
     "its power is cut": lambda lab, node: lab.power_off(node),
 }
 DEADLY_SHARE = 0.05
+MORTAL = NODES[0]  # deadly faults strike it alone: a slow leak shows only in an agent that lives for hours
 
 
 @dataclass
@@ -60,17 +61,19 @@ class Life:
     pid: int
     looks: list[Held] = field(default_factory=list)
 
+    def held(self, what: str) -> tuple[float, float]:
+        """How much of it once it was warm, and at its end."""
+        quarter = max(len(self.looks) // 4, 1)
+        early, late = self.looks[: 2 * quarter][-quarter:], self.looks[-quarter:]
+        return median(look[what] for look in early), median(look[what] for look in late)
+
     def grown(self) -> list[str]:
-        """What it holds more of at its end than it did once it was warm."""
-        quarter = len(self.looks) // 4
+        """What it holds more of at its end."""
         if len(self.looks) < LEAST_LOOKS:
             return []
         found = []
         for what, (share, amount) in MAY_GROW.items():
-            early, late = (
-                median(look[what] for look in looks)
-                for looks in (self.looks[quarter : 2 * quarter], self.looks[-quarter:])
-            )
+            early, late = self.held(what)
             if late > early * (1 + share) + amount:
                 found.append(f"{self.node}, agent {self.pid}: {what} from {early:.0f} to {late:.0f}")
         return found
@@ -94,6 +97,10 @@ def main(argv: Sequence[str] | None = None) -> int:
             return 1
     grown = [each for life in lives for each in life.grown()]
     judged = sum(len(life.looks) >= LEAST_LOOKS for life in lives)
+    if judged:
+        longest = max(lives, key=lambda life: len(life.looks))
+        held = "; ".join("{} from {:.1f} to {:.1f}".format(what, *longest.held(what)) for what in MAY_GROW)
+        print(f"the longest life, {len(longest.looks)} faults: {held}")
     print("\n".join(grown or [f"nothing grew in {judged} agents that lived long enough to tell"]))
     return int(bool(grown) or not judged)
 
@@ -104,6 +111,7 @@ def _soak(lab: ClusterLab, chance: random.Random, until: float) -> list[Life]:
     while time.monotonic() < until:
         faults = DEADLY if chance.random() < DEADLY_SHARE else LIVED_THROUGH
         what, node, seconds = chance.choice(list(faults)), chance.choice(NODES), chance.uniform(0.2, 1.5)
+        node = MORTAL if faults is DEADLY else node
         faults[what](lab, node)
         time.sleep(seconds)
         _recover(lab)
