@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from statistics import median
 
 from tests.aws_server import Rule
+from tests.bench.cost import APPLICATIONS
 from tests.demo.stage import is_fit
 from tests.machines.lab import HIERARCHY, NODES, ClusterLab
 from tests.machines.machine import TimedOut
@@ -121,7 +122,7 @@ def _soak(lab: ClusterLab, chance: random.Random, until: float) -> list[Life]:
 
 
 def _recover(lab: ClusterLab) -> None:
-    """End every fault, and wait until either node could run the service, and one does."""
+    """End every fault and clear failures; wait until either node could run the service, and one does."""
     lab.network.heal()
     lab.cloud.set_faults()
     for node in NODES:
@@ -133,6 +134,8 @@ def _recover(lab: ClusterLab) -> None:
             if not lab.machines[node].on:  # it may also have ended itself
                 lab.power_off(node)
                 lab.start(node)
+            if lab.hierarchy(node).nodes[node].why_not.startswith(APPLICATIONS):  # it was killed too often
+                lab.api(node).recover(APPLICATIONS[0])
         connected = all(each.comm == "up" for node in NODES for each in lab.status(node).nodes)
         return connected and any(map(lab.in_service, NODES)) and all(is_fit(lab, node) for node in NODES)
 
