@@ -82,12 +82,13 @@ class PoolWatch:
     async def _drain(self) -> bool:
         """Have HAProxy drain whom it should, and see what the members are like then; False: it has none."""
         name, told = self._pool.name, await self._proxy.order("show stat")
-        drains = await asyncio.to_thread(self._drained, read(name, told, {}).members)
-        seen = read(name, told, drains)
-        if ordered := orders(name, seen, drains):
+        found = read(name, told, {})  # one that is down is told too: it may come back at any moment
+        drains = await asyncio.to_thread(self._drained, found.members)
+        if ordered := orders(name, found, drains):
             for order in ordered:
                 await self._proxy.order(order)
-            seen = read(name, await self._proxy.order("show stat"), drains)  # whom it sent there meanwhile
+            told = await self._proxy.order("show stat")  # whom it sent there meanwhile
+        seen = read(name, told, drains)
         if seen.members:
             self._seen, self._replaced = seen, await self._proxy.order_replaced("show stat")
         return bool(seen.members)

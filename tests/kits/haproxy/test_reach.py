@@ -10,8 +10,9 @@ import pytest
 from agent.config.pools import Pool, PoolTable
 from recovery_kits.contract import Tools, Unanswered
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
+from tests.kits.haproxy import asking
+from tests.kits.haproxy.asking import free_place
 from tests.kits.haproxy.conftest import Member
-from tests.kits.haproxy.test_haproxy import free_place
 
 
 def test_it_counts_the_members_that_answer_in_service_or_not(
@@ -43,6 +44,27 @@ def test_it_counts_the_members_that_answer_in_service_or_not(
         await until({first: False, second: True})
         await kit.control("drain", {"name": first, "now": "yes"})
         await until({second: True})
+        await kit.force_remove()
+
+    asyncio.run(serve())
+
+
+def test_a_member_that_is_drained_while_it_is_down_comes_back_drained(
+    members: tuple[Member, Member], tools: Tools
+) -> None:
+    pool = Pool("shop", PoolTable(members=tuple(each.at for each in members)))
+    kit = HaproxyKit(HaproxyParameters(listen=(free_place(),), pool=pool), tools)
+    members[0].shutdown()
+    members[0].server_close()
+
+    def state() -> str:
+        return asking.seen(tools).members[0].state
+
+    async def serve() -> None:
+        await kit.restore()
+        await asking.until(kit.attend(), lambda: state() == "down")
+        await kit.control("drain", {"name": members[0].at, "now": "yes"})
+        assert state() == "drained", "HAProxy itself knows it"
         await kit.force_remove()
 
     asyncio.run(serve())
