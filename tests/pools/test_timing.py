@@ -23,19 +23,20 @@ from tests.pools.virtual import DEAD_S, SHOP, START_S, WORKERS, Farm
 OLD = Policy(name="old", of=(SHOP,), older_than_ms=60_000, mode=PolicyMode.AUTOMATIC)
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("dead_s", [DEAD_S, 10.0])
+@pytest.mark.parametrize("seed", range(8))
 def test_a_dead_workers_instance_starts_elsewhere_two_seconds_after_it_is_lost(
-    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    seed: int, dead_s: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    farm = Farm(tmp_path, Mode.AUTOMATIC, seed, monkeypatch)
+    farm = Farm(tmp_path, Mode.AUTOMATIC, seed, monkeypatch, dead_s=dead_s)
 
     async def story() -> None:
-        await asyncio.sleep(20 + farm.random.random())
+        await asyncio.sleep(dead_s * (10 + farm.random.random()))
         farm.kill(NodeId(farm.touched[0].split()[1]))
         killed_s = farm.now_s()
-        await asyncio.sleep(10)
+        await asyncio.sleep(5 * dead_s)
         assert len(farm.touched) == 3
-        assert farm.touched_s[-1] - killed_s <= DEAD_S + 2
+        assert farm.touched_s[-1] - killed_s <= dead_s + 2
 
     farm.run(story)
 

@@ -215,6 +215,7 @@ class Coordinator:
                 if page.roll is not None and page.roll.halted and page.roll != known.get(name, Page()).roll:
                     text = f"{name}: the rolling change halted: {page.roll.halted}"
                     self._agent.tell(Kind.POOL_CHANGED, Severity.ALARM, text)
+            await self._heard.call(done)
 
     def _roll(self, spec: PoolSpec, page: Page, view: View) -> Page:
         """The next step of a change that goes through it, if one does."""

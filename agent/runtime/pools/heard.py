@@ -90,6 +90,10 @@ class Heard:
             if each not in silent or (each.stop not in answer and each.start in {None, *answer})
         ]
 
+    async def call(self, done: Sequence[Change]) -> None:
+        """Have those who are to start an instance fetch their orders, ahead of their next report."""
+        await asyncio.gather(*map(self._ask, {each.start for each in done if each.start is not None}))
+
     async def _ask(self, node: NodeId) -> bool:
         try:
             told = await self._agent.colleagues.ask(node, REPORT, b"", ASK_S)

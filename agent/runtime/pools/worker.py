@@ -10,6 +10,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Collection, Coroutine, Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -66,6 +67,7 @@ class WorkerDuty:
         self._begun: dict[str, tuple[asyncio.Task[None], float]] = {}
         self._group: asyncio.TaskGroup | None = None  # while it runs
         self._again_at = 0.0  # when what was refused may be sent again
+        self._called = asyncio.Event()  # by whoever plans: orders may wait there
         agent.colleagues.answer(REPORT, self._tell)
 
     async def run(self) -> None:
@@ -73,9 +75,16 @@ class WorkerDuty:
         async with asyncio.TaskGroup() as group:
             self._group = group
             while True:
+                self._called.clear()
                 if self._agent.node is not None:
                     await self._report(self._agent.node)
-                await asyncio.sleep(self._agent.config.cluster.heartbeat.dead_after_ms / 1_000 / REPORTS)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self._every_s):
+                        await self._called.wait()
+
+    @property
+    def _every_s(self) -> float:
+        return self._agent.config.cluster.heartbeat.dead_after_ms / 1_000 / REPORTS
 
     def open(self) -> tuple[()]:
         """A worker asks operators nothing: whoever plans does."""
@@ -116,17 +125,17 @@ class WorkerDuty:
         raise silence
 
     async def _tell(self, _body: bytes) -> bytes:
-        """Whoever plans asks, as it hasn't heard of this node."""
+        """Whoever plans asks, as it hasn't heard of this node, or has new orders for it."""
+        self._called.set()
         node = self._agent.node
         return b"" if node is None else msgspec.json.encode(self._how_it_is(node))
 
     async def _report(self, node: Node) -> None:
         """To whoever plans; it is looked for where that node is silent."""
         body = msgspec.json.encode(self._how_it_is(node))
-        within_s = self._agent.config.cluster.heartbeat.dead_after_ms / 1_000 / REPORTS
         for voter in self._in_turn():
             try:
-                told = await self._agent.colleagues.ask(voter, REPORT, body, within_s)
+                told = await self._agent.colleagues.ask(voter, REPORT, body, self._every_s)
                 orders = msgspec.json.decode(told, type=Orders)
             except Silent:
                 continue
