@@ -69,7 +69,7 @@ function Ran({ model, hierarchy }) {
   const lost = without.reduce((sum, each) => sum + (each.to - each.from) * 1000, 0);
   const hours = [0, 6, 12, 18, 24].map((h) => html`<span key=${h} style=${{ left: `${(h / 24) * 100}%` }}>${h === 24 ? t("now") : clock(begin + h * 3600, false)}</span>`);
   return html`<section class="ran" aria-labelledby="ran-h">
-    <div class="head"><h2 id="ran-h">${t("ran")}</h2><p class="soft">${lost ? t("without", { length: span(lost) }) : t("unbroken")}</p></div>
+    <div class="head"><h2 id="ran-h">${t("ran")}</h2><p class="soft">${lost ? t("without", { length: span(lost) }) : spans.length < 2 && t("unbroken")}</p></div>
     <p class="vh">${spans.map((each) => t("ran-on", { node: each.node, from: clock(each.from), to: clock(each.to) })).join(" ")}</p>
     ${Object.keys(hierarchy.nodes).map((node) => html`<span class="soft name" key=${`name ${node}`}>${node}</span><div class="lane" aria-hidden="true" key=${node}>
       ${spans.filter((each) => each.node === node).map((each) => html`<i class="on" style=${{ left: `min(${x(each.from)}%, 100% - 3px)`, width: `${x(each.to) - x(each.from)}%` }}></i>`)}
