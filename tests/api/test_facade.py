@@ -19,7 +19,7 @@ from agent.runtime.planning import Planning
 from agent.runtime.reload import Reloader
 from tests.runtime.inside import NAME, make_agent, running, told, write_config
 from tests.runtime.loopback import NOBODY_DIES, AgentProcess, Loopback, loopback
-from tests.runtime.members import DEAD_AFTER, both
+from tests.runtime.members import DEAD_AFTER, both, until_b_stands_by
 from tests.runtime.waiting import on_loop, until, wait_until
 
 LO2 = """
@@ -246,6 +246,7 @@ def test_an_operator_is_asked_and_answers_on_any_node(cluster: Loopback) -> None
 
 
 def test_an_owner_whose_agent_was_stopped_is_told_from_one_that_is_lost(cluster: Loopback) -> None:
+    cluster.configure(NOBODY_DIES)
     a, b = cluster.start_both()
     assert not status(b).hierarchies[0].unattended
     assert a.end() == 0
@@ -259,7 +260,7 @@ async def test_what_people_want_to_change_is_foreseen(tmp_path: Path) -> None:
     async with both(tmp_path, text) as (a, b):
         facade, _ = Facade(a.agent, a.reloader), Planning(b.agent)
         facade.applying = a.applying  # which has begun
-        await until(lambda: told(a.agent, "in-service"))
+        await until_b_stands_by(a)
         upgrade = await facade.plan(PlanWanted(event="upgrade", name="kagemusha_0.2.0-1+py3.11_amd64.deb"))
         (app,) = upgrade.hierarchies
         assert (app.before, app.after, app.out_ms) == ("a", "a", 0)

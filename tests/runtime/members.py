@@ -10,11 +10,13 @@ from pathlib import Path
 
 import pytest
 
+from agent.core.enums import Phase
 from agent.core.ids import NodeId
+from agent.core.parts import Parts
 from agent.runtime.agent import Agent
 from agent.runtime.applying import Applying
 from agent.runtime.reload import Reloader
-from tests.runtime.inside import ME, PEER, make_agent, read_config, running, write_config
+from tests.runtime.inside import ME, NAME, PEER, make_agent, read_config, running, told, write_config
 from tests.runtime.waiting import until
 
 DEAD_AFTER = "10s"  # a busy machine may stop both for a while
@@ -40,6 +42,11 @@ class Member:
     @property
     def digest(self) -> str:
         return self.agent.config.digest
+
+    @property
+    def parts(self) -> Parts:
+        assert self.agent.node is not None
+        return self.agent.node.parts
 
 
 @pytest.fixture
@@ -67,6 +74,7 @@ async def member(home: Path, node: NodeId, text: str) -> AsyncIterator[Member]:
     async with running(agent):
         following = asyncio.create_task(applying.run())
         try:
+            await until(lambda: applying.versions.newest)  # a change before that would be no version
             yield Member(agent, reloader, applying, file)
         finally:
             following.cancel()
@@ -75,7 +83,23 @@ async def member(home: Path, node: NodeId, text: str) -> AsyncIterator[Member]:
 @asynccontextmanager
 async def both(home: Path, text: str) -> AsyncIterator[tuple[Member, Member]]:
     """Both, and they hear each other."""
-    async with member(home / "a", ME, text) as a, member(home / "b", PEER, text) as b:
-        for one, other in ((a, PEER), (b, ME)):
-            await until(lambda one=one, other=other: not one.agent.colleagues.why_silent(other))
-        yield a, b
+    async with member(home / "a", ME, text) as a:
+        await until(lambda: a.parts.machines[NAME].probed)  # else b, if its check ends first, becomes owner
+        async with member(home / "b", PEER, text) as b:
+            for one, other in ((a, PEER), (b, ME)):
+                await until(lambda one=one, other=other: not one.agent.colleagues.why_silent(other))
+            yield a, b
+
+
+async def until_b_stands_by(a: Member) -> None:
+    """Return once a runs the hierarchy, and b has told it that it knows that and could take over."""
+
+    def stands_by() -> bool:
+        said = a.parts.reported(PEER, NAME)
+        return said is not None and (said.register.owner, said.phase, said.eligible) == (
+            ME,
+            Phase.STOPPED,
+            True,
+        )
+
+    await until(lambda: told(a.agent, "in-service") and stands_by())

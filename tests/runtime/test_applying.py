@@ -18,10 +18,16 @@ from agent.runtime.reload import Reloader
 from agent.runtime.renewal import RESTARTS
 from agent.runtime.starting import begin_with
 from tests.runtime.inside import ME, NAME, PEER, make_agent, running, told
-from tests.runtime.members import DEAD_AFTER, WEB, both, member, text
+from tests.runtime.members import DEAD_AFTER, WEB, both, member, text, until_b_stands_by
 from tests.runtime.waiting import on_loop, until
 
 __all__ = ["text"]
+
+
+@pytest.fixture
+def compared_by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No agent compares by its own clock between the test's comparisons, however long these take."""
+    monkeypatch.setattr("agent.runtime.applying.LOOK_EVERY_S", 600.0)
 
 
 @on_loop
@@ -183,7 +189,7 @@ async def test_each_node_explains_for_itself_why_it_doesnt_run_it(tmp_path: Path
     async with both(tmp_path, text) as (a, b):
         explaining = Explaining(a.agent)
         Explaining(b.agent)
-        await until(lambda: told(a.agent, "in-service") or told(b.agent, "in-service"))
+        await until_b_stands_by(a)
         owner, other = sorted(await explaining.all(NAME), key=lambda each: not each.owns)
         assert (owner.owns, other.owns, other.reason) == (True, False, "owner-runs-it")
         assert {owner.node, other.node} == {"a", "b"}
@@ -219,6 +225,7 @@ async def test_two_at_once_never_part_the_nodes(tmp_path: Path, text: str) -> No
         assert a.digest == b.digest
 
 
+@pytest.mark.usefixtures("compared_by_hand")
 @on_loop
 async def test_nodes_that_stay_apart_are_named_once_with_commands_that_heal_it(
     tmp_path: Path, text: str
@@ -247,6 +254,7 @@ async def test_nodes_that_stay_apart_are_named_once_with_commands_that_heal_it(
         assert told(a.agent, "config-apart")[-1].notice.text == "b and a have the same configuration again"
 
 
+@pytest.mark.usefixtures("compared_by_hand")
 @on_loop
 async def test_only_another_thing_in_the_place_of_one_keeps_a_node_that_is_apart_from_taking_it_over(
     tmp_path: Path, text: str

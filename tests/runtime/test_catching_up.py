@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from agent.core.enums import PeerStanding
 from tests.runtime.inside import ME, PEER, told
 from tests.runtime.members import DEAD_AFTER, WEB, Member, both, member, text
 from tests.runtime.waiting import on_loop, until
@@ -13,9 +14,14 @@ __all__ = ["text"]
 
 async def was_here(a: Member, home: Path, text: str) -> None:
     """The peer has run beside `a`, and knows which versions there are; then it is away."""
-    async with member(home, PEER, text) as b:
+    async with member(home, PEER, text):
         await until(lambda: not a.agent.colleagues.why_silent(PEER))
-        await until(lambda: b.applying.versions.newest)
+    await until_b_is_away(a)
+
+
+async def until_b_is_away(a: Member) -> None:
+    """An agent whose disk is slow ends without a goodbye."""
+    await until(lambda: a.parts.standing_of(PEER) is not PeerStanding.ALIVE)
 
 
 @on_loop
@@ -127,7 +133,7 @@ async def test_a_node_that_was_away_takes_comments_too_unless_it_has_its_own(
             async with member(tmp_path / "b", PEER, text) as b:
                 b.file.write_text(away)
                 assert (await b.reloader.reload()).accepted
-                await until(lambda b=b: b.applying.versions.newest)
+            await until_b_is_away(a)
             assert (await a.applying.apply(applied, dry_run=False)).accepted
             async with member(tmp_path / "b", PEER, text) as b:
                 await until(lambda b=b: not b.agent.colleagues.why_silent(ME))
