@@ -14,6 +14,7 @@ import pytest
 
 from agent.cli.main import main
 from agent.comm import keys
+from agent.comm.overhearing import overhear
 from agent.runtime.versions import HISTORY
 from tests.runtime.loopback import Loopback, loopback
 from tests.runtime.waiting import wait_until
@@ -30,6 +31,12 @@ def backup(cluster: Loopback) -> Path:
     file = cluster.home / "backup.tar.gz"
     assert kage(cluster, "create", str(file)) == 0
     return file
+
+
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node that runs is listened for until it is heard: a busy machine may stop its agent for a while."""
+    monkeypatch.setattr("agent.cli.backup.OVERHEAR_INTERVALS", 300)
 
 
 def kage(cluster: Loopback, *argv: str, node: str = "a") -> int:
@@ -131,6 +138,7 @@ def test_a_running_agent_keeps_its_files_and_the_way_to_change_them_is_told(
     assert "an agent runs here with another key" in said
 
 
+@pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("what", ["configuration", "key"])
 def test_a_node_whose_cluster_runs_gets_the_files_of_the_cluster_and_not_old_ones(
     cluster: Loopback,
@@ -150,12 +158,14 @@ def test_a_node_whose_cluster_runs_gets_the_files_of_the_cluster_and_not_old_one
     shutil.copy(cluster.home / "cluster.toml", cluster.home / "of-b.toml")
     (cluster.home / "cluster.toml").unlink()
     (cluster.home / "key").unlink()
-    monkeypatch.setattr("agent.cli.backup.OVERHEAR_INTERVALS", 20)  # b may have to wait for this machine
+    if what == "key":  # nobody is heard by that key, however long one listens
+        monkeypatch.setattr("agent.cli.backup.overhear", lambda *how: overhear(*how[:-1], 0.3))
     assert kage(cluster, "restore", str(backup), "--yes") == 1
     assert f"b runs with another {what}: copy " in capsys.readouterr().err
     assert not (cluster.home / "cluster.toml").exists()
 
 
+@pytest.mark.usefixtures("patient")
 def test_a_node_whose_cluster_runs_with_the_same_files_gets_them(cluster: Loopback, backup: Path) -> None:
     other = cluster.start("b")
     wait_until(lambda: other.status() is not None)

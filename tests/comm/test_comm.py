@@ -37,6 +37,7 @@ from tests.comm.world import (
     QUIET,
     A,
     Agent,
+    AwakeClock,
     B,
     C,
     address,
@@ -284,13 +285,14 @@ async def test_a_restarted_peer_is_believed_and_its_report_is_news_whatever_its_
 @on_loop
 async def test_a_link_that_works_one_way_counts_in_neither_direction() -> None:
     port = free_port()
-    paths, relay_at = two_paths(port), "127.10.0.9"
-    a, b = Agent(A, redirected(paths, ENI_0, B, relay_at), heartbeat=BRISK), Agent(B, paths, heartbeat=BRISK)
+    paths, relay_at, clock = two_paths(port), "127.10.0.9", AwakeClock()
+    a = Agent(A, redirected(paths, ENI_0, B, relay_at), heartbeat=BRISK, clock=clock)
+    b = Agent(B, paths, heartbeat=BRISK, clock=clock)
     async with relaying(relay_at, address(B, ENI_0), port) as relay, running(a, b):
         await until(lambda: paths_heard(a) == paths_heard(b) == {ENI_0, ENI_1})
         relay.cut = True  # a -> b on eni-0; b -> a still arrives
-        cut_at = clock_ms()
-        await until(lambda: clock_ms() > cut_at + 2 * BRISK.dead_after_ms)
+        cut_at = clock()
+        await until(lambda: clock() > cut_at + 2 * BRISK.dead_after_ms)
         assert (
             max(e.at for e in a.got(HeartbeatHeard) if e.path == ENI_0) <= cut_at + 1.5 * BRISK.dead_after_ms
         )
@@ -301,7 +303,7 @@ async def test_a_link_that_works_one_way_counts_in_neither_direction() -> None:
         assert loss is not None
         assert loss > 0
         relay.cut = False
-        healed_at = clock_ms()
+        healed_at = clock()
         await until(lambda: any(e.path == ENI_0 and e.at > healed_at for e in a.got(HeartbeatHeard)))
 
 
@@ -343,9 +345,9 @@ async def test_a_loop_that_was_late_does_not_send_what_it_missed() -> None:
 @on_loop
 async def test_a_message_to_a_peer_that_accepts_and_says_nothing_is_given_up_after_dead_after() -> None:
     port = free_port()
-    (path, _), relay_at = two_paths(port), "127.10.0.9"
-    a = Agent(A, redirected([path], ENI_0, B, relay_at), heartbeat=BRISK)
-    b = Agent(B, [path], heartbeat=BRISK)
+    (path, _), relay_at, clock = two_paths(port), "127.10.0.9", AwakeClock()
+    a = Agent(A, redirected([path], ENI_0, B, relay_at), heartbeat=BRISK, clock=clock)
+    b = Agent(B, [path], heartbeat=BRISK, clock=clock)
     accepted: list[asyncio.StreamWriter] = []
     async with relaying(relay_at, address(B, ENI_0), port), running(a, b):
         server = await asyncio.start_server(lambda _, writer: accepted.append(writer), relay_at, port)

@@ -16,7 +16,7 @@ from agent.comm.keys import KEY_BYTES, Keyring
 from agent.config.model import PathAddresses
 from agent.core.enums import Phase, ResourceState
 from agent.core.events import Event, HeartbeatHeard
-from agent.core.ids import HierarchyId, Instant, NodeId, PathId, RequestId, Tag
+from agent.core.ids import HierarchyId, Instant, NodeId, PathId, RequestId, Tag, later
 from agent.core.messages import Forward, HierarchyReport, Register, Report, ResourceReport, TakeOutOfService
 from agent.core.model import Heartbeat
 
@@ -35,6 +35,18 @@ _E = TypeVar("_E")
 
 def clock_ms() -> Instant:
     return Instant(time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000)
+
+
+class AwakeClock:
+    """Counts at most one interval between two readings: no standstill of this process is a silence."""
+
+    def __init__(self) -> None:
+        self._at = self._read_at = clock_ms()
+
+    def __call__(self) -> Instant:
+        before, self._read_at = self._read_at, clock_ms()
+        self._at = later(self._at, min(self._read_at - before, BRISK.interval_ms))
+        return self._at
 
 
 def on_loop(test: Callable[[], Coroutine[None, None, None]]) -> Callable[[], None]:
@@ -92,6 +104,8 @@ class Agent:
         paths: list[PathAddresses],
         keyring: Keyring = KEYRING,
         heartbeat: Heartbeat = HEARTBEAT,
+        *,
+        clock: Callable[[], Instant] = clock_ms,
     ) -> None:
         self.paths, self.events = paths, list[Event]()
         self.comm = Comm(
@@ -101,7 +115,7 @@ class Agent:
             heartbeat=heartbeat,
             config_digest="digest",
             version="0.1.0",
-            clock_ms=clock_ms,
+            clock_ms=clock,
             on_event=self.events.append,
         )
 

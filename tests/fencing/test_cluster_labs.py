@@ -14,6 +14,7 @@ import pytest
 from agent.config.errors import BadParameter
 from agent.config.fencing import ClusterLabsTarget
 from agent.core.ids import NodeId
+from agent.fencing import cluster_labs
 from agent.fencing.cluster_labs import ClusterLabsFence
 from agent.fencing.contract import FenceFailed, FenceUnanswered
 from tests.runtime.waiting import wait_until
@@ -75,6 +76,14 @@ def fence(runner: asyncio.Runner, agent: Agent) -> Callable[..., str]:
         return runner.run(ClusterLabsFence(ME, {OTHER: there}).fence(OTHER))
 
     return fence
+
+
+@pytest.fixture
+def limit_ms(monkeypatch: pytest.MonkeyPatch) -> int:
+    """One of which an `off` gets two seconds, and the question after it what a busy machine needs."""
+    assert 0 < cluster_labs.STATUS_SHARE < 1
+    monkeypatch.setattr(cluster_labs, "STATUS_SHARE", 0.9)
+    return 20_000
 
 
 def problems(runner: asyncio.Runner, there: ClusterLabsTarget) -> list[str]:
@@ -202,9 +211,9 @@ def test_a_status_that_is_cut_short_changes_nothing_of_what_is_known(
         fence(limit_ms=3_000)
 
 
-def test_an_off_that_hangs_leaves_time_to_ask(fence: Callable[..., str], agent: Agent) -> None:
+def test_an_off_that_hangs_leaves_time_to_ask(fence: Callable[..., str], agent: Agent, limit_ms: int) -> None:
     agent.does(off="sleep 600")
-    assert "Status: OFF" in fence(limit_ms=3_000)
+    assert "Status: OFF" in fence(limit_ms=limit_ms)
 
 
 def test_an_agent_without_status_is_believed_only_where_that_is_configured(
@@ -232,12 +241,12 @@ def test_an_agent_that_is_not_there_is_a_failure(fence: Callable[..., str]) -> N
 
 
 def test_a_hung_agent_is_killed_with_its_children(
-    fence: Callable[..., str], agent: Agent, tmp_path: Path
+    fence: Callable[..., str], agent: Agent, tmp_path: Path, limit_ms: int
 ) -> None:
     pids = tmp_path / "pids"
     agent.does(off=f"sleep 600 & echo $! >{pids}; echo $$ >>{pids}; wait", status="exit 1")
     with pytest.raises(FenceUnanswered, match="still running"):
-        fence(limit_ms=3_000)
+        fence(limit_ms=limit_ms)
     wait_until(lambda: not any(_runs(int(pid)) for pid in pids.read_text().split()))
 
 

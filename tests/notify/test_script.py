@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from agent.notify.contract import NotSent
 from agent.notify.script import Script
 from tests.notify.messages import message
 from tests.runtime.loopback import is_alive
-from tests.runtime.waiting import on_loop, until
+from tests.runtime.waiting import on_loop, until, wait_until
 
 
 def script(home: Path, text: str, *arguments: str, limit_ms: int = 30_000) -> Script:
@@ -49,9 +50,10 @@ async def test_one_that_hangs_is_ended_with_its_children(tmp_path: Path) -> None
     hanging = script(
         tmp_path,
         f"sleep 600 & echo $! > {tmp_path}/child.new; mv {tmp_path}/child.new {tmp_path}/child; wait",
-        limit_ms=1_000,
+        limit_ms=100,
     )
-    assert "still running after 1 s" in await refused(hanging)
+    asyncio.get_running_loop().call_soon(wait_until, (tmp_path / "child").exists)  # it holds up the limit
+    assert "still running after 0.1 s" in await refused(hanging)
     child = int((tmp_path / "child").read_text())
     await until(lambda: not is_alive(child))
 

@@ -20,7 +20,7 @@ from agent.runtime.pretences import Pretences
 from agent.runtime.process import Runner
 from recovery_kits.contract import Check, KitError, Unanswered
 from tests.runtime.kit_world import TAG, Behaviour, FakeKit, World, forever, raising, returning, world
-from tests.runtime.waiting import on_loop, until
+from tests.runtime.waiting import on_loop, until, wait_until
 
 
 @pytest.mark.parametrize(
@@ -58,12 +58,14 @@ async def test_an_action_out_of_time_tells_what_its_command_said_last(tmp_path: 
     run = Runner(tmp_path / "output", grace_ms=100)
 
     async def wait(_kit: FakeKit) -> None:
-        await run("sh", "-c", "echo starting; echo >&2 'no such file: it.conf'; sleep 60")
+        said = tmp_path / "said"
+        asyncio.get_running_loop().call_soon(wait_until, said.exists)  # it holds up the loop's time limits
+        await run("sh", "-c", f"echo starting; echo >&2 'no such file: it.conf'; : >{said}; sleep 60")
 
     async with world(wait) as each:
-        each.start(limit_ms=2_000)
+        each.start(limit_ms=100)
         _, detail = await each.end()
-        assert detail == "not done within 2 s; ended; sh said last: starting; no such file: it.conf"
+        assert detail == "not done within 0.1 s; ended; sh said last: starting; no such file: it.conf"
 
 
 @on_loop

@@ -14,6 +14,7 @@ from agent.core.events import CommandGiven, Event, Tick
 from agent.core.ids import RequestId, Tag
 from agent.core.messages import BringInService, Recover, TakeOutOfService
 from agent.core.node import Node
+from agent.fencing import myself
 from agent.runtime import journal
 from agent.runtime.clock import boottime_ms
 from agent.runtime.kitbox import KitBroken
@@ -58,8 +59,7 @@ async def test_the_core_is_stepped_though_nothing_happens(
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         steps.clear()
-        await until(lambda: len(steps) > 20)
-        assert agent.works
+        await until(lambda: len(steps) > 20 and agent.works)
     assert any(isinstance(event, Tick) for event in steps)
 
 
@@ -149,12 +149,13 @@ async def test_a_node_that_fences_itself_does_not_leave_in_good_order(
         goodbyes.append("said")
 
     monkeypatch.setattr(agent.comm, "goodbye", goodbye)
+    monkeypatch.setattr(myself, "_AFTER_S", {"command": 600.0})  # no second round, however slowly it ends
     async with running(agent):
         agent._perform(FenceMyself("db can't be removed"))
         agent._perform(FenceMyself("nor can web"))
         await until(lambda: (tmp_path / "fenced").exists() and (tmp_path / "fenced").read_text())
     assert not goodbyes
-    assert (tmp_path / "fenced").read_text() == "fenced\n", "once a second, not once for each reason"
+    assert (tmp_path / "fenced").read_text() == "fenced\n", "once a round, not once for each reason"
     again = make_agent(tmp_path, agent.config)
     monkeypatch.setattr(again.comm, "goodbye", goodbye)
     async with running(again):

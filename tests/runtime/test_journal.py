@@ -56,6 +56,12 @@ class Writer:
         wait_until(come_true)
 
 
+def close(journal: Journal) -> None:
+    """Return when all is written: `close` waits for a second, and a busy disk may take longer."""
+    journal.close()
+    wait_until(lambda: not journal._writer.is_alive())
+
+
 def journals(directory: Path) -> list[Path]:
     """Newest first."""
     return sorted(directory.glob("journal-*.jsonl"))
@@ -87,7 +93,7 @@ def test_files_are_private_bounded_and_each_replays_alone(tmp_path: Path) -> Non
         writer.tick(60)
         wait_until(lambda: not writer.journal._lines)
         assert len(list((tmp_path / "journal").iterdir())) <= min(KEPT, 60 * (round_ + 1))
-    writer.journal.close()
+    close(writer.journal)
     files = journals(tmp_path / "journal")
     assert len(files) == KEPT
     assert [each.name for each in (tmp_path / "journal").iterdir() if each not in files] == []
@@ -107,14 +113,14 @@ def test_what_was_written_is_on_disk_soon_though_events_never_stop(tmp_path: Pat
     """An agent that is killed must not take its last minute along."""
     writer = Writer(Journal(tmp_path, "0.1.0"))
     writer.tick_until(lambda: journals(tmp_path) and ticks_in(journals(tmp_path)[0]) > 5)
-    writer.journal.close()
+    close(writer.journal)
     assert ticks_in(journals(tmp_path)[0]) == (writer.at - AT) // 100
 
 
 def test_a_line_that_broke_off_ends_the_replay_and_says_so(tmp_path: Path) -> None:
     writer = Writer(Journal(tmp_path, "0.1.0"))
     writer.tick(20)
-    writer.journal.close()
+    close(writer.journal)
     (path,) = journals(tmp_path)
     whole = path.read_bytes()
     begin_of_last = whole.rindex(b"\n", 0, -1) + 1
@@ -143,7 +149,7 @@ def test_a_line_that_broke_off_ends_the_replay_and_says_so(tmp_path: Path) -> No
 def test_damage_is_told_with_file_and_line(tmp_path: Path, number: int, damage: bytes, why: str) -> None:
     writer = Writer(Journal(tmp_path, "0.1.0"))
     writer.tick(20)
-    writer.journal.close()
+    close(writer.journal)
     (path,) = journals(tmp_path)
     lines = path.read_bytes().splitlines()
     lines[number - 1] = damage
@@ -162,7 +168,7 @@ def test_damage_is_told_with_file_and_line(tmp_path: Path, number: int, damage: 
 def test_a_later_versions_journal_is_left_to_that_version(tmp_path: Path, number: int, line: bytes) -> None:
     writer = Writer(Journal(tmp_path, "99.0"))
     writer.tick(20)
-    writer.journal.close()
+    close(writer.journal)
     (path,) = journals(tmp_path)
     lines = path.read_bytes().splitlines()
     lines[number - 1] = line
@@ -181,7 +187,7 @@ def test_a_missing_file_and_a_directory_are_told(tmp_path: Path) -> None:
 def test_a_line_that_this_version_decides_otherwise_is_marked(tmp_path: Path) -> None:
     writer = Writer(Journal(tmp_path, "0.1.0"))
     writer.tick(5)
-    writer.journal.close()
+    close(writer.journal)
     (path,) = journals(tmp_path)
     path.write_bytes(path.read_bytes().replace(b'"decided":0', b'"decided":17'))
     assert [line for line in replay(path) if OTHERWISE in line]
@@ -201,7 +207,7 @@ def test_a_full_disk_costs_the_journal_only_and_a_new_file_begins_after_it(
     assert caplog.text.count("can't be written") == 1
     writer.tick_until(lambda: len(journals(tmp_path)) == 2)
     writer.tick(10)
-    writer.journal.close()
+    close(writer.journal)
     assert "the event journal lacks " in caplog.text
     for path in journals(tmp_path):
         assert not [line for line in replay(path) if OTHERWISE in line]
@@ -215,7 +221,7 @@ def test_a_directory_that_cannot_be_made_harms_nothing(
     writer.tick_until(lambda: "can't be written" in caplog.text)
     (tmp_path / "file").unlink()
     writer.tick_until(lambda: journals(tmp_path / "file" / "journal"))
-    writer.journal.close()
+    close(writer.journal)
 
 
 def test_a_hanging_disk_costs_bounded_memory_and_leaves_no_gap(
@@ -235,7 +241,7 @@ def test_a_hanging_disk_costs_bounded_memory_and_leaves_no_gap(
     back.set()
     writer.tick_until(lambda: len(journals(tmp_path)) >= 2)
     writer.tick(10)
-    writer.journal.close()
+    close(writer.journal)
     for path in journals(tmp_path):
         assert not [line for line in replay(path) if OTHERWISE in line]
 
@@ -250,6 +256,7 @@ async def test_a_real_agents_life_replays_to_the_same_decisions(
         await until(lambda: told(agent, "in-service"))
         for _ in range(100):
             await agent.command(Recover(hierarchy=NAME, tag=Tag("db")))
+    await until(lambda: not agent._journal._writer.is_alive())
     files = journals(tmp_path / "state" / "journal")
     assert 2 <= len(files) <= KEPT
     walked = [list(replay(path)) for path in files]

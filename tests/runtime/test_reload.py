@@ -6,6 +6,7 @@ import errno
 import os
 import threading
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -235,7 +236,6 @@ async def test_a_disk_that_hangs_refuses_the_reload_in_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent, back = make_agent(tmp_path), threading.Event()
-    monkeypatch.setattr(module, "READ_LIMIT_S", 1.0)  # enough for one that works, on a busy machine
     reloader = Reloader(agent)
 
     def hang(path: Path) -> str:
@@ -244,7 +244,8 @@ async def test_a_disk_that_hangs_refuses_the_reload_in_time(
 
     monkeypatch.setattr(judging, "read_text", hang)
     async with running(agent):
-        assert "the disk didn't answer within 1 s" in (await reloader.reload()).text
+        with patch.object(reloader._disk._accesses, "_limit_s", 0.05):  # only while it hangs
+            assert "the disk didn't answer within 0.05 s" in (await reloader.reload()).text
         await reloader.changed()
         back.set()
         await until(lambda: not reloader._disk.under_way)
@@ -256,14 +257,18 @@ async def test_what_a_disk_writes_too_late_is_not_begun_with(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent, back = make_agent(tmp_path), threading.Event()
-    monkeypatch.setattr(module, "READ_LIMIT_S", 1.0)
     reloader, before = Reloader(agent), agent.config
+
+    async def impatiently(config: Config) -> None:
+        with patch.object(reloader._disk._accesses, "_limit_s", 0.05):  # only while it hangs
+            await Reloader._keep(reloader, config)
 
     def hang(directory: Path, config: Config, accepted_time: float) -> None:
         back.wait(30)
         keep(directory, config, accepted_time)
 
     monkeypatch.setattr(module, "keep", hang)
+    monkeypatch.setattr(reloader, "_keep", impatiently)
     async with running(agent):
         write_config(tmp_path, port=before.paths[0].port, more=WEB)
         assert "can't be saved" in (await reloader.reload()).text
@@ -319,8 +324,8 @@ async def test_the_next_life_begins_with_what_waited_for_it_unless_the_disk_is_f
     async with running(agent):
         await reloader.keep()
         assert (await reloader.apply(slower)).accepted
-    with monkeypatch.context() as patch:
-        patch.setattr("agent.runtime.kept.replace_file", full)
+    with monkeypatch.context() as patched:
+        patched.setattr("agent.runtime.kept.replace_file", full)
         reloader.renewal.finish()
     for text in (before, slower):
         kept = read_kept(agent.state_dir)

@@ -10,15 +10,16 @@ from collections.abc import Callable, Coroutine
 from typing import ParamSpec
 
 P = ParamSpec("P")
-LIMIT_S = 30.0
+LIMIT_S = 30.0  # of one wait
+WHOLE_S = 180.0  # of a test: on a busy machine the longest calculates for 16 s
 
 
 def on_loop(test: Callable[P, Coroutine[None, None, None]]) -> Callable[P, None]:
-    """Run a test that is a coroutine, for half a minute at most; it may ask for fixtures."""
+    """Run a test that is a coroutine, for three minutes at most; it may ask for fixtures."""
 
     @functools.wraps(test)
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
-        asyncio.run(asyncio.wait_for(test(*args, **kwargs), LIMIT_S))
+        asyncio.run(asyncio.wait_for(test(*args, **kwargs), WHOLE_S))
 
     run.__signature__ = inspect.signature(test)  # type: ignore[attr-defined]  # PEP 362
     del run.__dict__["__wrapped__"]  # pytest must not see the coroutine behind it

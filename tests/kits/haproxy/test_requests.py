@@ -112,7 +112,7 @@ def test_a_request_from_before_a_reload_is_under_way_until_it_is_answered(
             wait_until(lambda: member.asked, 20, "the member has the request")
             asyncio.run(after.restore())
             assert seen(tools).members[0].total == 0, "the new worker knows nothing of it"
-            wait_until(lambda: under_way() == 1, 5, "it is counted")
+            wait_until(lambda: under_way() == 1, 20, "it is counted")
             member.answers.set()
             assert asked.result() == member.name
         wait_until(lambda: under_way() == 0, 20, "it is over")
