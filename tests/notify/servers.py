@@ -111,8 +111,9 @@ def web_server(context: ssl.SSLContext | None = None) -> Iterator[Web]:
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["Content-Length"]))
+            status = web.status  # a test may set the next one's as soon as it sees this post
             web.posts.append(Post(self.path, dict(self.headers), body))
-            self.send_response(web.status)
+            self.send_response(status)
             self.send_header("Content-Length", "2")
             self.send_header("Location", "/elsewhere")
             self.end_headers()

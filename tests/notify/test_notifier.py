@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
+import pytest
+
 from agent.config.model import Config
 from agent.core.effects import Kind, Severity, notify
 from agent.core.ids import Instant
@@ -21,6 +23,7 @@ from agent.runtime.noticelog import NoticeLog
 from agent.runtime.reload import Reloader
 from tests.notify.messages import ME, notice
 from tests.notify.servers import odd_server, web_server
+from tests.ports import free_port
 from tests.runtime.inside import make_agent, read_config, running, told, write_config
 from tests.runtime.waiting import on_loop, until
 
@@ -82,14 +85,12 @@ async def test_slow_and_dead_destinations_hold_up_nobody_else(tmp_path: Path) ->
     def silence(connection: object) -> None:
         time.sleep(0.3)
 
-    with odd_server(silence) as port, web_server() as gone:
-        pass
     with odd_server(silence) as port:
         more = (
             script(tmp_path, "good")
             + script(tmp_path, "hangs", "sleep 600", limit="5min")
             + HOOK.format(name="slow", port=port, limit="10s")
-            + HOOK.format(name="dead", port=gone.port, limit="10s")
+            + HOOK.format(name="dead", port=free_port(), limit="10s")
         )
         config = read_config(write_config(tmp_path, more=more))
         async with notifying(tmp_path, config) as (_, log):
@@ -157,7 +158,11 @@ async def test_positions_of_destinations_that_are_no_more_are_deleted_at_the_sta
 
 
 @on_loop
-async def test_an_outage_and_a_restart_in_the_middle_lose_nothing_and_keep_the_order(tmp_path: Path) -> None:
+async def test_an_outage_and_a_restart_in_the_middle_lose_nothing_and_keep_the_order(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agent.notify.outbox.pause_s", lambda _: 600.0)  # no try is under way at the restart
+
     def numbers(posts: list[bytes]) -> list[int]:
         return [int(json.loads(body)["text"]) for body in posts]
 
@@ -193,7 +198,8 @@ async def test_a_running_agent_tells_and_reloads_without_a_restart(tmp_path: Pat
         await until((tmp_path / "state" / "notify" / "more.position").exists)
         agent.tell(Kind.PAUSED, Severity.WARNING, "a test")
         await until(lambda: "a test" in got(tmp_path, "more") and "a test" in got(tmp_path, "ops"))
-        assert [each.notice.text for each in told(agent, "paused")] == ["a test"]
+        pauses = [each.notice.text for each in told(agent, "paused")]  # a busy machine adds real ones
+        assert pauses.count("a test") == 1
     lines = [json.loads(line) for line in (tmp_path / "ops.got").read_text().splitlines()]
     assert [each["id"] for each in lines] == sorted(each["id"] for each in lines)
     assert {each["node"] for each in lines} == {"a"}

@@ -17,6 +17,7 @@ from agent.notify.contract import NotSent
 from agent.notify.webhook import SIGNATURE, Webhook
 from tests.notify.messages import message
 from tests.notify.servers import odd_server, server_context, web_server
+from tests.ports import free_port
 from tests.runtime.waiting import on_loop, until
 
 TOKEN = "T0KEN"
@@ -139,9 +140,7 @@ async def test_garbage_is_no_answer(said: bytes) -> None:
 
 @on_loop
 async def test_nobody_there_is_told_without_the_path() -> None:
-    with web_server() as web:
-        pass
-    assert "Connection refused" in await refused(webhook(web.port))
+    assert "Connection refused" in await refused(webhook(free_port()))
 
 
 @pytest.mark.parametrize(
