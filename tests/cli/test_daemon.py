@@ -225,6 +225,7 @@ def test_systemd_hears_when_it_is_ready_alive_and_ending(cluster: Loopback) -> N
         assert heard.recv(100) == b"READY=1"
         assert agent.log.read_text().count("Traceback") == 0
         assert [heard.recv(100) for _ in range(3)] == [b"WATCHDOG=1"] * 3
+        wait_until(agent.status)  # one that is still loading its API is ended by force
         agent.process.send_signal(signal.SIGSTOP)
         wait_until(lambda: psutil.Process(agent.process.pid).status() == psutil.STATUS_STOPPED)
         drain(heard)

@@ -67,7 +67,7 @@ def test_every_state_fits_every_screen(node: Node, browser: Any, theme: str, lan
     node.agent.then = [mirrored("db-01", "db-02")]
     node.agent.details = {"db-01": source(**IN_SYNC), "db-02": target()}
     for screen in SCREENS:
-        window.page.evaluate(f"location.hash = '#/{screen}'")
+        window.go_to(screen)
         window.page.wait_for_selector("h1" if screen != "data" else ".leg")
         problems += faults(window, screen, barriers=True)
     shown = window.page.inner_text("body")
@@ -86,7 +86,7 @@ def test_every_question_before_an_action_keeps_nobody_out(
     page, problems, asked = window.page, list[str](), list[str]()
     page.set_viewport_size({"width": WIDTHS[0], "height": 800})
     for screen, buttons in QUESTIONS.items():
-        page.evaluate(f"location.hash = '#/{screen}'")
+        window.go_to(screen)
         page.wait_for_selector(f"body:not(.stale) {buttons}")  # a page that hears nothing has fewer
         for number in range(page.locator(buttons).count()):
             page.locator(buttons).nth(number).click()

@@ -69,6 +69,11 @@ class Page:
         found = axe.Axe().run(self.page).response["violations"]
         return [f"{each['id']}: {each['nodes'][0]['html']}" for each in found]
 
+    def go_to(self, screen: str) -> None:
+        """Return once it is drawn: until then selectors find what the one before has."""
+        self.page.evaluate(f"location.hash = '#/{screen}'")
+        self.page.wait_for_selector(f"nav a[href='#/{screen}'][aria-current]", state="attached")
+
     def wait_for(self, text: str) -> None:
         """Until the page says it."""
         self.page.get_by_text(text).first.wait_for()

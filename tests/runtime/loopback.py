@@ -234,7 +234,7 @@ def is_alive(pid: int) -> bool:
     """Does the process run (and isn't just waiting to be reaped)?"""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):  # the latter: it was reaped while this was read
         return False
 
 

@@ -113,9 +113,9 @@ def test_a_second_cancellation_leaves_nothing_behind(folder: Path, tmp_path: Pat
 
 
 def test_a_daemon_that_left_before_is_not_killed_with_the_command(run: Runner, tmp_path: Path) -> None:
-    note = tmp_path / "pid"
-    start = script(tmp_path, f"setsid -f sh -c 'echo $$ > {note}; exec sleep 600'\nsleep 600")
-    asyncio.run(cancel_after(run, lambda: bool(pids_in(note, 1)), start))
+    note, left = tmp_path / "pid", tmp_path / "left"  # until setsid has ended the daemon is a descendant
+    start = script(tmp_path, f"setsid -f sh -c 'echo $$ > {note}; exec sleep 600'\n: > {left}\nsleep 600")
+    asyncio.run(cancel_after(run, lambda: left.exists() and bool(pids_in(note, 1)), start))
     (pid,) = pids_in(note, 1)
     try:
         assert lives(pid)

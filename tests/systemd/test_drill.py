@@ -6,8 +6,9 @@ import json
 
 import pytest
 
+from agent.api.client import AgentClient
 from tests.machines.machine import wait_until
-from tests.systemd.box import WITHIN_S
+from tests.systemd.box import WITHIN_S, Box
 from tests.systemd.test_units import Cluster, cluster
 
 __all__ = ["cluster"]  # the fixture
@@ -20,11 +21,17 @@ systemctl enable --now {TIMER}
 """
 
 
+def can_take(seen_by: Box, node: str) -> bool:
+    (shop,) = AgentClient(seen_by.path("/run/kagemusha/agent.sock")).status().hierarchies
+    return shop.nodes[node].eligible
+
+
 @pytest.mark.cluster
 @pytest.mark.timeout(1_200)
 def test_a_scheduled_drill_moves_a_service_there_and_back_and_leaves_its_report(cluster: Cluster) -> None:
     node, peer = cluster.boxes["db-01"], cluster.boxes["db-02"]
     assert cluster.wait_agreed() == "db-01"
+    wait_until(lambda: can_take(node, "db-02"), WITHIN_S, "db-02's first checks have ended", 0.2)
     node.run("sh", "-ec", SOON)  # as `systemctl edit` does
     wait_until(lambda: node.shown(SERVICE, "ExecMainExitTimestamp"), WITHIN_S, "the drill has ended", 0.2)
     assert node.shown(SERVICE, "Result") == "success", node.run("journalctl", "-u", SERVICE, check=False)

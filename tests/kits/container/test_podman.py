@@ -20,6 +20,8 @@ from recovery_kits.container.engine import look
 from recovery_kits.container.kit import ContainerParameters
 from recovery_kits.contract import KitError
 from recovery_kits.testing import tools
+from tests.runtime.commands import lives
+from tests.runtime.waiting import wait_until
 
 # A host may have both versions of control groups mounted, which Podman refuses.
 HOLD = """
@@ -114,6 +116,7 @@ def test_a_container_is_started_repaired_and_gone_afterwards(podman: Podman) -> 
     told = asyncio.run(podman("podman", "inspect", "--format", "{{.State.ConmonPid}}", "shop"))
     os.kill(int(told), signal.SIGKILL)  # who would tell Podman of the end
     os.kill(first, signal.SIGKILL)
+    wait_until(lambda: not lives(first))
     assert asyncio.run(kit().quick_check()).why == "shop: it is said to run, and its process is gone"
     asyncio.run(kit().recover())
     assert pid() not in {0, first}

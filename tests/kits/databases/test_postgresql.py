@@ -18,6 +18,7 @@ from agent.core.model import Limits
 from recovery_kits.contract import KitError
 from recovery_kits.databases.server import as_user, make_folder
 from tests.kits.databases.servers import Postgresql
+from tests.runtime.commands import lives
 from tests.runtime.waiting import until, wait_until
 
 SOON = Limits(remove_ms=20_000)
@@ -30,6 +31,7 @@ def test_backends_that_outlive_their_first_process_do_not_keep_it_from_starting(
     first, *_ = (postgresql.data / "postmaster.pid").read_text().split()
     postgresql.send(signal.SIGSTOP)
     os.kill(int(first), signal.SIGKILL)
+    wait_until(lambda: not lives(int(first)))
     postgresql.restore()
     assert postgresql.query("SELECT 1") == "1"
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 
 import psutil
 
@@ -71,6 +72,11 @@ async def a_zombie_does_not_hide_a_holder(place: Place) -> None:
         assert deaf.wait(10) == -9
 
 
+def _sleeps(process: psutil.Process) -> bool:
+    """It has that name before it has loaded its libraries."""
+    return process.name() == "sleep" and process.status() == psutil.STATUS_SLEEPING
+
+
 @scenario
 async def whoever_has_a_file_open_or_mapped_is_a_holder(place: Place) -> None:
     kit = place.tmpfs("size=8m", holders_grace_ms=WITHIN_MS)
@@ -83,7 +89,7 @@ async def whoever_has_a_file_open_or_mapped_is_a_holder(place: Place) -> None:
         sh("cp", "/bin/sleep", str(place.point / "sleep"))
         sh("cp", a_library(), str(place.point / "library.so"))
         with place.holder(script) as process:
-            await wait_for(lambda pid=process.pid: psutil.Process(pid).name() == "sleep")  # type: ignore[misc]
+            await wait_for(partial(_sleeps, psutil.Process(process.pid)))
             await kit.remove()
             assert process.wait(10) == -15, how
         assert place.lines[-1] == f"SIGTERM to {process.pid} sleep {how}, which keeps {place.point} busy"

@@ -83,7 +83,8 @@ def test_a_slow_member_gets_fewer_requests(tools: Tools, monkeypatch: pytest.Mon
             await kit.restore()
             async with asked(at):
                 await until(kit.attend(), lambda: members(tools)[0].user_weight <= 25)
-            asking = [asyncio.to_thread(ask, at) for _ in range(225)]
+            shares = [each.user_weight for each in members(tools)]  # a busy machine slows quick ones, too
+            asking = [asyncio.to_thread(ask, at) for _ in range(sum(shares))]
             answers = Counter(await asyncio.gather(*asking))
             assert answers["slow\n"] <= 25
             shown = kit.details()["members"][0]
