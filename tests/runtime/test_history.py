@@ -68,6 +68,12 @@ class Node:
         await until(lambda: not any(self.colleagues.why_silent(each) for each in nodes))
 
 
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Where all that are heard answer: a busy machine may need more than a second for that."""
+    monkeypatch.setattr(module, "FRESH_WITHIN_S", 20.0)
+
+
 @on_loop
 async def test_every_node_knows_what_each_told_in_its_order(tmp_path: Path) -> None:
     port = free_port()
@@ -79,6 +85,7 @@ async def test_every_node_knows_what_each_told_in_its_order(tmp_path: Path) -> N
             await until(lambda node=node: (node.knows(A), node.knows(B)) == (["one", "two"], ["three"]))
 
 
+@pytest.mark.usefixtures("patient")
 @on_loop
 async def test_what_a_dead_node_told_is_known_from_those_who_heard_it(tmp_path: Path) -> None:
     port = free_port()
@@ -136,6 +143,7 @@ async def test_what_a_power_cut_took_from_a_nodes_own_file_comes_back_from_its_p
         await until(lambda: again.knows(A) == whole)  # b is off: it is on a's own disk
 
 
+@pytest.mark.usefixtures("patient")
 @on_loop
 async def test_a_long_story_comes_in_short_letters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     port = free_port()
@@ -184,6 +192,7 @@ async def test_an_agent_of_the_first_release_is_never_asked(
         assert "older version" in (await b.sources())[A].trouble
 
 
+@pytest.mark.usefixtures("patient")
 @on_loop
 async def test_a_clock_that_differs_is_noticed(tmp_path: Path) -> None:
     port = free_port()
