@@ -110,8 +110,6 @@ def wait(
     began = busy_at = time.monotonic()
     hopeless_since: float | None = None
     while True:
-        now = time.monotonic()
-        took_s = now - began
         try:
             status = client.status()
         except Unreachable as exc:
@@ -120,7 +118,8 @@ def wait(
             tell(exc.text)
             time.sleep(POLL_S)
             continue
-        hierarchy = find_hierarchy(status, name)
+        now, hierarchy = time.monotonic(), find_hierarchy(status, name)
+        took_s = now - began
         if hierarchy is None:
             return Waited(reached=False, text=f"{name} is no longer configured", took_s=took_s)
         look = goal(hierarchy)
@@ -134,9 +133,8 @@ def wait(
             busy_at = time.monotonic()
         progress = doing(hierarchy) or _held_up(hierarchy, status.node)
         if is_over(limit_s, began, busy_at):
-            return Waited(
-                reached=False, text=f"not reached in time: {progress}", took_s=took_s, timed_out=True
-            )
+            text = f"not reached in time: {progress}"
+            return Waited(reached=False, text=text, took_s=time.monotonic() - began, timed_out=True)
         tell(progress)
         time.sleep(POLL_S)
 
