@@ -12,6 +12,7 @@ import sys
 from functools import partial
 from importlib import import_module
 from pathlib import Path
+from types import ModuleType
 
 from agent import version
 from agent.cli.whoami import this_node
@@ -129,7 +130,8 @@ async def _run(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
 async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
     """Second: heartbeats don't wait for what a web server takes to load, a third of a start."""
     await agent.running.wait()
-    await asyncio.to_thread(lambda: [import_module(f"agent.api.{name}") for name in ("facade", "server")])
+    await _load("agent.api.facade")
+    await _load("agent.api.server")
     from agent.api.facade import Facade  # noqa: PLC0415
     from agent.api.server import serve, serve_console  # noqa: PLC0415
 
@@ -146,6 +148,15 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
             group.create_task(facade.health.run(), name="health")
 
 
+async def _load(module: str) -> ModuleType:
+    """Beside the loop. An agent that ends meanwhile waits for it, within LEAVE_WITHIN_S: it doesn't hang."""
+    loading = asyncio.get_running_loop().run_in_executor(None, import_module, module)
+    try:
+        return await asyncio.shield(loading)
+    finally:
+        await asyncio.wait((loading,))
+
+
 async def _tell_systemd(agent: Agent) -> None:
     """Whoever restarts one agent after the other waits for READY: until then this one may need its peer."""
     await agent.running.wait()
@@ -158,7 +169,7 @@ async def _tell_systemd(agent: Agent) -> None:
 
 async def _reload_on_change(agent: Agent, reloader: Reloader, changes: asyncio.Queue[bool]) -> None:
     await agent.running.wait()
-    watching = await asyncio.to_thread(import_module, "agent.runtime.configwatch")
+    watching = await _load("agent.runtime.configwatch")
     with contextlib.ExitStack() as stack:
         for path in (agent.config.source, agent.config.key_file):
             stack.enter_context(watching.ConfigWatch(path, lambda: _put_one(changes)))

@@ -141,7 +141,6 @@ def test_a_peer_that_is_gone_is_dead_and_nothing_is_claimed_of_it(cluster: Loopb
     b = cluster.start("b")
     wait_until(lambda: standing(a, "b") == "alive")
     wait_until(partial(a.sees, "b", "OSU", "OSU"))
-    wait_until(b.status)  # one that is still loading its API is ended by force
     assert b.end() == 0
     wait_until(lambda: standing(a, "b") == "left")
     assert status(a).hierarchies[0].nodes["b"].why_not == "its agent was stopped"

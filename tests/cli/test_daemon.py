@@ -124,6 +124,26 @@ def test_a_signal_while_it_starts_ends_it_too(cluster: Loopback) -> None:
     assert agent.end() in {0, -signal.SIGTERM}
 
 
+SLOW_TO_LOAD = """
+import sys, time
+from agent.cli import daemon
+from agent.cli.main import main
+def slowly(module, load=daemon.import_module):
+    if module == "agent.api.facade":
+        print("it loads", flush=True)
+        time.sleep(daemon.LET_GO_S + 1)
+    return load(module)
+daemon.import_module = slowly
+sys.exit(main(sys.argv[1:]))
+"""
+
+
+def test_it_ends_cleanly_while_a_busy_machine_still_loads_its_api(cluster: Loopback) -> None:
+    agent = cluster.start("a", program=(sys.executable, "-c", SLOW_TO_LOAD))
+    wait_until(lambda: "it loads" in agent.log.read_text())
+    assert agent.end() == 0, agent.log.read_text()
+
+
 @pytest.mark.parametrize(
     ("harm", "why"),
     [
@@ -225,7 +245,6 @@ def test_systemd_hears_when_it_is_ready_alive_and_ending(cluster: Loopback) -> N
         assert heard.recv(100) == b"READY=1"
         assert agent.log.read_text().count("Traceback") == 0
         assert [heard.recv(100) for _ in range(3)] == [b"WATCHDOG=1"] * 3
-        wait_until(agent.status)  # one that is still loading its API is ended by force
         agent.process.send_signal(signal.SIGSTOP)
         wait_until(lambda: psutil.Process(agent.process.pid).status() == psutil.STATUS_STOPPED)
         drain(heard)
