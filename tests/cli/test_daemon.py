@@ -124,6 +124,26 @@ def test_a_signal_while_it_starts_ends_it_too(cluster: Loopback) -> None:
     assert agent.end() in {0, -signal.SIGTERM}
 
 
+SLOW_TO_LOAD = """
+import sys, time
+from agent.cli import daemon
+from agent.cli.main import main
+def slowly(module, load=daemon.import_module):
+    if module == "agent.api.facade":
+        print("it loads", flush=True)
+        time.sleep(daemon.LET_GO_S + 1)
+    return load(module)
+daemon.import_module = slowly
+sys.exit(main(sys.argv[1:]))
+"""
+
+
+def test_it_ends_cleanly_while_a_busy_machine_still_loads_its_api(cluster: Loopback) -> None:
+    agent = cluster.start("a", program=(sys.executable, "-c", SLOW_TO_LOAD))
+    wait_until(lambda: "it loads" in agent.log.read_text())
+    assert agent.end() == 0, agent.log.read_text()
+
+
 @pytest.mark.parametrize(
     ("harm", "why"),
     [

@@ -221,6 +221,7 @@ class Coordinator:
                 self._agent.tell(Kind.POOL_CHANGED, Severity.INFO, told(change))
             for name, halt in halts.items():
                 self._agent.tell(Kind.POOL_CHANGED, Severity.ALARM, say("halted", pool=name, why=halt.why))
+            await self._heard.call(done)
 
     def _roll(self, spec: PoolSpec, page: Page, view: View) -> Page | Halt:
         """The next step of a change that goes through it, if one does."""
