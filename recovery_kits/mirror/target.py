@@ -90,6 +90,7 @@ class Target:
             await self._stop(state)
         await self._encryption.look()
         server = self._server(_present(self._place.own_addresses))
+        server.tell_peers()
         if await server.running():
             await server.renew()
             await self._offer_tls(server)

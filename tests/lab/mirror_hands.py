@@ -4,7 +4,7 @@ JSON is {"node": …, "parameters": {…}, "dead_after_ms": …, "nodes": {NAME:
 requests (`tests.lab.hands`): {"do": "restore"} and the kit's other actions, {"do": "attend"}, {"do":
 "stand_by"} and {"do": "idle"} for the duty from then on, {"do": "control", "verb": …, "arguments": {…}},
 {"do": "details"}, {"do": "voters", "open": false, "in_sync": […]}: what the voters do from then on; their
-answer tells what they were asked.
+answer tells what they were asked. {"do": "reload", "nodes": {…}} makes another kit, which has no duty yet.
 """
 
 from __future__ import annotations
@@ -100,9 +100,17 @@ class Hands:
                 return await self.kit.control(verb, arguments)
             case {"do": "details"}:
                 return {**self.kit.details(), "broken": self._broken}
+            case {"do": "reload", "nodes": nodes}:
+                return await self._reload(nodes)
             case {"do": "voters"}:
                 return self._set_voters(request)
         raise AssertionError(request)
+
+    async def _reload(self, nodes: dict[str, list[str]]) -> None:
+        await self._change_duty("idle")
+        tools = self.kit.tools
+        site = dataclasses.replace(tools.site, nodes={name: tuple(each) for name, each in nodes.items()})
+        self.kit = MirrorKit(self.kit.parameters, dataclasses.replace(tools, site=site))
 
     async def _change_duty(self, duty: str) -> None:
         if self._duty is not None:

@@ -39,11 +39,12 @@ class MirrorLab:
         self.lab, self.parameters = lab, {"disk": disk, "name": "dir1", "tls": False, **parameters}
         self._leg_mb, self.dead_after_ms = leg_mb, DEAD_AFTER_MS
         self.hands: dict[str, Spawned] = {}
+        self.nodes: Sequence[str] = lab.nodes  # those of the hierarchy
 
     def begin(self) -> None:
         """Make it: in service on the first node, whole on all, mounted."""
-        first, *others = self.lab.nodes
-        for node in self.lab.nodes:
+        first, *others = self.nodes
+        for node in self.nodes:
             self.start_hands(node)
         self.control(first, "create", mkfs="ext4")
         assert (job := self.job(first))["state"] == "done", job
@@ -62,7 +63,7 @@ class MirrorLab:
             "node": node,
             "parameters": self.parameters,
             "dead_after_ms": self.dead_after_ms,
-            "nodes": {each: ADDRESSES[each] for each in self.lab.nodes},
+            "nodes": {each: ADDRESSES[each] for each in self.nodes},
         }
         argv = (sys.executable, "-m", "tests.lab.mirror_hands", json.dumps(settings))
         number = len(list(self.lab.guests[node].logs.glob(f"{node}.hands.*")))
@@ -71,6 +72,21 @@ class MirrorLab:
         )
         wait_until(lambda: "ready" in hands.said, LIMIT_S, f"{node}'s hands are ready")
         self.hands[node] = hands
+
+    def reload(self, source: str, *targets: str) -> None:
+        """From now on the hierarchy has these nodes; the source hears of it last."""
+        self.nodes = (source, *targets)
+        for node in (*targets, source):
+            if node not in self.hands:
+                self.start_hands(node)
+            self.ask(node, "reload", nodes={each: ADDRESSES[each] for each in self.nodes})
+            self.ask(node, "attend" if node == source else "stand_by")
+            if node != source:
+                self.wait_serving(node)
+
+    def wait_serving(self, node: str) -> None:
+        """Until its kit says that the leg is served."""
+        look_until(lambda: self.ask(node, "details")["role"] == "target", LIMIT_S, f"{node} serves its leg")
 
     @property
     def _table(self) -> str:
@@ -180,6 +196,11 @@ class MirrorLab:
         """Which sets of copies the voters were asked to agree on."""
         asked: list[list[str]] = self.ask(node, "voters")["asked"]
         return asked
+
+    def wait_asked(self, node: str, copies: Sequence[str]) -> None:
+        """Until these are the last that the voters were asked about: that follows what is told of a leg."""
+        what = f"the voters are asked about {' and '.join(copies)}"
+        look_until(lambda: self.asked(node)[-1:] == [list(copies)], LIMIT_S, what)
 
     def power_cut(self, node: str, keep: Keep) -> None:
         """And its hands are gone."""

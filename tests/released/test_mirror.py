@@ -14,6 +14,7 @@ from uuid import UUID
 import pytest
 
 from agent.runtime.process import Runner
+from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings, Settings
 from recovery_kits.mirror.server.leg_server import Server
 from recovery_kits.mirror.server.listener import Export
@@ -21,7 +22,7 @@ from recovery_kits.mirror.server.processes import LISTENER
 from recovery_kits.mirror.unsent import Unsent
 from recovery_kits.processes import FLAGS
 from tests.kits.mirror.nbd_servers import IMAGE_BYTES, Place
-from tests.kits.mirror.test_nbd_server import processes
+from tests.kits.mirror.test_nbd_server import client, known, processes
 from tests.kits.mirror.test_relay import NODE, opened
 from tests.released.checkout import RELEASED, ROOT, checkout, on_path
 
@@ -59,6 +60,20 @@ async def main():
     where = ("127.0.0.1", int(sys.argv[1]), "dir1")
     async with await relays.open(*where, limit_s=20, user_timeout_ms=5_000) as leg:
         print(leg.size_bytes, leg.description, (await leg.read(512, 4)).hex())
+
+asyncio.run(main())
+"""
+
+TARGET = """
+import asyncio, json, sys
+from pathlib import Path
+from recovery_kits.mirror.server import Export, Server, serving
+
+async def main():
+    server = Server(Export(**json.loads(sys.argv[2])), Path(sys.argv[1]), None)
+    found = await serving(Path(sys.argv[1]) / "dir1")
+    print(await server.running(), sum(each.directory is not None for each in found))
+    await server.stop()
 
 asyncio.run(main())
 """
@@ -119,10 +134,10 @@ def serve(place: Place, leg: Export, commit: str | None) -> Server:
 def test_either_versions_source_opens_what_the_others_target_serves(
     commit: str, mode: str, place: Place
 ) -> None:
-    for server, client in ((commit, None), (None, commit)):
+    for server, source in ((commit, None), (None, commit)):
         leg = place.export(mode=mode)
         serving = serve(place, leg, server)
-        assert run(SOURCE, str(leg.port), commit=client) == f"{IMAGE_BYTES} {mode}  00000001\n"
+        assert run(SOURCE, str(leg.port), commit=source) == f"{IMAGE_BYTES} {mode}  00000001\n"
         asyncio.run(serving.stop())
 
 
@@ -135,10 +150,10 @@ def test_its_source_opens_what_this_version_serves_by_default(commit: str, place
 
 @released
 def test_either_version_speaks_tls_with_the_other(commit: str, place: Place) -> None:
-    for server, client in ((commit, None), (None, commit)):
+    for server, source in ((commit, None), (None, commit)):
         leg = place.export(tls=True)
         serving = serve(place, leg, server)
-        said = run(SOURCE_BY_TLS, str(leg.port), str(place.runtime), commit=client)
+        said = run(SOURCE_BY_TLS, str(leg.port), str(place.runtime), commit=source)
         assert said == f"{IMAGE_BYTES} sync  00000001\n"
         asyncio.run(serving.stop())
 
@@ -155,6 +170,34 @@ def test_its_server_is_left_alone_while_somebody_is_connected_to_it(commit: str,
         assert not await serving.running(), "whoever has no key can end a session there"
 
     asyncio.run(scenario())
+
+
+@released
+def test_its_server_gives_way_when_a_node_leaves_for_it_can_not_be_told(commit: str, place: Place) -> None:
+    leg = place.export(peers=("127.0.0.1", "127.0.0.3"))
+    serve(place, leg, commit)
+
+    async def scenario() -> None:
+        async with await client(leg):
+            await place.server(replace(leg, peers=("127.0.0.1",))).start()
+            with pytest.raises(NbdError):
+                await client(leg, "127.0.0.3")
+
+    asyncio.run(scenario())
+
+
+@released
+def test_it_finds_this_versions_server_and_ends_all_of_it(commit: str, place: Place) -> None:
+    leg = place.export()
+    serve(place, leg, None)
+
+    async def scenario() -> None:
+        async with await client(leg):
+            assert run(TARGET, str(place.runtime), leg.text(), commit=commit) == "True 2\n"
+            assert await known(place, leg) == []
+
+    asyncio.run(scenario())
+    assert list(place.runtime.iterdir()) == []
 
 
 @released

@@ -20,7 +20,6 @@ import socket
 import ssl
 import syslog
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from agent.files import replace_file
 from agent.memory import keep_from_dumps
@@ -28,9 +27,7 @@ from recovery_kits.mirror.nbd.negotiation import introduce, receive
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire
 from recovery_kits.mirror.relay.carrying import carry
-
-if TYPE_CHECKING:
-    from recovery_kits.mirror.server.listener import ClientSlot, Export
+from recovery_kits.mirror.server.listener import ClientSlot, Export, lets_in
 
 _PROOF_S = 10.0  # until a client has proven itself
 _UNPROVEN = 64  # at a time
@@ -41,7 +38,7 @@ class Door:
     """Of one export."""
 
     def __init__(self, export: Export, directory: Path) -> None:
-        """`directory` has the certificates, which may change."""
+        """`directory` has the certificates and the peers, which may change."""
         keep_from_dumps()
         self._export, self._directory = export, directory
         self._only_tls = export.tls or Path(export.note).exists()
@@ -73,15 +70,15 @@ class Door:
             except OSError:  # the client has left already, or there are too many open files
                 await asyncio.sleep(_PAUSE_S)
                 continue
-            if not self._export.admits(address[0]):
+            if not lets_in(self._export, self._directory, address[0]):
                 client.close()
                 continue
             if len(self._unproven) == _UNPROVEN:
                 self._unproven.pop(0).cancel()
             self._came += 1
-            self._unproven.append(group.create_task(self._receive(client, self._came, seat)))
+            self._unproven.append(group.create_task(self._receive(client, address[0], self._came, seat)))
 
-    async def _receive(self, client: socket.socket, number: int, seat: ClientSlot) -> None:
+    async def _receive(self, client: socket.socket, address: str, number: int, seat: ClientSlot) -> None:
         """One client, from its first word to its end."""
         wire, present = Wire(client, self._export.name, _PROOF_S), asyncio.current_task()
         try:
@@ -95,7 +92,7 @@ class Door:
         with (
             contextlib.suppress(NbdError),
             wire.release() as proven,
-            await self._seat(seat, number, said) as server,
+            await self._seat(seat, number, address, said) as server,
         ):
             await asyncio.to_thread(carry, proven, server)  # until a later one takes its place
 
@@ -110,22 +107,24 @@ class Door:
                     await asyncio.to_thread(replace_file, Path(self._export.note), b"")
         return said
 
-    async def _seat(self, seat: ClientSlot, number: int, said: bytes) -> socket.socket:
+    async def _seat(self, seat: ClientSlot, number: int, address: str, said: bytes) -> socket.socket:
         """The device's server, which has heard what this client said; raises NbdError or OSError."""
         ours, theirs = socket.socketpair()
         server, self._seated = Wire(ours, self._export.name, _PROOF_S), max(number, self._seated)
         async with server.step():
-            await asyncio.shield(self._take(seat, number, theirs))
+            await asyncio.shield(self._take(seat, number, address, theirs))
             await introduce(server, said)
         return server.release()
 
-    async def _take(self, seat: ClientSlot, number: int, client: socket.socket) -> None:
+    async def _take(self, seat: ClientSlot, number: int, address: str, client: socket.socket) -> None:
         """To its end, also when the client has given up: of two at a time one's server would be forgotten."""
         with client:
             async with self._seating:
                 if number < self._seated:  # its node has given it up, and come again
                     raise NbdError(self._export.name, "a later client has the device")
-                await asyncio.to_thread(seat.take, client)
+                if not lets_in(self._export, self._directory, address):
+                    raise NbdError(self._export.name, "its node has left meanwhile")
+                await asyncio.to_thread(seat.take, client, address)
 
     def _trust(self) -> ssl.SSLContext:
         """By the certificates as they are now."""

@@ -2,7 +2,8 @@
 
 Invariants:
 - it outlives the agent: a session of its own; an agent that restarts finds it by its command line;
-- what a running server was told is known from there too, and other parameters mean another server;
+- what a running server was told is known from there too, and other parameters mean another server. Other
+  peers don't, unless its client is none of them;
 - stopped means that no process of it is left which could still write.
 
 listener.py is the program. Needs root. The directory is to be in memory (/run).
@@ -11,6 +12,7 @@ listener.py is the program. Needs root. The directory is to be in memory (/run).
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 import sys
 from contextlib import suppress
@@ -19,7 +21,7 @@ from pathlib import Path
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.relay.order import RelayCredentials
-from recovery_kits.mirror.server.listener import Export
+from recovery_kits.mirror.server.listener import Export, read_peers, write_peers
 from recovery_kits.mirror.server.processes import LISTENER, Serving, clients_before, kill, serving
 from recovery_kits.processes import FLAGS
 
@@ -49,6 +51,7 @@ class Server:
 
         One with other parameters is stopped first, and so is one of which only a client's server is left.
         """
+        self.tell_peers()
         if await self.running():
             return
         await self.stop()
@@ -69,20 +72,28 @@ class Server:
         if self._credentials is not None:
             await asyncio.to_thread(_furnish, self._directory, self._credentials)
 
+    def tell_peers(self) -> None:
+        """Have a listener let in just these from now on. One that can't be told isn't `running`."""
+        with suppress(OSError):
+            if read_peers(self._directory) not in {None, self.export.peers}:
+                write_peers(self._directory, self.export.peers)
+
     async def running(self) -> bool:
-        """Whether a server with just these parameters listens.
+        """Whether a server with just these parameters listens, and serves nobody but a peer.
 
         One of another version will do while somebody is connected to it. With the first release's, whoever
         comes from a peer's address ends a source's session, also without a proof: it goes at the next chance.
         """
         found = await self._processes()
+        if any(each.client and not self.export.admits(each.client) for each in found):
+            return False
         used = any(each.listens is None for each in found)
-        return any(each.listens in self._texts and (used or each.program == LISTENER) for each in found)
+        return any(self._told(each) in self._texts and (used or each.program == LISTENER) for each in found)
 
     async def in_vain(self) -> int | None:
         """Of a server of `export.clear` that nobody is connected to: `clients_before`; None: of any other."""
         found = await self._processes()
-        if not self.export.note or {each.listens for each in found} != {self.export.clear.text()}:
+        if not self.export.note or {self._told(each) for each in found} != {self.export.clear.text()}:
             return None
         return clients_before(found[0])
 
@@ -98,6 +109,16 @@ class Server:
             await kill(processes, limit_s=max(left_s, _DYING_S))  # looking for them may have taken it all
         with suppress(FileNotFoundError):
             shutil.rmtree(self._directory)
+
+    def _told(self, process: Serving) -> str | None:
+        """A listener's export as a text, with the peers that it was told last; None: of any other."""
+        if process.listens is None:
+            return None
+        try:
+            peers = read_peers(self._directory)
+            return json.dumps(json.loads(process.listens) | {"peers": peers}) if peers else process.listens
+        except (OSError, ValueError):
+            return None
 
     async def _processes(self) -> list[Serving]:
         return await serving(self._directory)

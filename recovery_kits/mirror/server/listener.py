@@ -5,7 +5,8 @@ Keeps:
   What an earlier connection still held would overwrite what the new one brings; there is one source, so
   an earlier connection is a dead one;
 - a stranger is closed before anything is said, and disturbs nobody. With TLS a stranger is whoever hasn't
-  proven that it is a node of the cluster (door.py);
+  proven that it is a node of the cluster (door.py). Who the peers are is read from a file for each client:
+  nodes come and leave while the source stays connected;
 - while the device is served nobody mounts it here, or makes an array of it: the kernel refuses that;
 - in mode sync a write is answered when it is durable, in mode async a flush is. There is one request at a
   time: Linux tells a failed flush once to each open file, and another thread's write on the same file, that
@@ -32,10 +33,13 @@ import sys
 import syslog
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 
 PROGRAM = "nbdkit"
+PEERS = "peers"  # a file in the server's directory; the first release's listener neither makes nor reads it
+PID_FILE = "pid-"  # another one, with the client's address: by that name its server is known (processes.py)
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 _WAITING = 16  # clients that aren't accepted yet
 _END_S = 5.0  # for a killed server to be gone: it may wait for the disk
@@ -49,7 +53,7 @@ class Export:
 
     name: str  # letters, digits, `.`, `_` and `-`; a client asks for it
     device: str  # the block device's path
-    peers: tuple[str, ...]  # addresses that may connect
+    peers: tuple[str, ...]  # addresses that may connect, until PEERS names others
     listen: tuple[str, ...]  # addresses of this node, which it must have when the listener starts
     port: int
     mode: str = "sync"  # "async": a client's flush makes its writes durable, else each is by itself
@@ -84,6 +88,29 @@ class Export:
         return json.dumps(told)
 
 
+def write_peers(directory: Path, peers: tuple[str, ...]) -> None:
+    """These addresses may connect from now on; raises OSError."""
+    new = directory / f"{PEERS}.new"
+    new.write_text(" ".join(peers))
+    new.replace(directory / PEERS)
+
+
+def read_peers(directory: Path) -> tuple[str, ...] | None:
+    """What was written last; None: there is no such file. Raises OSError."""
+    try:
+        return tuple((directory / PEERS).read_text().split())
+    except FileNotFoundError:
+        return None
+
+
+def lets_in(export: Export, directory: Path, address: str) -> bool:
+    """Whether a peer has this address now; nobody has while that can't be read."""
+    try:
+        return replace(export, peers=read_peers(directory) or export.peers).admits(address)
+    except (OSError, ValueError):
+        return False
+
+
 def main(directory: str, text: str) -> None:
     """Listen, or end with the reason on stderr."""
     export = Export(**json.loads(text))
@@ -93,23 +120,24 @@ def main(directory: str, text: str) -> None:
     listeners = [_listener(address, export.port) for address in export.listen]
     _claim(export.device)
     Path(directory).mkdir(mode=0o700, parents=True, exist_ok=True)
+    write_peers(Path(directory), export.peers)
     if os.fork():
         return
     os.setsid()
     nowhere = os.open(os.devnull, os.O_RDWR)
     for standard in (0, 1, 2):
         os.dup2(nowhere, standard)
-    seat = ClientSlot(export.name, server_command(program, directory, export))
+    seat = ClientSlot(export.name, partial(server_command, program, directory, export))
     # Clients wait meanwhile: what TLS needs takes a busy machine longer to load than a start may take.
-    serve = _door(export, directory) if export.tls or export.note else _in_the_clear(export)
+    serve = _door(export, directory) if export.tls or export.note else _in_the_clear(export, directory)
     serve(listeners, seat)
 
 
-def server_command(program: str, directory: str, export: Export) -> tuple[str, ...]:
+def server_command(program: str, directory: str, export: Export, address: str) -> tuple[str, ...]:
     """Serves the client that is its standard input and output; nbdkit(1) and its filters' pages."""
     sync = export.mode == "sync"
     return (
-        *(program, "-s", "-P", f"{directory}/pid"),  # the file is how it is known: processes.py
+        *(program, "-s", "-P", f"{directory}/{PID_FILE}{address}"),
         *("--threads", "1", "--log=syslog"),
         *("--filter=exportname", *(("--filter=retry-request",) if sync else ()), "--filter=fua"),
         *("file", f"file={export.device}", *(_NO_ERRORS if sync else ())),
@@ -122,11 +150,12 @@ def server_command(program: str, directory: str, export: Export) -> tuple[str, .
 class ClientSlot:
     """The device's one client; an ended server stays a zombie until the next one."""
 
-    def __init__(self, name: str, command: tuple[str, ...]) -> None:
+    def __init__(self, name: str, command: Callable[[str], tuple[str, ...]]) -> None:
+        """`command` takes the client's address."""
         self._name, self._command = name, command
         self._server: subprocess.Popen[bytes] | None = None
 
-    def take(self, client: socket.socket) -> None:
+    def take(self, client: socket.socket, address: str) -> None:
         """Serve this one, unless something is left of the earlier server that may still write."""
         if self._server is not None:
             self._server.kill()
@@ -137,7 +166,7 @@ class ClientSlot:
                 syslog.syslog(f"{self._name}: {left}; no client is served")
                 return
         sock = client.fileno()
-        self._server = subprocess.Popen(self._command, stdin=sock, stdout=sock)
+        self._server = subprocess.Popen(self._command(address), stdin=sock, stdout=sock)
 
 
 Serve = Callable[[list[socket.socket], ClientSlot], None]  # until killed
@@ -150,7 +179,7 @@ def _door(export: Export, directory: str) -> Serve:
     return Door(export, Path(directory)).serve
 
 
-def _in_the_clear(export: Export) -> Serve:
+def _in_the_clear(export: Export, directory: str) -> Serve:
     """For whoever comes from a peer's address."""
 
     def serve(listeners: list[socket.socket], seat: ClientSlot) -> None:
@@ -164,9 +193,9 @@ def _in_the_clear(export: Export) -> Serve:
                     except OSError:  # the client has left already
                         continue
                     with client:
-                        if export.admits(address[0]):
+                        if lets_in(export, Path(directory), address[0]):
                             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                            seat.take(client)
+                            seat.take(client, address[0])
 
     return serve
 

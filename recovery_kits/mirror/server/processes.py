@@ -21,7 +21,7 @@ from pathlib import Path
 
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.server import listener
-from recovery_kits.mirror.server.listener import PROGRAM
+from recovery_kits.mirror.server.listener import PID_FILE, PROGRAM
 from recovery_kits.processes import FLAGS, user_of
 
 LISTENER = Path(listener.__file__)
@@ -38,6 +38,7 @@ class Serving:
     directory: Path | None  # of its export; None: nothing tells, it is ending
     listens: str | None = None  # the text of the export, where it is a listener
     program: Path | None = None  # and what it runs
+    client: str = ""  # the address that a client's server serves; "": the first release's doesn't tell
 
 
 async def serving(directory: Path) -> list[Serving]:
@@ -129,7 +130,7 @@ def _read(pid: int) -> Serving | None:
         case [_, *flags, script, directory, text] if (*flags, Path(script).name) == (*FLAGS, LISTENER.name):
             return Serving(pid, Path(directory), text, Path(script))
         case [program, "-s", "-P", file, *_] if Path(program).name == PROGRAM:
-            return Serving(pid, Path(file).parent)
+            return Serving(pid, Path(file).parent, client=Path(file).name.partition(PID_FILE)[2])
     return None
 
 

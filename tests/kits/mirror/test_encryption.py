@@ -109,7 +109,7 @@ class SlowSeat:
     def __init__(self) -> None:
         self.taking = self.most = self.taken = 0
 
-    def take(self, _client: socket.socket) -> None:
+    def take(self, _client: socket.socket, _address: str) -> None:
         self.taking += 1
         self.most = max(self.most, self.taking)
         time.sleep(0.2)
@@ -146,7 +146,7 @@ from recovery_kits.mirror.server.listener import Export
 class Seat:
     kept = []
 
-    def take(self, client):
+    def take(self, client, address):
         if self.kept:
             raise RuntimeError("can't start new thread")
         self.kept.append(client.dup())

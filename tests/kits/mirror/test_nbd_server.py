@@ -90,13 +90,12 @@ def test_an_agent_that_restarted_finds_the_server_and_leaves_it_and_its_client_a
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("other", ["device", "peers", "port"])
+@pytest.mark.parametrize("other", ["device", "port"])
 def test_other_parameters_are_another_server(place: Place, other: str) -> None:
     async def scenario() -> None:
         leg = place.export()
         changes: dict[str, Export] = {
             "device": replace(leg, device=str(bigger)),
-            "peers": replace(leg, peers=("127.0.0.1", "127.0.0.2")),
             "port": place.export(),
         }
         await place.server(leg).start()

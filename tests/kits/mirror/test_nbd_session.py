@@ -90,7 +90,8 @@ def test_a_disk_that_takes_no_write_gives_no_answer_in_mode_sync_and_an_error_in
 @asynccontextmanager
 async def full_disk(leg: Export) -> AsyncIterator[int]:
     """The port of what the listener starts for a client; its disk can be read."""
-    command = [*server_command("nbdkit", "/nowhere", leg), "error-pwrite=ENOSPC", "error-pwrite-rate=100%"]
+    serving = server_command("nbdkit", "/nowhere", leg, "127.0.0.1")
+    command = [*serving, "error-pwrite=ENOSPC", "error-pwrite-rate=100%"]
     command.insert(command.index("--filter=fua") + 1, "--filter=error")
     del command[command.index("-P") : command.index("-P") + 2]
 

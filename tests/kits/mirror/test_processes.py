@@ -26,7 +26,7 @@ def test_a_server_that_has_just_been_started_is_not_taken_for_one_that_ends(
 ) -> None:
     here, there = socket.socketpair()
     line = there.fileno()
-    command = server_command(PROGRAM, str(tmp_path), place.export())
+    command = server_command(PROGRAM, str(tmp_path), place.export(), "127.0.0.1")
     servers = list[subprocess.Popen[bytes]]()
 
     def start() -> None:

@@ -98,6 +98,9 @@ class FakeServer:
     async def renew(self) -> None:
         pass
 
+    def tell_peers(self) -> None:
+        pass
+
     async def running(self) -> bool:
         return self._world.served in self._will_do
 

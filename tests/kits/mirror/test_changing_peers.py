@@ -1,0 +1,152 @@
+"""Nodes come to a hierarchy and leave it while a target's real server has a client."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from agent.runtime.process import Runner
+from recovery_kits.mirror.disk import DiskContent, FoundDisk
+from recovery_kits.mirror.encryption import Encryption
+from recovery_kits.mirror.nbd.negotiation import Session, agree, ask_for_tls, greet, negotiate
+from recovery_kits.mirror.nbd.protocol import NbdError
+from recovery_kits.mirror.nbd.wire import dialling
+from recovery_kits.mirror.own import OwnCopy
+from recovery_kits.mirror.relay.dial import trust
+from recovery_kits.mirror.target import Target
+from recovery_kits.testing import tools
+from tests.kits.mirror.keeper_world import PLACE
+from tests.kits.mirror.legs import DiskLeg, Image
+from tests.kits.mirror.nbd_servers import Place
+from tests.kits.mirror.test_nbd_server import LIMIT_S, processes, until
+from tests.kits.mirror.test_relay import NODE, OURS
+from tests.runtime.waiting import on_loop
+
+SOURCE, THIRD = "127.0.0.1", "127.0.0.3"
+
+
+class Standby:
+    """A node whose disk holds a copy; `tls` is the configuration's."""
+
+    def __init__(self, place: Place, run: Runner, tls: bool | None) -> None:
+        self.place, self.leg, self._tls = place, place.export(), tls
+        self._tools = tools(run, lambda _line: None)
+
+    @asynccontextmanager
+    async def among(self, *peers: str) -> AsyncIterator[None]:
+        """While it stands by for nodes with these addresses: each configuration has a kit of its own."""
+        here = replace(
+            PLACE,
+            tag=self.leg.name,
+            disk=self.leg.device,
+            port=self.leg.port,
+            own_addresses=self.leg.listen,
+            peers={f"at {address}": (address,) for address in peers},
+            runtime=self.place.runtime,
+        )
+        stopped: Any = SimpleNamespace(state=lambda: asyncio.sleep(0))
+        target = Target(
+            here,
+            stopped,
+            self._tools,
+            look=lambda: asyncio.sleep(0, FoundDisk(DiskContent.LEG)),
+            own=OwnCopy(self.place.image.with_name("copy.json"), Image(DiskLeg().image()), self._tools),
+            encryption=Encryption(self.place.image.with_name("dir1.tls"), lambda: (OURS,), self._tls),
+        )
+        duty = asyncio.create_task(target.stand_by())
+        try:
+            await until(lambda: target.serving)
+            yield
+        finally:
+            duty.cancel()
+            with suppress(asyncio.CancelledError):
+                await duty
+
+    async def client(self, address: str) -> Session:
+        """One that comes from there."""
+        where = ("127.0.0.1", self.leg.port, self.leg.name)
+        if not self._tls:
+            return await negotiate(*where, limit_s=LIMIT_S, local=address)
+        return await self.place.relays(NODE).open(*where, limit_s=LIMIT_S, user_timeout_ms=0, local=address)
+
+
+@pytest.fixture(params=[True, False, None], ids="tls={}".format)
+def standby(place: Place, real_run: Runner, request: pytest.FixtureRequest) -> Standby:
+    return Standby(place, real_run, request.param)
+
+
+async def is_served(session: Session) -> bool:
+    return await session.read(512, 4) == b"\0\0\0\1"
+
+
+@on_loop
+async def test_the_source_keeps_its_connection_while_another_node_comes_and_leaves(standby: Standby) -> None:
+    async with standby.among(SOURCE):
+        session = await standby.client(SOURCE)
+    async with session:
+        for peers in ((SOURCE, THIRD), (SOURCE,)):
+            async with standby.among(*peers):
+                assert await is_served(session)
+        with pytest.raises(NbdError):
+            await standby.client(THIRD)
+        assert await is_served(session)
+
+
+@on_loop
+async def test_a_node_that_has_come_is_let_in_and_one_that_has_left_is_not(standby: Standby) -> None:
+    async with standby.among(SOURCE):
+        with pytest.raises(NbdError):
+            await standby.client(THIRD)
+    async with standby.among(THIRD), await standby.client(THIRD) as session:
+        with pytest.raises(NbdError):
+            await standby.client(SOURCE)
+        assert await is_served(session)
+
+
+@on_loop
+async def test_a_node_that_leaves_loses_the_connection_that_it_has(standby: Standby) -> None:
+    async with standby.among(SOURCE, THIRD):
+        session = await standby.client(THIRD)
+    async with session, standby.among(SOURCE):
+        with pytest.raises(NbdError):
+            await is_served(session)
+        async with await standby.client(SOURCE) as other:
+            assert await is_served(other)
+
+
+@on_loop
+async def test_a_node_that_leaves_before_it_has_proven_itself_takes_nobodys_place(
+    place: Place, real_run: Runner
+) -> None:
+    standby = Standby(place, real_run, tls=True)
+    late = dialling("127.0.0.1", standby.leg.port, standby.leg.name, LIMIT_S)
+    async with standby.among(SOURCE, THIRD):
+        session = await standby.client(SOURCE)
+        await late.connect("127.0.0.1", standby.leg.port, THIRD)
+        await greet(late)
+    async with session, standby.among(SOURCE):
+        await ask_for_tls(late)
+        await late.secure(trust(NODE))
+        with pytest.raises(NbdError):
+            async with late.step():
+                await agree(late, standby.leg.name)
+        assert await is_served(session)
+
+
+@on_loop
+async def test_a_server_that_can_not_be_told_who_has_left_gives_way_to_another(place: Place) -> None:
+    leg = place.export(peers=(SOURCE, THIRD))
+    await place.server(leg).start()
+    (old,) = await processes(place, leg)
+    (place.runtime / leg.name / "peers.new").mkdir()  # no such file can be written
+    await place.server(replace(leg, peers=(SOURCE,))).start()
+    (new,) = await processes(place, leg)
+    assert new.pid != old.pid
+    with pytest.raises(NbdError):
+        await negotiate("127.0.0.1", leg.port, leg.name, limit_s=LIMIT_S, local=THIRD)

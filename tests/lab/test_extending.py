@@ -1,0 +1,45 @@
+"""A mirror gets a third node, and loses its second, while it is written to."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.lab.guest import look_until
+from tests.lab.lab import ADDRESSES, QUICK, VmLab
+from tests.lab.mirror_lab import MirrorLab
+from tests.lab.writes import LIMIT_S
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+
+FIRST, SECOND, THIRD = NODES = tuple(ADDRESSES)
+
+
+def servers(mirror: MirrorLab, node: str) -> list[str]:
+    """The pids of what serves its client: each connection has a process of its own."""
+    return mirror.lab.guests[node].run("pgrep", "-x", "nbdkit", check=False).split()
+
+
+@pytest.mark.usefixtures("built")
+def test_a_target_that_stays_keeps_its_connection_while_other_nodes_come_and_leave() -> None:
+    with VmLab(NODES, disk_mb=16, kind=QUICK) as lab:
+        lab.start()
+        mirror = MirrorLab(lab)
+        mirror.nodes, mirror.dead_after_ms = (FIRST, SECOND), 60_000  # no busy machine ends a connection
+        mirror.begin()
+        with mirror.writing(FIRST) as writes:
+            (server,) = servers(mirror, SECOND)
+            mirror.reload(FIRST, SECOND, THIRD)
+            mirror.wait_asked(FIRST, NODES)
+            writes.go_on()
+            assert servers(mirror, SECOND) == [server]
+
+            (server,) = servers(mirror, THIRD)
+            mirror.reload(FIRST, THIRD)
+            places = "cat /sys/block/md*/md/raid_disks"
+            look_until(lambda: lab.guests[FIRST].shell(places) == "2\n", LIMIT_S, "the second leg is gone")
+            writes.go_on()
+            assert servers(mirror, THIRD) == [server]
+        print(f"the longest wait for an answer was {writes.longest_s():.1f} s")
+        assert mirror.asked(FIRST)[-1] == [FIRST, THIRD]
+        mirror.control(FIRST, "verify")
+        assert mirror.job(FIRST)["text"] == "the copies are the same"
