@@ -50,6 +50,8 @@ def _way_back(mirror: MirrorReport, way: Way) -> Iterator[str]:
         unknown = f", but {' and '.join(way.mend)} can't be asked: first {first}" if first else ""
         lost = "; if that data is lost, " if first else "; "
         yield f"no copy is in sync yet{unknown}{lost}{use}"
+        if dated:
+            yield "if kage mirror create was interrupted, don't use force: repeat it with --overwrite"
         return
     here = [copy for copy in copies(mirror).each if copy.present]
     if not here:

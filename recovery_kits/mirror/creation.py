@@ -30,10 +30,15 @@ def require_blank(place: Place, disk: FoundDisk, *, overwrite: bool) -> None:
     """Raise Occupied for a disk that holds anything, unless that is of no use any more."""
     if disk.holds is DiskContent.UNREADABLE:
         raise Occupied(disk.why)
-    if disk.holds is not DiskContent.BLANK and not overwrite:
-        use = f"kage mirror force {place.tag} {place.node}"
-        what = disk.why or f"{place.disk} holds a copy of this mirror, which may be used by {use}"
-        raise Occupied(f"{what}; if it is of no use, add --overwrite")
+    if disk.holds is DiskContent.BLANK or overwrite:
+        return
+    if disk.why:
+        raise Occupied(f"{disk.why}; if it is of no use, add --overwrite")
+    # An agent that ended during mkfs leaves a copy that can't be told from one with data.
+    raise Occupied(
+        f"{place.disk} holds a copy of this mirror; if its creation was interrupted, or it is of no use, "
+        f"add --overwrite; if it has your data: kage mirror force {place.tag} {place.node}"
+    )
 
 
 async def erase(disk: str, run: Run) -> None:

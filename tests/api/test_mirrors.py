@@ -250,6 +250,15 @@ def test_what_is_not_fine_comes_with_what_to_do(
     assert remarks_of(agent, client, seen, **details) == ([remark] if remark else [])
 
 
+def test_a_copy_that_never_counted_may_be_what_an_interrupted_creation_left(
+    agent: FakeAgent, client: AgentClient
+) -> None:
+    holds = {"db-01": copy("whole"), "db-02": copy("blank")}
+    use, interrupted = remarks_of(agent, client, mirrored(owner=None, phases=("stopped",) * 2, holds=holds))
+    assert use.startswith(f"no copy is in sync yet; use a complete copy: kage mirror force {TAG} db-01")
+    assert interrupted == "if kage mirror create was interrupted, don't use force: repeat it with --overwrite"
+
+
 def test_with_every_node_away_a_witness_says_which_to_start(agent: FakeAgent, client: AgentClient) -> None:
     seen = mirrored("db-02", owner="db-02", phases=("unknown", "unknown"), other=lost())
     away = [structs.replace(each, standing="lost") for each in seen.nodes]
