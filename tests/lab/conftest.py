@@ -44,8 +44,9 @@ def mirror(built: None, request: pytest.FixtureRequest) -> Iterator[MirrorLab]:
 
 @pytest.fixture
 def calm(mirror: MirrorLab) -> Iterator[MirrorLab]:
-    """The same, and both networks work again afterwards."""
+    """The same, with both copies counted; and both networks work again afterwards."""
     mirror.wait_leg(pair.SOURCE, "in-sync")
+    mirror.wait_asked(pair.SOURCE, pair.BOTH)
     yield mirror
     mirror.lab.mend()
 

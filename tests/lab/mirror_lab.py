@@ -202,6 +202,22 @@ class MirrorLab:
         what = f"the voters are asked about {' and '.join(copies)}"
         look_until(lambda: self.asked(node)[-1:] == [list(copies)], LIMIT_S, what)
 
+    def expect_writes_to_wait_for_the_voters(self, source: str, writes: Writes) -> None:
+        """The only target is in trouble, and the voters don't answer: md keeps the leg, and writes wait."""
+        self.wait_asked(source, [source])
+        before, long_ms = writes.count(), 2 * self.dead_after_ms
+        look_until(lambda: self.leg(source)["stalled_ms"] > long_ms, LIMIT_S, "a while has passed")
+        assert writes.count() <= before + 1  # one may have been answered as the voters were asked
+        # /proc/mdstat was seen to hang for a minute while md waits for a leg; sysfs doesn't.
+        assert self.lab.guests[source].shell("cat /sys/block/md*/md/degraded") == "0\n"
+
+    def attend_again(self, node: str) -> None:
+        """Returns when the new duty has looked at the legs: until then the one before is told of."""
+        self.ask(node, "idle")
+        before = len(self.asked(node))
+        self.ask(node, "attend")
+        look_until(lambda: len(self.asked(node)) > before, LIMIT_S, "the new duty asks the voters")
+
     def power_cut(self, node: str, keep: Keep) -> None:
         """And its hands are gone."""
         self.lab.power_cut(node, keep)

@@ -47,7 +47,7 @@ def test_a_lost_source_costs_its_last_writes_within_the_bound_and_a_full_copy(mi
     """The last one: it ends with the guests off."""
     source, target = roles(mirror)
     source.shell(f"touch {MOUNT}/lost; sync")
-    look_until(lambda: mirror.leg(source.name)["lag_bytes"] == 0, LIMIT_S, "the target has the file")
+    look_until(lambda: mirror.leg(source.name).get("lag_bytes") == 0, LIMIT_S, "the target has the file")
     with mirror.writing(source.name, "lost") as writes:
         target.data.trouble(Trouble.HANG)
         look_until(lambda: mirror.leg(source.name)["stalled_ms"] > 1_000, LIMIT_S, "writes wait at the bound")

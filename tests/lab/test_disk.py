@@ -6,6 +6,7 @@ import errno
 import select
 import socket
 import struct
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -184,14 +185,12 @@ def test_a_hanging_disk_answers_when_it_is_mended(rig: Rig) -> None:
     assert rig.client.read(0) == b"a" * BLOCK
 
 
-def test_a_slow_disk_answers_late_and_at_once_when_it_is_mended(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_slow_disk_answers_late_and_at_once_when_it_is_mended(rig: Rig) -> None:
     rig.disk.trouble(Trouble.SLOW)
-    rig.client.begin(Command.WRITE, 0, b"a" * BLOCK)
-    assert not rig.client.answers(within_s=disk.SLOW_S / 3)
-    assert rig.client.error() == 0
-    monkeypatch.setattr(disk, "SLOW_S", 60.0)
+    began = time.monotonic()
+    rig.client.write(0, "a")
+    assert time.monotonic() - began >= rig.disk.slow_s
+    rig.disk.slow_s = 60.0  # longer than the client waits
     rig.client.begin(Command.WRITE, 0, b"b" * BLOCK)
     assert not rig.client.answers(within_s=0.2)
     rig.disk.trouble(Trouble.NONE)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.lab.disk import nothing, some
 from tests.lab.guest import look_until
-from tests.lab.mirror_lab import DEAD_AFTER_MS, MirrorLab, differences, holds, shut_down
+from tests.lab.mirror_lab import MirrorLab, differences, holds, shut_down
 from tests.lab.pair import BOTH, LITTLE_BYTES, NODES, SIZE_BYTES, SOURCE, TARGET, begin_full_copy
 from tests.lab.writes import MOUNT
 from tests.machines.machine import wait_until
@@ -20,7 +20,7 @@ ALONE = b"written by a source that nobody followed "
 
 
 def test_a_new_target_gets_everything_and_counts_only_then(mirror: MirrorLab) -> None:
-    look_until(lambda: mirror.asked(SOURCE)[-1] == BOTH, 90, "the voters are asked, after md calls it whole")
+    mirror.wait_asked(SOURCE, BOTH)
     assert mirror.asked(SOURCE)[0] == [SOURCE]
     assert mirror.leg(SOURCE)["last_resync"]["kind"] == "full"
     look_until(lambda: not mirror.ask(SOURCE, "quick_check")["why"], 90, "no disk is slow from the copy")
@@ -31,7 +31,7 @@ def test_a_new_target_gets_everything_and_counts_only_then(mirror: MirrorLab) ->
 
 def test_a_mirror_in_use_is_neither_stopped_nor_overwritten(calm: MirrorLab) -> None:
     assert f"mounted on {MOUNT}" in calm.refusal(SOURCE, "remove")
-    calm.ask(SOURCE, "attend")
+    calm.attend_again(SOURCE)
     for verb in ("create", "wipe"):
         assert "the mirror is in service here" in calm.refused_job(SOURCE, verb, overwrite="yes")
 
@@ -53,18 +53,13 @@ def test_without_the_target_writes_wait_for_the_voters_and_then_go_on(calm: Mirr
     with calm.writing(SOURCE) as writes:
         calm.ask(SOURCE, "voters", open=False)
         calm.lab.cut(TARGET)
-        wait_until(lambda: calm.asked(SOURCE)[-1] == [SOURCE], 90, "the voters are asked")
-        before = writes.count()
-        wait_until(lambda: calm.leg(SOURCE)["stalled_ms"] > 2 * DEAD_AFTER_MS, 90, "a while has passed")
-        assert writes.count() <= before + 1  # one may have been answered as the voters were asked
-        # /proc/mdstat was seen to hang for a minute while md waits for a leg; sysfs doesn't.
-        assert calm.lab.guests[SOURCE].shell("cat /sys/block/md*/md/degraded") == "0\n"
+        calm.expect_writes_to_wait_for_the_voters(SOURCE, writes)
         calm.ask(SOURCE, "voters", open=True)
         writes.go_on()
         calm.lab.mend()
         calm.wait_leg(SOURCE, "in-sync")  # by a full copy, if the leg left soon after its last one
         writes.go_on()
-    wait_until(lambda: calm.asked(SOURCE)[-1] == BOTH, 90, "both copies count")
+    calm.wait_asked(SOURCE, BOTH)
 
 
 def test_a_target_that_is_killed_under_load_gets_what_it_missed_and_leaves_nothing_behind(

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from tests.lab.disk import Trouble
-from tests.lab.mirror_lab import DEAD_AFTER_MS, MirrorLab
+from tests.lab.mirror_lab import MirrorLab
 from tests.lab.pair import BOTH, LITTLE_BYTES, NODES, SIZE_BYTES, SOURCE, TARGET, begin_full_copy
 from tests.lab.writes import MOUNT
 from tests.machines.machine import CommandFailed, wait_until
@@ -50,6 +50,7 @@ def test_a_copy_that_was_changed_behind_the_mirrors_back_is_found_and_made_anew(
     assert found["state"] == "failed"
     assert "bytes differ" in found["text"]
     begin_full_copy(calm)
+    wait_until(lambda: calm.leg(SOURCE)["lag_s"] is not None, 90, "it is told that the copy doesn't count")
     calm.control(SOURCE, "throttle", bytes_per_s="0")
     wait_until(lambda: calm.leg(SOURCE)["lag_s"] is None, 180, "the copy counts again")
     calm.control(SOURCE, "verify")
@@ -67,11 +68,7 @@ def test_a_target_whose_disk_takes_no_write_is_gone_on_without_once_the_voters_a
         calm.ask(SOURCE, "voters", open=False)
         try:
             disk.trouble(trouble)
-            wait_until(lambda: calm.asked(SOURCE)[-1] == [SOURCE], 90, "the voters are asked")
-            before = writes.count()
-            wait_until(lambda: calm.leg(SOURCE)["stalled_ms"] > 2 * DEAD_AFTER_MS, 90, "a while has passed")
-            assert writes.count() <= before + 1  # one may have been answered as the voters were asked
-            assert calm.lab.guests[SOURCE].shell("cat /sys/block/md*/md/degraded") == "0\n"
+            calm.expect_writes_to_wait_for_the_voters(SOURCE, writes)
             calm.ask(SOURCE, "voters", open=True)
             calm.wait_leg(SOURCE, "dropped", "unreachable")
             writes.go_on()
@@ -112,7 +109,7 @@ def test_a_disk_that_hangs_is_told_and_holds_up_nobody_who_asks(calm: MirrorLab)
         assert "another node's copy must take over" in calm.refusal(SOURCE, "recover")
     finally:
         disk.trouble(Trouble.NONE)
-    calm.ask(SOURCE, "attend")
+    calm.attend_again(SOURCE)
     wait_until(lambda: quick_check(calm) == "", 90, "it answers again")
 
 

@@ -58,6 +58,8 @@ def rights(pid: int) -> tuple[set[str], set[str]]:
 def test_nothing_of_a_guest_has_rights_here_or_outlives_its_kernel(guest: UmlGuest) -> None:
     inside = Path(f"/proc/{guest.kernel}/ns/pid").readlink()
     guest.freeze()
+    status = Path(f"/proc/{guest.kernel}/status")
+    wait_until(lambda: "(stopped)" in status.read_text(), 20, "it stands still: no program of it ends")
     found = processes(inside)
     assert len(found) > 1, "the kernel and its programs"
     assert [rights(each) for each in found] == [({str(USER)}, {f"{0:016x}"})] * len(found)
