@@ -20,6 +20,7 @@ import socket
 import ssl
 import syslog
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from agent.files import replace_file
 from agent.memory import keep_from_dumps
@@ -27,7 +28,9 @@ from recovery_kits.mirror.nbd.negotiation import introduce, receive
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire
 from recovery_kits.mirror.relay.carrying import carry
-from recovery_kits.mirror.server.listener import ClientSlot, Export, lets_in
+
+if TYPE_CHECKING:
+    from recovery_kits.mirror.server.listener import ClientSlot, Export
 
 _PROOF_S = 10.0  # until a client has proven itself
 _UNPROVEN = 64  # at a time
@@ -70,7 +73,7 @@ class Door:
             except OSError:  # the client has left already, or there are too many open files
                 await asyncio.sleep(_PAUSE_S)
                 continue
-            if not lets_in(self._export, self._directory, address[0]):
+            if not self._export.admits_now(self._directory, address[0]):
                 client.close()
                 continue
             if len(self._unproven) == _UNPROVEN:
@@ -122,7 +125,7 @@ class Door:
             async with self._seating:
                 if number < self._seated:  # its node has given it up, and come again
                     raise NbdError(self._export.name, "a later client has the device")
-                if not lets_in(self._export, self._directory, address):
+                if not self._export.admits_now(self._directory, address):
                     raise NbdError(self._export.name, "its node has left meanwhile")
                 await asyncio.to_thread(seat.take, client, address)
 

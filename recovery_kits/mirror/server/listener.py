@@ -75,6 +75,13 @@ class Export:
         """Whether a peer has this address."""
         return ip_address(address) in map(ip_address, self.peers)
 
+    def admits_now(self, directory: Path, address: str) -> bool:
+        """The same by the peers that its server was told last; nobody has while they can't be read."""
+        try:
+            return replace(self, peers=read_peers(directory) or self.peers).admits(address)
+        except (OSError, ValueError):
+            return False
+
     @property
     def clear(self) -> Export:
         """The same as the first release serves it."""
@@ -101,14 +108,6 @@ def read_peers(directory: Path) -> tuple[str, ...] | None:
         return tuple((directory / PEERS).read_text().split())
     except FileNotFoundError:
         return None
-
-
-def lets_in(export: Export, directory: Path, address: str) -> bool:
-    """Whether a peer has this address now; nobody has while that can't be read."""
-    try:
-        return replace(export, peers=read_peers(directory) or export.peers).admits(address)
-    except (OSError, ValueError):
-        return False
 
 
 def main(directory: str, text: str) -> None:
@@ -193,7 +192,7 @@ def _in_the_clear(export: Export, directory: str) -> Serve:
                     except OSError:  # the client has left already
                         continue
                     with client:
-                        if lets_in(export, Path(directory), address[0]):
+                        if export.admits_now(Path(directory), address[0]):
                             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                             seat.take(client, address[0])
 
