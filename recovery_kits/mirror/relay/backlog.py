@@ -50,7 +50,7 @@ class LagReport:
     drained: bool = False  # the relay has ended, and the target has everything
 
     def write(self, path: Path) -> None:
-        """All of it or nothing; raises OSError."""
+        """All of it or nothing; raises OSError. Not by `replace_file`: this mustn't wait for a disk."""
         new = path.with_suffix(".new")
         new.write_text(json.dumps(asdict(self)))
         new.replace(path)

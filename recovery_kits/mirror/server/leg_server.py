@@ -18,6 +18,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from agent.files import replace_file
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.relay.order import RelayCredentials
@@ -129,7 +130,6 @@ class Server:
 
 def _furnish(directory: Path, credentials: RelayCredentials) -> None:
     """The files that nbdkit-tls(1) names; a client that comes in between is refused, and comes again."""
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     for name, content in (
         ("server-key.pem", credentials.private_key),
         ("server-cert.pem", credentials.certificate),
@@ -137,7 +137,4 @@ def _furnish(directory: Path, credentials: RelayCredentials) -> None:
     ):
         file = directory / name
         if not file.exists() or file.read_text() != content:
-            new = file.with_suffix(".new")
-            new.touch(mode=0o600)
-            new.write_text(content)
-            new.replace(file)
+            replace_file(file, content.encode())
