@@ -230,11 +230,25 @@ class Cluster(ClusterLab):
 
         def voted() -> bool:
             seen = self.hierarchy(owner)
-            votes = seen.authority.votes if seen.authority is not None else {}
-            cast = [votes[node] for node in NODES if node in votes]
-            return all((each.candidate, each.term) == (owner, seen.term) for each in cast)
+            if seen.authority is None:  # without quorum nobody votes
+                return True
+            cast = {node: (each.candidate, each.term) for node, each in seen.authority.votes.items()}
+            return all(cast.get(node) == (owner, seen.term) for node in NODES)
 
         self.wait_until(voted, WITHIN_S, f"all vote for {owner}")
+
+    def wait_settled(self, owner: str) -> None:
+        """Until both nodes vote for it, and know that it runs there and that the other one could take it."""
+        other = next(each for each in NODES if each != owner)
+
+        def is_known(seen_by: str) -> bool:
+            seen = self.hierarchy(seen_by)
+            phases = (seen.nodes[owner].phase, seen.nodes[other].phase)
+            return seen.owner == owner and phases == ("running", "stopped") and seen.nodes[other].eligible
+
+        self.wait_connected()
+        self.wait_voted(owner)
+        self.wait_until(lambda: all(map(is_known, NODES)), WITHIN_S, f"both know that {owner} runs it")
 
     def wait_down(self, node: str, seen_by: str | None = None) -> None:
         """Until every resource is certainly out of service on the node."""
@@ -278,6 +292,8 @@ class Cluster(ClusterLab):
         remembered = ("resource-failed", "ownership-lost", "config-loaded", "store-failed")
         if self.status(node).config_refused is not None:
             return False
+        if self.api(node).config().text != (self.disk(node) / "etc/cluster.toml").read_text():
+            return False  # its agent has yet to notice
         fit = all(each.eligible for each in self.hierarchy(node).nodes.values())
         return fit and self.peer(node).comm == "up" and not self.since(0, node, *remembered)
 

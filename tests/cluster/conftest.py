@@ -17,22 +17,22 @@ class Kept:
 
     def __init__(self) -> None:
         self._cluster: Cluster | None = None
-        self._settings: Settings = {}
+        self._settings: Settings | None = None  # None: a test has made its own of it
 
     def take(self, settings: Settings) -> Cluster:
         """The running one if it is as new and as wanted, else a new one, in service on db-01."""
-        if self._cluster is not None and self._settings == settings and _is_as_new(self._cluster):
-            return self._cluster
-        cluster = self.make(settings)
-        cluster.start()
-        cluster.begin_on("db-01")
-        cluster.wait_eligible("db-02")
-        cluster.wait_connected()
+        cluster = self._cluster
+        if cluster is None or self._settings != settings or not _is_as_new(cluster):
+            cluster = self.make(settings)
+            cluster.start()
+            cluster.begin_on("db-01")
+            self._settings = settings
+        cluster.wait_settled("db-01")
         return cluster
 
     def make(self, settings: Settings) -> Cluster:
-        """A new one in which no machine is on yet."""
-        self._settings = settings
+        """A new one in which no machine is on yet. No other test gets it: its file may be changed."""
+        self._settings = None
         if self._cluster is None:
             self._cluster = Cluster(settings).__enter__()
         else:

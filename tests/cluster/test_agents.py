@@ -16,7 +16,6 @@ pytestmark = pytest.mark.cluster
 def test_a_crash_of_the_active_nodes_agent_touches_nothing_and_is_not_even_noticed_as_a_loss(
     cluster: Cluster,
 ) -> None:
-    cluster.wait_voted("db-01")
     mark, before = now_ms(), cluster.touched()
     term = cluster.hierarchy("db-01").term
     pid = cluster.agents["db-01"].pid()

@@ -45,14 +45,14 @@ def test_a_failed_takeover_is_undone_and_not_tried_again_until_an_operator_clear
     cluster: Cluster,
 ) -> None:
     cluster.sabotage("db-02", "cyde_5_0", "restore", "exit 1")
-    mark = now_ms()
+    mark, before = now_ms(), cluster.calls("db-02", "restore")  # it may have come first at the start
     cluster.kage("db-01", "in-service", HIERARCHY, "--node", "db-02", "--no-wait")
     cluster.wait_for(mark, "db-02", "failover-begun")
     cluster.wait_in_service("db-01")
     cluster.wait_down("db-02", seen_by="db-01")
     cluster.wait_checked("db-01")
     assert cluster.in_service("db-01")
-    assert cluster.calls("db-02", "restore") == ["cyde_5_0 restore"], "no ping-pong"
+    assert cluster.calls("db-02", "restore") == [*before, "cyde_5_0 restore"], "no ping-pong"
     assert "/mnt/DIR1" not in cluster.machines["db-02"].run("cat", "/proc/self/mounts").split()
     refused = cluster.api("db-01").bring_in_service(HIERARCHY, "db-02")
     assert not refused.accepted

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Callable
 
 import pytest
@@ -48,7 +49,7 @@ def _end(cluster: Cluster) -> None:
 def test_an_aws_that_gives_no_answer_is_an_alarm_and_moves_nothing(
     cluster: Cluster, fault: Callable[[Cluster], None]
 ) -> None:
-    mark = now_ms()
+    mark, began_s = now_ms(), time.time()
     fault(cluster)
     alarm = cluster.wait_for(mark, "db-01", "resource-unknown", tag="route-vip")
     assert alarm.severity == "alarm"
@@ -57,9 +58,10 @@ def test_an_aws_that_gives_no_answer_is_an_alarm_and_moves_nothing(
     assert not [event for node in NODES for event in cluster.since(mark, node, *MOVES, "resource-failed")]
 
     _end(cluster)
-    cluster.wait_for(mark, "db-01", "resource-recovered", tag="route-vip")
+    cluster.wait_for(alarm.at_ms, "db-01", "resource-recovered", tag="route-vip")
     cluster.wait_until(lambda: cluster.state("route-vip", "db-01") == "ISP", WITHIN_S, "the route is checked")
-    changed_by = {call.key for call in cluster.cloud.journal() if call.operation in CHANGES}
+    calls = [each for each in cluster.cloud.journal() if each.at_s >= began_s]
+    changed_by = {each.key for each in calls if each.operation in CHANGES}
     assert changed_by <= {"AKIADB-01"}, "the owner says anew what is so"
     assert cluster.routes_lead_to("db-01")
 
@@ -93,7 +95,7 @@ def test_a_stolen_route_is_seen_and_put_back(cluster: Cluster) -> None:
     seen = cluster.wait_for(mark, "db-01", "resource-failed", tag="route-vip")
     assert world.route_tables[1] in seen.text
     assert world.route_tables[0] not in seen.text
-    cluster.wait_for(mark, "db-01", "resource-recovered", tag="route-vip")
+    cluster.wait_for(seen.at_ms, "db-01", "resource-recovered", tag="route-vip")
     assert cluster.routes_lead_to("db-01")
     assert not [event for node in NODES for event in cluster.since(mark, node, *MOVES)]
 

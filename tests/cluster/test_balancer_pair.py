@@ -61,11 +61,8 @@ def test_each_serves_its_address_and_one_serves_both_once_the_other_has_let_go(d
     cluster.configure(other(cluster))
     cluster.start()
     cluster.begin_on("db-01")
-    cluster.wait_until(lambda: any(cluster.in_service(each, OTHER) for each in NODES), WITHIN_S, "it runs")
-    if not cluster.in_service("db-02", OTHER):  # a machine that stands still at the start comes second
-        cluster.wait_until(lambda: cluster.hierarchy("db-02", OTHER).nodes["db-02"].eligible, WITHIN_S, "fit")
-        cluster.kage("db-02", "in-service", OTHER, "--node", "db-02")
-    cluster.wait_eligible("db-02")
+    cluster.begin_on("db-02", OTHER)
+    cluster.wait_settled("db-01")
     visitors = [Visitors(cluster.vpc, (each, WEB_PORT), CLIENTS[0], 20.0) for each in HOMES]
 
     def wait_served() -> None:

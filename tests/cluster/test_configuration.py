@@ -134,15 +134,15 @@ def test_a_standby_finds_its_peer_though_every_comm_path_changed_while_it_was_of
 def test_a_hierarchy_renamed_in_the_file_runs_once_whoever_is_restarted(
     cluster: Cluster, order: tuple[str, str]
 ) -> None:
-    mark, before = now_ms(), cluster.api("db-01").config().text
+    before = cluster.api("db-01").config().text
     cluster.write_config(before.replace(f"hierarchy.{HIERARCHY}", "hierarchy.collaboration"))
     for node in order:
         cluster.agents[node].stop()
+        mark = now_ms()  # the agent before may have refused it, too
         cluster.agents[node].start()
         refused = cluster.wait_for(mark, node, "config-refused")
         assert "the new configuration calls it collaboration" in refused.text
         cluster.wait_until(lambda: cluster.in_service("db-01"), WITHIN_S, "the service is looked after")
-        mark = now_ms()
     assert cluster.hierarchy("db-02").owner == "db-01"
     cluster.wait_down("db-02")  # its first checks may still run
     assert cluster.states("db-02") == {"OSU"}

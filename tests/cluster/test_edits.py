@@ -113,6 +113,7 @@ class Service:
         for group in groups:
             self._cluster.restart(*group)
             self._cluster.wait_connected()
+            self._cluster.wait_in_service(ONE)
 
     def wait_refused(self, why: str, *nodes: str) -> None:
         """Until each of these nodes says so."""
@@ -131,13 +132,14 @@ class Service:
             )
 
     def wait_in_force(self, text: str, *nodes: str) -> None:
-        """Until each of these nodes goes by this text, and has nothing against it."""
+        """Until each of these nodes goes by this text, has nothing against it, and all of it runs."""
         for node in nodes:
             self._cluster.wait_until(
                 lambda node=node: self._cluster.api(node).config().text == text and self._refused(node) == "",
                 WITHIN_S,
                 f"{node} takes it up",
             )
+        self._cluster.wait_in_service(ONE)
 
     def take_back(self) -> None:
         """Write the file as it was, and do as the agents say."""

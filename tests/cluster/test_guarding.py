@@ -90,6 +90,19 @@ def test_an_agent_that_is_killed_and_started_again_goes_on_with_its_guardian(clu
         assert not cluster.since(mark, node, "ownership-sought", "ownership-lost", "unguarded")
 
 
+# Patient: the agent waits two seconds for consent before it says so, and its grants have to last longer.
+@pytest.mark.parametrize("cluster", [PATIENT], indirect=True)
+def test_an_agent_that_is_stopped_where_nobody_can_consent_leaves_its_node_to_the_guardian(
+    cluster: Cluster,
+) -> None:
+    cluster.cloud.set_faults(Rule(operation="dynamodb:*", fault="hang"))
+    cluster.power_off("db-02")
+    cluster.agents["db-01"].stop()
+    cluster.wait_off("db-01")
+    log = (cluster.logs / "db-01.agent.log").read_text()
+    assert "this agent stops before a majority knows" in log
+
+
 def test_a_guardian_that_is_killed_is_an_alarm_and_is_replaced(cluster: Cluster) -> None:
     mark, before, (guardian,) = now_ms(), cluster.touched(), _guardians(cluster, "db-01")
     os.kill(guardian, signal.SIGKILL)
@@ -132,17 +145,6 @@ def test_a_stopped_agents_services_are_left_alone_even_by_a_peer_that_starts_ane
     assert len(_guardians(cluster, "db-01")) == 1
 
 
-def test_an_agent_that_is_stopped_where_nobody_can_consent_leaves_its_node_to_the_guardian(
-    cluster: Cluster,
-) -> None:
-    cluster.cloud.set_faults(Rule(operation="dynamodb:*", fault="hang"))
-    cluster.power_off("db-02")
-    cluster.agents["db-01"].stop()
-    cluster.wait_off("db-01")
-    log = (cluster.logs / "db-01.agent.log").read_text()
-    assert "this agent stops before a majority knows" in log
-
-
 def test_guardians_end_with_their_lab() -> None:
     host = HostState.now()
     with Cluster() as lab:
@@ -167,7 +169,7 @@ def _name(pid: int) -> str:
 
 
 def _require_off_first(cluster: Cluster, mark: int) -> None:
+    cluster.wait_off("db-01")  # the kernel may still clear it away; its pulse tells when it ended
     ended, started = cluster.last_pulse_ms("db-01"), cluster.first_restore_ms(mark, "db-02")
     figures = f"db-01 ran until {ended - mark} ms, db-02 started at {started - mark} ms"
-    assert not cluster.machines["db-01"].on, figures
     assert ended < started, figures

@@ -22,7 +22,7 @@ def test_a_replayed_failover_comes_to_the_same_decisions(cluster: Cluster) -> No
     lines: list[str] = cluster.kage("db-02", "replay", "/mnt/disk/state/journal/journal-0.jsonl")
     assert lines[0].startswith("node db-02, ")
     assert not [line for line in lines if "decides otherwise" in line or "cut off" in line]
-    story = "\n".join(lines)
+    story = "\n".join(lines).rpartition("ownership-released")[2]  # it may have come first at the start
     found = [
         story.index(each)
         for each in (
@@ -51,8 +51,8 @@ def test_what_a_node_slept_through_is_told_there_and_what_a_dead_one_told_elsewh
 
     cluster.start("db-01")
     cluster.wait_connected()
-    failover = [("db-02", each) for each in ("peer-lost", "ownership-taken", "in-service")]
-    assert set(failover) <= set(told("db-01"))
+    failover = {("db-02", each) for each in ("peer-lost", "ownership-taken", "in-service")}
+    cluster.wait_until(lambda: failover <= set(told("db-01")), WITHIN_S, "db-01 has heard of it")
     shown = cluster.kage("db-01", "timeline", "--of", HIERARCHY)[0]
     assert (shown["node"], shown["cause"], shown["complete"]) == ("db-02", "failover", True)
     (outage,) = (

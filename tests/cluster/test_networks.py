@@ -60,8 +60,11 @@ def test_heavy_loss_on_both_paths_moves_nothing(cluster: Cluster) -> None:
     )
     for node in cluster.nodes:
         cluster.wait_heartbeats(node, 40)
-        losses = [path.loss_percent or 0 for path in cluster.peer(node).paths]
-        assert max(losses) > 10, "people can see the loss"
+        cluster.wait_until(  # it is that of the last hundred heartbeats, of which most came before
+            lambda node=node: any((path.loss_percent or 0) > 10 for path in cluster.peer(node).paths),
+            WITHIN_S,
+            "people can see the loss",
+        )
     assert not [event for node in cluster.nodes for event in cluster.since(mark, node, *MOVES)]
 
     cluster.network.heal()
@@ -82,10 +85,11 @@ def test_without_quorum_parted_nodes_both_run_it_and_when_they_meet_again_the_ne
     cluster.wait_for(mark, "db-01", "ownership-lost")
     cluster.wait_down("db-01")
     cluster.wait_connected()
-    assert cluster.in_service("db-02")
+    # db-01 may reach AWS before it hears db-02, and repair the routes: db-02's next check puts them back.
+    cluster.wait_until(lambda: cluster.routes_lead_to("db-02"), WITHIN_S, "the routes lead to db-02")
+    cluster.wait_in_service("db-02")
     assert [cluster.hierarchy(node).owner for node in cluster.nodes] == ["db-02", "db-02"]
     assert not cluster.holds_address("db-01")
-    assert cluster.routes_lead_to("db-02")
     assert not cluster.since(mark, "db-02", "ownership-lost", "out-of-service")
 
 
@@ -120,7 +124,7 @@ printf '[Network]\nManageForeignRoutes=no\n' >/run/systemd/networkd.conf.d/test.
     printf '[Match]\nName=eth0\n[Network]\n'
     ip -4 -oneline address show dev eth0 | sed -n '/ 10.1.0.10/!s/.* inet \([^ ]*\) .*/Address=\1/p'
 } >/run/systemd/network/eth0.network
-timeout 2 /lib/systemd/systemd-networkd || [ $? = 124 ]
+exec /lib/systemd/systemd-networkd
 """
 
 
@@ -135,19 +139,22 @@ def test_clients_hardly_notice_that_somebody_takes_the_address_away(
     if taken == RESTARTED_NETWORKD and (os.geteuid() != 0 or not NETWORKD.exists()):
         pytest.skip("systemd-networkd needs root, and the package systemd")
     mark, waits = now_ms(), list[float]()
-    client = cluster.start_client()
-    for _ in range(5):
-        cluster.wait_served(client)
-        taken_s = now_s()
-        cluster.machines["db-01"].run("unshare", "--mount", "sh", "-euc", taken)
-        cluster.wait_served(client)
-        waits.append(client.outage_s(taken_s, now_s()))
-    client.stop()
 
     def back() -> list[EventView]:
         return [each for each in cluster.since(mark, "db-01", "resource-recovered") if each.tag == "ip-vip"]
 
-    cluster.wait_until(lambda: len(back()) >= len(waits), WITHIN_S, "each time is told")
+    client = cluster.start_client()
+    for _ in range(5):
+        cluster.wait_served(client)
+        taken_s = now_s()
+        taker = cluster.machines["db-01"].spawn(
+            "unshare", "--mount", "sh", "-euc", taken, log="db-01.taker.log"
+        )
+        cluster.wait_until(lambda: len(back()) > len(waits), WITHIN_S, "each time is told")
+        cluster.wait_served(client)
+        taker.stop()
+        waits.append(client.outage_s(taken_s, now_s()))
+    client.stop()
     assert len(back()) == len(waits)
     assert all(
         re.search(rf"{by} .*removed 10.1.0.10/32 from eth0; it was added again", each.text) for each in back()

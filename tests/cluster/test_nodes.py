@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.api.history import Wanted
+from agent.api.history import LARGEST_LIMIT, Wanted
 from tests.cluster.cluster import RESOURCE, WITHIN_S, Cluster, now_ms
 from tests.machines.lab import HIERARCHY, NODES
 
@@ -62,9 +62,13 @@ def test_what_a_drill_tried_out_is_undone_and_kept_in_the_events_of_all_nodes(cl
 
     (left,) = cluster.kage("db-02", "drill", "leave", "db-01", "--yes", "--back")["hierarchies"]
     assert (left["reached"], left["returned"]) == (True, "")
-    known = cluster.api("db-01").history(Wanted(limit=100)).events
-    kept = [each for each in known if each.kind == "drill" and each.took_ms is not None]
-    assert [each.text.partition(":")[0] for each in kept] == [
+
+    def kept() -> list[str]:
+        known = cluster.api("db-01").history(Wanted(limit=LARGEST_LIMIT)).events
+        return [each.text for each in known if each.kind == "drill" and each.took_ms is not None]
+
+    cluster.wait_until(lambda: len(kept()) >= 3, WITHIN_S, "db-01's new agent answers, and has heard of all")
+    assert [each.partition(":")[0] for each in kept()] == [
         f"path-lost {path}, asked for by root",
         "resource-failed cyde_5_0, asked for by root",
         "leave db-01, asked for by root",
@@ -90,7 +94,6 @@ def test_with_automatic_switchback_the_service_returns_to_the_better_node(cluste
 
 @pytest.mark.parametrize("cluster", [{"cluster.startup_grace": "3s"}], indirect=True)
 def test_a_node_alone_starts_the_service_when_it_waited_long_enough_for_the_other(cluster: Cluster) -> None:
-    cluster.wait_remembered("db-02")
     for node in NODES:
         cluster.power_off(node)
     mark = now_ms()
@@ -113,6 +116,7 @@ def test_a_node_without_memory_starts_nothing_alone_before_an_operator_says_that
     dark.wait_until(
         lambda: "the arbiter" not in dark.hierarchy("db-02").nodes["db-02"].why_not, WITHIN_S, "it was read"
     )
+    dark.wait_down("db-02")  # it refuses while its first checks run
     dark.kage("db-02", "in-service", HIERARCHY, "--owner-is-off", "db-01")
     dark.wait_in_service("db-02")
 
@@ -127,7 +131,9 @@ def test_after_all_nodes_were_off_the_last_owner_starts_the_service(cluster: Clu
     mark = now_ms()
     cluster.start()  # db-01, of higher priority, first
     cluster.wait_in_service("db-02")
-    assert [each.reason for each in cluster.since(mark, "db-02", "ownership-sought")] == ["last-owner"]
+    cluster.wait_down("db-01")
+    reasons = {each.reason for each in cluster.since(mark, "db-02", "ownership-sought")}
+    assert reasons == {"last-owner"}  # it asks again if a vote comes late
     assert not cluster.since(mark, "db-01", "ownership-sought")
     assert cluster.states("db-01") == {"OSU"}
 

@@ -254,9 +254,10 @@ def test_instances_that_have_had_many_requests_begin_anew_one_after_the_other(sh
         text = (shop.home / "cluster.toml").read_text()
         applied = shop.agents["a"].api.apply_config(text + WORN, dry_run=False)
         assert applied.accepted, applied.text
-        wait_until(lambda: len(shop.turns()) == before + 4, WITHIN_S)
+        wait_until(lambda: len(shop.turns()) >= before + 4, WITHIN_S)
     turns = [[f"{node} has ended", f"{node} begins"] for node in (first, second)]
-    assert shop.turns()[before:] in (turns[0] + turns[1], turns[1] + turns[0])
+    done = shop.turns()[before : before + 4]  # visitors went on asking, so another turn may have come
+    assert done in (turns[0] + turns[1], turns[1] + turns[0])
     assert shop.agents["a"].api.apply_config(text, dry_run=False).accepted
 
 
@@ -269,5 +270,9 @@ def test_a_broken_version_gets_no_further_than_the_first_node_and_no_visitor_not
         assert shop.agents["b"].api.order_pool("shop", "roll", program=str(upgrade), settle_s=0.1).accepted
         wait_until(lambda: (pool := shop.pool("a")) is not None and pool.halted, WITHIN_S)
     (broken,) = (node for node in WORKERS if (shop.home / f"site-{node}/broken").exists())
-    told = [each.text for each in shop.agents["a"].events("pool-changed") if each.severity == "alarm"]
-    assert told == [f"shop: the rolling change halted: it failed on {broken}"]
+
+    def told() -> list[str]:
+        return [each.text for each in shop.agents["a"].events("pool-changed") if each.severity == "alarm"]
+
+    wait_until(told, WITHIN_S)  # the halt is shown before it is on disk, and told after that
+    assert told() == [f"shop: the rolling change halted: it failed on {broken}"]

@@ -150,13 +150,15 @@ def _grants_left_ms(cluster: Cluster) -> int:
 
 @pytest.mark.parametrize("cluster", [{}, FAST], ids=["balanced", "fast"], indirect=True)
 def test_an_owner_whose_peer_is_off_bears_an_arbiter_that_is_silent_for_25_seconds(cluster: Cluster) -> None:
-    cluster.power_off("db-02")
-    cluster.wait_until(lambda: _grants_left_ms(cluster) > 25_000, WITHIN_S, "db-01 has the arbiter's vote")
-    client = cluster.start_client()
+    client, before = cluster.start_client(), cluster.touched()
     cluster.wait_served(client)
-    mark, before = now_ms(), cluster.touched()
+    cluster.power_off("db-02")
+    # The vote lasts 30 s and is renewed every 3: the silence begins right after that, and ends in time.
+    cluster.wait_until(lambda: _grants_left_ms(cluster) > 28_000, WITHIN_S, "db-01 has the arbiter's vote")
+    mark = now_ms()
     cluster.cloud.set_faults(HANGS)
     cluster.wait_past(mark + 25_000)
+    cluster.cloud.set_faults()
     cluster.wait_served(client)
     client.stop()
     assert cluster.machines["db-01"].on
@@ -222,7 +224,7 @@ def test_an_owner_that_cannot_stop_in_time_fences_itself(cluster: Cluster) -> No
 
 
 def _require_harmless_first(cluster: Cluster, mark: int) -> None:
+    cluster.wait_off("db-01")  # the kernel may still clear it away; its pulse tells when it ended
     ended, started = cluster.last_pulse_ms("db-01"), cluster.first_restore_ms(mark, "db-02")
     figures = f"db-01 ran until {ended - mark} ms, db-02 started at {started - mark} ms"
-    assert not cluster.machines["db-01"].on, figures
     assert ended < started, figures

@@ -64,6 +64,7 @@ def test_only_a_node_that_reaches_more_gets_it(cluster: Cluster) -> None:
         assert re.search(reached, moved.text), moved.text
         begun = cluster.wait_for(cut_at_ms, "db-02", "in-service")
         print(f"moved {begun.at_ms - cut_at_ms} ms after the cut")
+        wait_reached(cluster, 0, 3)
         assert "db-01 reaches 0 of the 3 targets that it needs" in cluster.kage_text("db-02", "status")
     finally:
         cluster.vpc.run("nft", "delete", "table", "inet", "back")

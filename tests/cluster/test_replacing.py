@@ -50,6 +50,7 @@ def test_a_machine_at_other_addresses_takes_the_place_of_a_lost_one_without_an_o
     addresses = [f"{path}={ip_address(each['db-01']) + FURTHER}" for path, each in before.items()]
     cluster.kage("db-02", "node", "replace", "db-01", *addresses)
     cluster.wait_for(mark, "db-02", "agent-started", within_s=60)
+    cluster.wait_in_service("db-02", 60)
 
     _empty(cluster.disk("db-01"))
     with cluster.network.readdressed("db-01", FURTHER):
@@ -67,6 +68,7 @@ def test_a_machine_at_other_addresses_takes_the_place_of_a_lost_one_without_an_o
             cluster.wait_for(mark_of_times, node, "agent-started", within_s=60) for node in ("db-01", "db-02")
         )
         assert standby.at_ms < owner.at_ms, "whoever runs something comes last"
+        cluster.wait_in_service("db-02", 60)  # by its new agent
         cluster.wait_eligible("db-01")
         assert cluster.calls("db-02", *TOUCHING) == touched, "applications go on"
         assert client.outage_s(since, now_s()) < STANDSTILL_S

@@ -31,9 +31,10 @@ def test_with_a_full_disk_what_runs_goes_on_but_nothing_is_taken_over_until_ther
         dark.boot(node)
         dark.machines[node].run("mount", "-t", "tmpfs", "-o", "size=16M", "tmpfs", STATE)
         dark.agents[node].start()
-    dark.wait_in_service("db-01")
-    dark.wait_in_service("db-01", hierarchy=SECOND)
-    dark.wait_connected()
+    dark.begin_on("db-01")
+    dark.begin_on("db-01", SECOND)
+    dark.wait_settled("db-01")
+    dark.wait_until(lambda: dark.hierarchy("db-01", SECOND).nodes["db-02"].eligible, WITHIN_S, "db-02 is fit")
 
     machine, mark = dark.machines["db-01"], now_ms()
     machine.run("dd", "if=/dev/zero", f"of={STATE}/filler", "bs=4k", check=False)
@@ -44,7 +45,9 @@ def test_with_a_full_disk_what_runs_goes_on_but_nothing_is_taken_over_until_ther
     dark.wait_checked("db-01")
     assert dark.in_service("db-01"), "what runs goes on"
     assert dark.in_service("db-02", SECOND), "what was moved away is there"
-    assert not dark.hierarchy("db-02", SECOND).nodes["db-01"].eligible
+    dark.wait_until(
+        lambda: not dark.hierarchy("db-02", SECOND).nodes["db-01"].eligible, WITHIN_S, "db-02 has heard of it"
+    )
     refused = dark.api("db-02").bring_in_service(SECOND, "db-01")
     assert not refused.accepted
     assert "its state can't be written" in refused.text

@@ -45,7 +45,7 @@ def cut_off(lab: ClusterLab, client: Client) -> tuple[float, float, list[str]]:
     lab.network.cut("db-01")
     lab.wait_in_service("db-02", WITHIN_S)
     outage_s = measured(lab, client, since)
-    require(not lab.machines["db-01"].on, "db-01 didn't fence itself")
+    lab.wait_until(lambda: not lab.machines["db-01"].on, WITHIN_S, "db-01 has fenced itself")
     harmless_s = lab.last_pulse_ms("db-01") / 1_000 - since
     started_s = lab.first_restore_ms(round(since * 1_000), "db-02") / 1_000 - since
     told = [

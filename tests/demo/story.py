@@ -65,6 +65,7 @@ def _begin(lab: ClusterLab, figures: Figures) -> Client:
     lab.begin_on("db-01")
     client = lab.start_client()
     lab.wait_until(lambda: client.working_since(0), WITHIN_S, "the client's writes are answered")
+    lab.wait_until(lambda: is_fit(lab, "db-02"), WITHIN_S, "db-02 is fit to take over")
     fully_up(lab, "db-01")
     print(lab.kage_text("db-01", "status"))
     say(f"A client in each app subnet writes through {VIRTUAL_ADDRESS} every 5 ms.")

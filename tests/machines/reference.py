@@ -266,13 +266,21 @@ class ReferenceCluster(Lifetime, Generic[M]):
             lambda: self.in_service(node, hierarchy), within_s, f"{hierarchy} in service on {node}"
         )
 
-    def begin_on(self, node: str) -> None:
+    def begin_on(self, node: str, hierarchy: str = HIERARCHY) -> None:
         """Once it is in service, have it there: a machine that stands still at the start comes second."""
-        self.wait_until(lambda: any(map(self.in_service, NODES)), 60, f"{HIERARCHY} in service")
-        if not self.in_service(node):
-            self.wait_until(lambda: self.hierarchy(node).nodes[node].eligible, 30, f"{node} may run it")
-            self.kage(node, "in-service", HIERARCHY, "--node", node)
-            self.wait_in_service(node)
+
+        def may_move() -> bool:
+            """The owner decides, by what it has heard of the node."""
+            views = [self.hierarchy(each, hierarchy) for each in NODES]
+            return all(each.owner is not None and each.nodes[node].eligible for each in views)
+
+        self.wait_until(
+            lambda: any(self.in_service(each, hierarchy) for each in NODES), 60, f"{hierarchy} in service"
+        )
+        if not self.in_service(node, hierarchy):
+            self.wait_until(may_move, 30, f"{node} may run {hierarchy}")
+            self.kage(node, "in-service", hierarchy, "--node", node)
+            self.wait_in_service(node, hierarchy=hierarchy)
 
     def _told(self, node: str) -> str:
         """What a node last told of itself, in a line."""

@@ -98,6 +98,8 @@ def test_the_supervisor_starts_an_agent_again_until_it_is_stopped(machine: Machi
     first = agent.pid()
     agent.signal(signal.SIGKILL)
     wait_until(lambda: agent.pid() != first, END_S, "it was started again")
+    name = ("cat", f"/proc/{agent.pid()}/comm")  # until then it is a shell, whose trap may swallow TERM
+    wait_until(lambda: machine.run(*name) == "sleep\n", END_S, "it runs")
     agent.stop()
     assert machine.processes() == []
 

@@ -101,7 +101,11 @@ def test_workers_take_up_a_changed_configuration_one_after_the_other(tmp_path: P
         wait_until(lambda: all(made.agents[each].api.config().digest == digest for each in WORKERS), WITHIN_S)
         made.wait_up(first, second)
         restarts = [each.split()[0] for each in made.calls("quick-check") if "shop-app" in each]
-        assert restarts[-4:] == [first, first, second, second], "each stops and starts before the next does"
+        turns = (
+            [first, first, second, second],
+            [second, second, first, first],
+        )  # one that starts comes first
+        assert restarts[-4:] in turns, "each stops and starts before the next does"
 
 
 def test_an_application_that_runs_already_is_not_touched_when_it_becomes_a_pool(tmp_path: Path) -> None:

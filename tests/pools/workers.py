@@ -61,9 +61,10 @@ class Workers(Loopback):
         return {node for node in WORKERS if (self.home / f"{node}.shop-app").exists()}
 
     def wait_two(self) -> tuple[str, str, str]:
-        """Until it runs on two: these, and the free one. A busy machine's first worker may be heard late."""
+        """Until it runs on two and every agent answers: these, and the free one, which may be any."""
         seen = list[set[str]]()
         wait_until(lambda: seen.append(self.up()) or len(seen[-1]) == 2, WITHIN_S)
+        wait_until(lambda: all(each.status() for each in self.agents.values()), WITHIN_S)
         first, second = sorted(seen[-1])
         return first, second, *({*WORKERS} - {first, second})
 
