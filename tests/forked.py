@@ -2,7 +2,7 @@
 
 Such an agent runs `kage`'s own `main`, with its own arguments, environment and namespaces, and ends as any
 program does. What it can't show is `kage` as it is executed: its time, its memory, its command line. So
-whatever measures these executes it, as the demo does, and a supervisor whose agent has ended.
+whatever measures these executes it, as the demo does.
 
 Invariants:
 - the first process has one thread and has run no agent: none inherits anything from another;
@@ -21,13 +21,12 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from importlib import import_module
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 LIMIT_S = 300.0  # the first start waits for the imports, on a machine that has much else to do
@@ -37,13 +36,6 @@ IMPORTED = (  # whatever isn't among them an agent imports itself
     *("agent.api.facade", "agent.api.server", "uvicorn.protocols.http.h11_impl", "agent.aws.client"),
     *(f"recovery_kits.{kit}" for kit in ("filesystem", "generic", "ip", "route")),
 )
-
-
-class Supervisor(NamedTuple):
-    """A command that starts an agent again and again, and the file in which it says the process's number."""
-
-    argv: Sequence[str]
-    pid_file: str
 
 
 class Forked:
@@ -56,11 +48,14 @@ class Forked:
         log: Path,
         *,
         beside: int | None = None,
-        supervisor: Supervisor | None = None,
+        pid_file: str | None = None,
     ) -> None:
-        """`beside`: in the namespaces of that process. With a supervisor, `pid` and exit code are its."""
+        """`beside`: in the namespaces of that process.
+
+        With `pid_file` a supervisor writes its number there; `pid` and exit code are the supervisor's.
+        """
         self.args, self.returncode = list(arguments), None
-        request = {"arguments": self.args, "env": dict(env), "beside": beside, "supervisor": supervisor}
+        request = {"arguments": self.args, "env": dict(env), "beside": beside, "pid_file": pid_file}
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self._told, self._waiting = ours, threading.Lock()
         with theirs, log.open("ab") as output:
@@ -182,28 +177,25 @@ def _wait_for_a_child(back: socket.socket) -> None:
     os._exit(0)
 
 
-def _supervise(supervisor: Supervisor) -> None:
-    """Returns in the agent. This process is `supervisor` for that one life, and executes it for the next."""
+def _supervise(pid_file: Path) -> None:
+    """Returns in each agent. This process does what the script of `tests.machines.supervisor` does.
+
+    Later agents are forked, too: on a busy machine imports take longer than a killed owner has to be back.
+    """
     heard = {signal.SIGTERM, signal.SIGCHLD}
     signal.pthread_sigmask(signal.SIG_BLOCK, heard)
-    if (pid := os.fork()) == 0:
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, heard)
-        return
-    Path(supervisor.pid_file).write_text(f"{pid}\n")
-    stopping = False
-    while not (ended := os.waitpid(pid, os.WNOHANG))[0]:
-        if signal.sigwait(heard) == signal.SIGTERM:
-            stopping = True
-            os.kill(pid, signal.SIGTERM)
-    code = os.waitstatus_to_exitcode(ended[1])
-    os.write(1, f"supervisor: the agent ended with {code if code >= 0 else 128 - code}\n".encode())
-    if stopping or code == 2:
-        os._exit(0)
+    while (pid := os.fork()) != 0:
+        pid_file.write_text(f"{pid}\n")
+        stopping = False
+        while not (ended := os.waitpid(pid, os.WNOHANG))[0]:
+            if signal.sigwait(heard) == signal.SIGTERM:
+                stopping = True
+                os.kill(pid, signal.SIGTERM)
+        code = os.waitstatus_to_exitcode(ended[1])
+        os.write(1, f"supervisor: the agent ended with {code if code >= 0 else 128 - code}\n".encode())
+        if stopping or code == 2 or signal.sigtimedwait({signal.SIGTERM}, 0.05):
+            os._exit(0)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, heard)
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # which Python ignores
-        signal.signal(number, signal.SIG_DFL)
-    time.sleep(0.05)
-    os.execvp(supervisor.argv[0], list(supervisor.argv))
 
 
 def main() -> int:
@@ -215,8 +207,8 @@ def main() -> int:
     if request["beside"] is not None:
         _enter(request["beside"])
     _wait_for_a_child(back)
-    if request["supervisor"]:
-        _supervise(Supervisor(*request["supervisor"]))
+    if request["pid_file"]:
+        _supervise(Path(request["pid_file"]))
     code: int = import_module("agent.cli.main").main(request["arguments"])
     return code
 

@@ -14,7 +14,7 @@ from tests.aws_server import Call
 from tests.machines.client import Client
 from tests.machines.lab import EXAMPLE, HIERARCHY, NODES, ClusterLab
 from tests.machines.settings import Settings
-from tests.machines.supervisor import ForkedAtFirst
+from tests.machines.supervisor import ForkedSupervised
 
 RESOURCE = f"hierarchy.{HIERARCHY}.resource"
 TAGS = ("fs-dir1", "cyde_5_0", "cyss_cbgrn", "route-vip", "ip-vip")  # children first
@@ -51,7 +51,7 @@ PATIENT: Settings = {"cluster.dead_after": f"{PATIENT_MS}ms"}
 class Cluster(ClusterLab):
     """A lab in which checks are frequent, and a peer is lost after two seconds as by default."""
 
-    SUPERVISED = ForkedAtFirst
+    SUPERVISED = ForkedSupervised
     LOOK_EVERY_S, WRITE_EVERY_S = 0.08, 0.04  # tests ask about seconds, and each look costs the agent 2 ms
 
     def __init__(self, settings: Settings | None = None) -> None:

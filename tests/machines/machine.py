@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from tests.forked import Forked, Supervisor
+from tests.forked import Forked
 from tests.harmless import COVER
 
 PROJECT = Path(__file__).resolve().parents[2]
@@ -232,11 +232,11 @@ class Machine:
         return self._keep(Process(entered, path))
 
     def fork_agent(
-        self, arguments: Sequence[str], *, log: str, env: Mapping[str, str], supervisor: Supervisor
+        self, arguments: Sequence[str], *, log: str, env: Mapping[str, str], pid_file: str
     ) -> Process:
-        """As `spawn` of that supervisor, whose first agent is forked."""
+        """As `spawn` of a supervisor whose agents are forked; it writes their numbers into `pid_file`."""
         path = self.logs / log
-        entered = Forked(arguments, _environment(env), path, beside=self._init_pid, supervisor=supervisor)
+        entered = Forked(arguments, _environment(env), path, beside=self._init_pid, pid_file=pid_file)
         return self._keep(Process(entered, path))
 
     def _keep(self, process: Process) -> Process:

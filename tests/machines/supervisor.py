@@ -8,7 +8,6 @@ from __future__ import annotations
 import signal
 from collections.abc import Mapping
 
-from tests.forked import Supervisor
 from tests.machines.machine import Machine, wait_until
 from tests.machines.runs import Running, Runs
 
@@ -51,11 +50,11 @@ class Supervised:
         """
         if self._first:
             self._machine.run(*self._first)
-        argv = ("sh", "-c", _SUPERVISE, "supervisor", self._pid_file, *self._argv)
-        self._process = self._begin(argv, {**self._env, **env})
+        self._process = self._begin({**self._env, **env})
 
-    def _begin(self, supervisor: tuple[str, ...], env: Mapping[str, str]) -> Running:
-        return self._machine.spawn(*supervisor, log=self.log, env=env)
+    def _begin(self, env: Mapping[str, str]) -> Running:
+        argv = ("sh", "-c", _SUPERVISE, "supervisor", self._pid_file, *self._argv)
+        return self._machine.spawn(*argv, log=self.log, env=env)
 
     @property
     def log(self) -> str:
@@ -93,10 +92,9 @@ class Supervised:
         return self._machine.run("cat", self._pid_file, check=False)
 
 
-class ForkedAtFirst(Supervised):
+class ForkedSupervised(Supervised):
     """The same for this version's `kage` on a machine of namespaces, at a smaller cost: `tests.forked`."""
 
-    def _begin(self, supervisor: tuple[str, ...], env: Mapping[str, str]) -> Running:
+    def _begin(self, env: Mapping[str, str]) -> Running:
         assert isinstance(self._machine, Machine)
-        later = Supervisor(supervisor, self._pid_file)
-        return self._machine.fork_agent(self._argv[1:], log=self.log, env=env, supervisor=later)
+        return self._machine.fork_agent(self._argv[1:], log=self.log, env=env, pid_file=self._pid_file)
