@@ -6,6 +6,8 @@ Before it campaigns: it isn't cut off itself (`isolation_check`), and an operato
   operator's word for it; evidence holds until that node is heard again;
 - in mode `none` that comes before ownership is taken, in mode `majority` after it was won: a node that
   can't get a majority fences nobody;
+- a node that was cut off takes nothing over for `dead_after` more: the outside may answer before an owner
+  that lives is heard again;
 - what an operator asks for needs no outside and no confirmation.
 """
 
@@ -79,12 +81,18 @@ def clear_suspects(parts: Parts, name: HierarchyId, at: Instant) -> tuple[Reason
     return Reason.FENCING if waits else None, effects
 
 
+def pass_time(parts: Parts, at: Instant) -> list[Effect]:
+    """A node that is cut off asks until it isn't, also when it has nothing to take over any more."""
+    asks = parts.state.outside.cut_off and parts.state.cluster.isolation_check
+    return _probe_outside(parts, at) if asks else []
+
+
 def outside_probed(parts: Parts, event: OutsideProbed) -> list[Effect]:
     """How much of the outside was reached."""
     outside = parts.state.outside
     outside.asked_at, outside.answered_at = None, event.at
-    was_cut_off, outside.cut_off = outside.cut_off, 2 * event.reached < event.asked
-    if was_cut_off is outside.cut_off:
+    outside.was_cut_off, outside.cut_off = outside.cut_off, 2 * event.reached < event.asked
+    if outside.was_cut_off is outside.cut_off:
         return []
     counts = say("addresses-reached", reached=event.reached, asked=event.asked)
     if outside.cut_off:
@@ -191,7 +199,8 @@ def _ask_operator(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]:
 
 def _reaches_outside(parts: Parts, at: Instant) -> bool:
     """Not while that isn't known: the question is asked anew for each campaign."""
-    return _knows_outside(parts, at) and not parts.state.outside.cut_off
+    outside = parts.state.outside
+    return _knows_outside(parts, at) and not outside.cut_off and not outside.was_cut_off
 
 
 def _knows_outside(parts: Parts, at: Instant) -> bool:

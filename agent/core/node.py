@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from agent.core import maintenance, owner_is_off, reach, remedies, replicas
+from agent.core import gates, maintenance, owner_is_off, reach, remedies, replicas
 from agent.core.command_routing import expire
 from agent.core.departure import may_leave
 from agent.core.effects import (
@@ -132,6 +132,7 @@ class Node:
             *parts.liveness.tick(at),
             *parts.authority.pass_time(at),
             *expire(parts, at),
+            *gates.pass_time(parts, at),
             *remedies.tell_after_reboot(parts, at),
             *maintenance.pass_time(parts, at),
             *replicas.pass_time(parts, at),

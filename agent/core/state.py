@@ -258,6 +258,7 @@ class OutsideLife:
     asked_at: Instant | None = None  # a probe is under way
     answered_at: Instant | None = None
     cut_off: bool = False  # fewer than half answered
+    was_cut_off: bool = False  # by the answer before that
 
 
 @dataclass

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.core.effects import Kind, Notice
+from agent.core.effects import Kind, Notice, Severity
 from agent.core.enums import Action, Fencing, Quorum, Reason
 from agent.core.ids import NodeId
 from agent.core.messages import BringInService, Confirm
@@ -164,6 +164,22 @@ def test_it_is_asked_anew_until_the_outside_is_back() -> None:
     world.reached[B] = OUTSIDE
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=2 * DEAD_AFTER_MS)
     assert len(told(world, Kind.ISOLATED)) == 2, "cut off, and back"
+
+
+@pytest.mark.parametrize("heals_ms", range(10_000, 12_200, 100))
+def test_a_node_whose_network_returns_takes_nothing_from_an_owner_that_lives(heals_ms: int) -> None:
+    world = running(isolation_check=True, may_part=True)
+    world.reached[B] = 0
+    world.network.part(A, B)
+    world.run(heals_ms)
+    world.network.heal()
+    world.reached[B] = OUTSIDE
+    world.run(10_000)
+    assert [node for _, node, each in world.notices if each.kind is Kind.OWNERSHIP_SOUGHT] == [A]
+    assert [each.severity for each in told(world, Kind.ISOLATED)] == [Severity.ALARM, Severity.INFO]
+    asked = len(world.probes)
+    world.run(MINUTE_MS)
+    assert len(world.probes) == asked
 
 
 def test_while_all_is_well_nobody_asks_the_outside() -> None:
