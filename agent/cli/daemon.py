@@ -35,6 +35,7 @@ from recovery_kits.ports import holders
 
 LEAVE_WITHIN_S = 8.4  # once told to end; then the process ends anyway, showing where it stood
 LET_GO_S = 1.5  # for what is left, once the agent has ended
+LOADED_WITHIN_S = 6.0  # for a module that is being loaded when the agent ends
 KEEP_AGAIN_S = 60.0  # while the disk doesn't take what is in force
 READY_WITHIN_S = 20.0  # though the arbiter can't be asked yet
 
@@ -149,12 +150,12 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
 
 
 async def _load(module: str) -> ModuleType:
-    """Beside the loop. An agent that ends meanwhile waits for it, within LEAVE_WITHIN_S: it doesn't hang."""
+    """Beside the loop. An agent that ends meanwhile waits: on a busy machine it outlasts LET_GO_S."""
     loading = asyncio.get_running_loop().run_in_executor(None, import_module, module)
     try:
         return await asyncio.shield(loading)
     finally:
-        await asyncio.wait((loading,))
+        await asyncio.wait((loading,), timeout=LOADED_WITHIN_S)
 
 
 async def _tell_systemd(agent: Agent) -> None:
