@@ -30,15 +30,16 @@ def arbiter_view(agent: Agent, node: Node) -> ArbiterView | None:
         return None
     kind = next(kind for kind, type_ in KINDS.items() if isinstance(parameters, type_))
     troubled = {name: why for name, seat in seats.items() if (why := _why_no_vote(node, seat))}
+    needed = node.state.cluster.needs_arbiter
     if not troubled:
-        return ArbiterView(kind=kind)
+        return ArbiterView(kind=kind, needed=needed)
     told = {
         each.notice.hierarchy: each.time  # the newest of each
         for each in agent.notices.all()
         if each.notice.kind is Kind.ARBITER_TROUBLE and each.notice.hierarchy in troubled
     }
     since_time = min(told.values(), default=None)
-    return ArbiterView(kind=kind, trouble=next(iter(troubled.values())), since_time=since_time)
+    return ArbiterView(kind=kind, trouble=next(iter(troubled.values())), since_time=since_time, needed=needed)
 
 
 def _why_no_vote(node: Node, seat: SeatLife) -> str:

@@ -191,10 +191,13 @@ def _running(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verd
     states = {
         tag: on.state if on is not None else "unknown" for tag, on in there.items() if tag not in stopped
     }
+    repairing = [tag for tag, state in states.items() if state == "OSF"]
+    fine = {*RUNNING, "OSF", "OSU"} if repairing else RUNNING  # what depends on it is stopped meanwhile
     doubts = {
         "stopped": stopped,
+        "repairing": repairing,
         "unwatched": [tag for tag, state in states.items() if state == "ISU"],
-        "unsure": [tag for tag, state in states.items() if state not in RUNNING],
+        "unsure": [tag for tag, state in states.items() if state not in fine],
     }
     why = [Saying(id=id_, values={"tags": tags}) for id_, tags in doubts.items() if tags]
     start = Advice(id="start-alone", values={"tags": stopped}, command=f"kage start {' '.join(stopped[:1])}")
@@ -207,6 +210,9 @@ def _running(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verd
         return Verdict(id="in-service", tone=tone, values={"node": owner}, why=why, advice=looks)
     obstacles, cut_off = _obstacles(status, hierarchy), list(_cut_off(hierarchy))
     fit = [name for name, on in hierarchy.nodes.items() if name != owner and on.eligible]
+    if status.node in fit and status.arbiter is not None and status.arbiter.needed and status.arbiter.trouble:
+        fit.remove(status.node)  # of the others it isn't known here
+        obstacles.append(_no_arbiter(status.node))
     succession = (
         Saying(id="standby", values={"nodes": fit}) if fit else _last_resort(status, owner, obstacles)
     )
@@ -217,6 +223,12 @@ def _running(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verd
         why=[*why, succession, *(each.why for each in (*obstacles, *cut_off))],
         advice=[*looks, *(each.remedy for each in (*obstacles, *cut_off))],
     )
+
+
+def _no_arbiter(node: str) -> _Obstacle:
+    values: Values = {"node": node}
+    remedy = Advice(id="reach-arbiter", values=values, command="kage check", node=node)
+    return _Obstacle(Saying(id="no-arbiter", values=values), remedy)
 
 
 def _is_growing(resources: Sequence[ResourceOnNode]) -> bool:
@@ -339,7 +351,8 @@ def _waiting(hierarchy: HierarchyView, node: str, waits: WaitView) -> Verdict:
     said = [Saying(id=why, values=values)]
     if owner is None:
         return Verdict(id="not-in-service", tone="down", why=said, advice=[advice])
-    return Verdict(id="silent", tone="unknown", values={"node": owner}, why=said, advice=[LOOK, advice])
+    todo = [LOOK, *([_start_node(owner)] if waits.reason == "votes" else []), advice]
+    return Verdict(id="silent", tone="unknown", values={"node": owner}, why=said, advice=todo)
 
 
 def _unanswered(waits: WaitView, values: Values) -> list[Saying]:

@@ -140,6 +140,11 @@ class Cluster:
         return len(self.nodes) + (1 if self.arbiter else 0)
 
     @property
+    def needs_arbiter(self) -> bool:
+        """Is there one, without whose vote no majority is left when a node is lost?"""
+        return self.arbiter and len(self.nodes) - 1 <= self.voters // 2
+
+    @property
     def margin_ms(self) -> int:
         """What a candidate waits beyond the end of a grant, for the old owner to be harmless."""
         return self.takeover_margin_ms + self.stop_within_ms

@@ -56,6 +56,13 @@ class Shortfall(msgspec.Struct, frozen=True):
     remedy: str
 
 
+NO_ARBITER = Shortfall(
+    "arbiter",
+    "the arbiter is unavailable here: if the owner dies, this node gets no majority",
+    "kage check on this node says why",
+)
+
+
 class StandbyLook(msgspec.Struct, frozen=True):
     """What was found on a standby."""
 
@@ -145,6 +152,9 @@ class Readiness:
         shortfalls += await asyncio.to_thread(
             lambda: [*_full(Path("/var"), self._state_dir), *_ending(files)]
         )
+        seat = node.state.quorum.seats.get(spec.name)
+        if cluster.needs_arbiter and seat is not None and seat.arbiter.trouble:
+            shortfalls.append(NO_ARBITER)
         if owner is None:
             why_not = "no node owns it, so there is nothing to compare with"
             return StandbyLook(spec.name, time.time(), shortfalls, why_not=why_not)
@@ -209,14 +219,15 @@ class Readiness:
 
     def _tell_change(self, name: HierarchyId, look: StandbyLook) -> None:
         """Once for each change; where nothing could be compared, nothing is known to be fixed."""
-        before, now = self._told.get(name, frozenset()), frozenset(each.problem for each in look.shortfalls)
+        shortfalls = [each for each in look.shortfalls if each != NO_ARBITER]  # that has an alarm of its own
+        before, now = self._told.get(name, frozenset()), frozenset(each.problem for each in shortfalls)
         if now == before or (not look.compared_with and now <= before):
             return
         self._told[name] = now
         kind, severity, text = Kind.STANDBY_READY, Severity.INFO, say("ready")
         if now:
             kind, severity = Kind.STANDBY_NOT_READY, Severity.WARNING
-            first, *others = look.shortfalls
+            first, *others = shortfalls
             text = say("about", what=first.about, why=first.problem)
             text = say("not-ready", first=text, more=len(others), hierarchy=name) if others else text
         self.tell(notify(boottime_ms(), kind, severity, text, hierarchy=name).notice)

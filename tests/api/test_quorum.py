@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -22,6 +23,7 @@ from agent.core.node import Node
 from agent.runtime.agent import Agent
 from agent.runtime.clock import boottime_ms
 from agent.runtime.lifeline import Lifeline
+from agent.runtime.readiness import NO_ARBITER
 from agent.runtime.reload import Reloader
 from tests.runtime.inside import ME, NAME, make_agent, read_config, write_config
 from tests.simulated.world import World
@@ -171,12 +173,12 @@ def agent(tmp_path: Path) -> Agent:
 def test_an_arbiter_in_trouble_is_told_with_since_when(agent: Agent) -> None:
     assert agent.node is not None
     facade, seat = Facade(agent, Reloader(agent)), agent.node.state.quorum.seats[NAME]
-    assert facade.status().arbiter == ArbiterView(kind="dynamodb")
+    assert facade.status().arbiter == ArbiterView(kind="dynamodb", needed=True)
     assert not any("arbiter" in each for each in facade.status().warnings)
 
     seat.arbiter.trouble = "AccessDenied"
     found = facade.status()
-    assert found.arbiter == ArbiterView(kind="dynamodb", trouble="AccessDenied")
+    assert found.arbiter == ArbiterView(kind="dynamodb", trouble="AccessDenied", needed=True)
     assert "the arbiter is unavailable: AccessDenied" in found.warnings
 
     kind, severity = Kind.ARBITER_TROUBLE, Severity.ALARM
@@ -184,8 +186,18 @@ def test_an_arbiter_in_trouble_is_told_with_since_when(agent: Agent) -> None:
         agent.notices.add(Notice(at=boottime_ms(), kind=kind, severity=severity, text=text, hierarchy=NAME))
     newest = agent.notices.newest(1)[0].time
     found = facade.status()
-    assert found.arbiter == ArbiterView(kind="dynamodb", trouble="AccessDenied", since_time=newest)
+    assert found.arbiter == ArbiterView(
+        kind="dynamodb", trouble="AccessDenied", since_time=newest, needed=True
+    )
     assert any(each.startswith("the arbiter is unavailable (since ") for each in found.warnings)
+
+
+def test_a_standby_that_needs_the_arbiter_isnt_ready_without_it_and_has_no_second_alarm(agent: Agent) -> None:
+    assert agent.node is not None
+    agent.node.state.quorum.seats[NAME].arbiter.trouble = "AccessDenied"
+    (look,) = asyncio.run(agent.readiness.look())
+    assert NO_ARBITER in look.shortfalls
+    assert not [each for each in agent.notices.all() if "arbiter" in each.notice.text]
 
 
 def test_an_arbiter_that_knows_newer_voters_is_not_counted_among_the_available_votes(agent: Agent) -> None:

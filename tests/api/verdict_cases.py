@@ -8,6 +8,7 @@ from typing import NamedTuple
 from msgspec import structs
 
 from agent.api.reports import (
+    ArbiterView,
     HierarchyView,
     MaintenanceView,
     ReachView,
@@ -91,6 +92,17 @@ CASES = {
         "warning",
         "groupware is in service on db-01; an operator stopped ip-vip; db-02 can take over",
         ("kage start ip-vip",),
+    ),
+    "a resource is being repaired": Case(
+        status(hierarchy(tree=batch("OSF", "recover"))),
+        "warning",
+        "groupware is in service on db-01; batch failed, and is being repaired; db-02 can take over",
+    ),
+    "the standby that is asked doesn't reach the arbiter": Case(
+        structs.replace(status(), node="db-02", arbiter=ArbiterView(kind="s3", trouble="slow", needed=True)),
+        "warning",
+        "groupware is in service on db-01; no other node can take over; db-02 doesn't reach the arbiter",
+        ("kage check",),
     ),
     "the other node is lost": Case(
         status(hierarchy(phases=("running", "unknown"), why_not=("", "it is lost")), LOST),
@@ -363,8 +375,8 @@ CASES = {
     "the arbiter's vote is still the lost owner's": Case(
         waits("votes", lack="arbiter_bound"),
         "unknown",
-        "groupware is owned by db-02, which doesn't answer; db-01 can't take over yet: the arbiter's vote "
-        "belongs to the former owner until its time is over",
+        "groupware is owned by db-02, which doesn't answer; db-01 can't take over yet: the owner has the "
+        "arbiter's vote, and keeps it while it runs",
         ("kage explain groupware",),
     ),
     "a newer agent waits for something new": Case(

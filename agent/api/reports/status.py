@@ -167,6 +167,7 @@ class ArbiterView(msgspec.Struct, frozen=True, kw_only=True):
     kind: str  # "dynamodb" | "s3"
     trouble: str = ""  # why it doesn't answer; empty: nothing is known against it
     since_time: float | None = None  # of the trouble, as far as the events kept tell
+    needed: bool = False  # for a majority, once a node is lost
 
 
 class Counters(msgspec.Struct, frozen=True, kw_only=True):
