@@ -37,6 +37,7 @@ class Standby:
     def __init__(self, place: Place, run: Runner, tls: bool | None) -> None:
         self.place, self.leg, self._tls = place, place.export(), tls
         self._tools = tools(run, lambda _line: None)
+        place.server(self.leg)  # so that what the target starts ends with the test
 
     @asynccontextmanager
     async def among(self, *peers: str) -> AsyncIterator[None]:
