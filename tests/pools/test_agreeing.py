@@ -64,7 +64,7 @@ def test_people_are_told_once_that_a_rolling_change_halted(
 
     async def story() -> None:
         await asyncio.sleep(20)
-        first = NodeId(farm.touched[0].split()[1])
+        first = NodeId(min(farm.touched).split()[1])  # its turn comes first
         farm.start_s = 60.0
         assert (await farm.planners[A].order(Order(pool=SHOP, do="roll"))).accepted
         await asyncio.sleep(80)

@@ -82,7 +82,7 @@ class Heard:
         may be cut off itself.
         """
         silent = [each for each in wanted if each.stop is not None and not self.worker(each.stop).heard]
-        nodes = {node for each in silent for node in (each.stop, each.start) if node is not None}
+        nodes = sorted({node for each in silent for node in (each.stop, each.start) if node is not None})
         told = await asyncio.gather(*map(self._ask, nodes))
         answer = {node for node, answers in zip(nodes, told, strict=True) if answers}
         return [
@@ -93,7 +93,8 @@ class Heard:
 
     async def call(self, done: Sequence[Change]) -> None:
         """Have those who are to start an instance fetch their orders, ahead of their next report."""
-        await asyncio.gather(*map(self._ask, {each.start for each in done if each.start is not None}))
+        nodes = sorted({each.start for each in done if each.start is not None})
+        await asyncio.gather(*map(self._ask, nodes))
 
     async def _ask(self, node: NodeId) -> bool:
         try:
