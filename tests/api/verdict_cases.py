@@ -96,7 +96,7 @@ CASES = {
     "a resource is being repaired": Case(
         status(hierarchy(tree=batch("OSF", "recover"))),
         "warning",
-        "groupware is in service on db-01; batch failed, and is being repaired; db-02 can take over",
+        "groupware is in service on db-01; batch failed, and a repair is in progress; db-02 can take over",
     ),
     "the standby that is asked doesn't reach the arbiter": Case(
         structs.replace(status(), node="db-02", arbiter=ArbiterView(kind="s3", trouble="slow", needed=True)),
