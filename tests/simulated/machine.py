@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from agent.core.effects import Durable, Effect, Persist, StartAction
 from agent.core.events import Event
@@ -21,7 +20,8 @@ from agent.core.vocabulary import NEWEST
 FIRST_MS = 1_000  # a machine's clock when it boots
 
 
-class Stamp(NamedTuple):
+@dataclass(eq=False)
+class Stamp:
     """Which heartbeat: of whose life, and when it was sent by that clock."""
 
     incarnation: int

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from agent.core.events import HeartbeatHeard, MessageHeard, PeerLeft, ReportHeard
 from agent.core.ids import Instant, NodeId, PathId
@@ -36,7 +36,8 @@ class Weather:
 FAIR = Weather()
 
 
-class Beat(NamedTuple):
+@dataclass(eq=False)
+class Beat:
     """One heartbeat."""
 
     sender: Machine

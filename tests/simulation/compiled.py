@@ -1,6 +1,6 @@
 """`python -m tests.simulation.compiled …` is `python -m tests.simulation …`, core and world translated to C.
 
-mypyc keeps Python's meaning and takes a third of the time. What it translates is a copy under build/:
+mypyc keeps Python's meaning and takes a quarter of the time. What it translates is a copy under build/:
 everything else runs the core as it is written. The first seeds are lived both ways, and must come to the
 same.
 """
@@ -14,6 +14,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.simulation.written_out import written_out
+
 ROOT = Path(__file__).parents[2]
 INTO = ROOT / "build/compiled"
 PARTS = (
@@ -24,6 +26,7 @@ PARTS = (
     "tests/simulated",
     "tests/simulation",
 )
+TRANSLATED = ("agent/core", "tests/simulated")
 LIMIT_S = 3_600.0  # of each step: in CI it runs beside all tests, at the lowest priority
 COMPARED = ("--seeds", "10", "--scale", "100", "--jobs", "1")
 SETUP = """
@@ -46,7 +49,7 @@ setup(name="core", packages=[], ext_modules=extensions)
 def main() -> None:
     """Become the simulation."""
     if shutil.which("gcc") is None:
-        print("there is no gcc: it runs as it is written, which takes three times as long")
+        print("there is no gcc: it runs as it is written, which takes four times as long")
         os.execv(sys.executable, [sys.executable, "-m", "tests.simulation", *sys.argv[1:]])
     place = INTO / _digest()
     if not (place / "made").exists():
@@ -75,6 +78,8 @@ def _make(place: Path) -> None:
             copy = place / source.relative_to(ROOT)
             copy.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(source, copy)
+            if source.suffix == ".py" and part in TRANSLATED:
+                copy.write_text(written_out(source.read_text()))
     (place / "setup.py").write_text(SETUP)
     print("translating core and world to C: a minute", flush=True)
     command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]

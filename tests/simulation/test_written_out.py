@@ -1,0 +1,79 @@
+"""A dataclass whose methods are written out behaves as the one that `dataclass` makes."""
+
+import dataclasses
+import sys
+import types
+
+import pytest
+
+from tests.simulation.written_out import written_out
+
+SOURCE = '''
+from dataclasses import dataclass, field
+
+@dataclass(frozen=True)
+class Point:
+    """Frozen."""
+    x: int
+    y: int = 7  # a comment
+
+    @property
+    def both(self):
+        return self.x + self.y
+
+@dataclass(frozen=True, kw_only=True)
+class Twin:
+    y: int = 7
+    x: int
+
+@dataclass
+class Changing:
+    x: int
+
+@dataclass(eq=False)
+class Unique:
+    x: int
+
+@dataclass
+class Listing:
+    all: list = field(default_factory=list)
+
+@dataclass(frozen=True, order=True)
+class Ranked:
+    x: int
+'''
+
+
+@pytest.fixture(params=[str, written_out], ids=["as it is written", "written out"])
+def made(request, monkeypatch):
+    module = types.ModuleType("made")
+    monkeypatch.setitem(sys.modules, "made", module)
+    exec(request.param(SOURCE), vars(module))
+    return module
+
+
+def test_arguments_and_defaults_are_the_same(made):
+    assert made.Point(1).both == 8
+    assert dataclasses.replace(made.Twin(x=1), y=2) == made.Twin(x=1, y=2)
+    assert made.Listing().all is not made.Listing().all
+    with pytest.raises(TypeError):
+        made.Twin(7, 1)
+
+
+def test_the_same_are_equal(made):
+    assert made.Point(1) == made.Point(1, 7) != made.Point(1, 8)
+    assert made.Point(1) != made.Twin(x=1)
+    assert made.Changing(1) == made.Changing(1)
+    assert made.Unique(1) != made.Unique(1)
+    assert made.Ranked(1) < made.Ranked(2)
+
+
+def test_what_is_frozen_has_the_hash_of_its_fields(made):
+    assert hash(made.Point(1)) == hash((1, 7))
+    with pytest.raises(TypeError):
+        hash(made.Changing(1))
+
+
+def test_plain_classes_get_their_methods_and_the_others_stay():
+    text = written_out(SOURCE)
+    assert (text.count("def __init__"), text.count("def __eq__")) == (4, 2)
