@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NewType
+from typing import Final, NewType
 
 NodeId = NewType("NodeId", str)  # "db-01", unique in the cluster
 PathId = NewType("PathId", str)  # "eni-0": one comm path's name, the same on every node
@@ -12,8 +12,8 @@ ActionId = NewType("ActionId", int)  # counts up from 1 in each life of an agent
 RequestId = NewType("RequestId", str)  # an operator's request, unique for a minute
 Instant = NewType("Instant", int)  # milliseconds of CLOCK_BOOTTIME: goes on while the machine sleeps
 
-NEVER = Instant(0)  # before anything happened
-FOREVER = Instant(2**62)
+NEVER: Final = Instant(0)  # before anything happened
+FOREVER: Final = Instant(2**62)
 
 
 def later(at: Instant, by_ms: int) -> Instant:

@@ -19,7 +19,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import Field, dataclass, fields, is_dataclass, replace
 from enum import Enum
 from functools import cache
-from typing import Any, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 from agent.core.enums import Action, Holds, Phase, Reason, ResourceState
 from agent.core.messages import (
@@ -41,6 +41,7 @@ LONG_VOTES = 2  # the first that reads the arbiter's record of an owner that is 
 VOTER_LISTS = 2  # the first that minds by which voters that record is (`authority.voter_list`)
 
 _T = TypeVar("_T")
+_PLAIN: Final = frozenset({bool, int, str})  # most of a report: the same in every vocabulary
 
 
 @dataclass(frozen=True)
@@ -96,7 +97,7 @@ def common(speaks: int, others: Iterable[int]) -> int:
 
 def said_in(vocabulary: int, value: _T) -> _T:
     """The same in the words of that vocabulary; the very same object if it lacks none."""
-    return cast(_T, _said_in(vocabulary, value)) if _lacks_some(vocabulary) else value
+    return cast(_T, _said_in(vocabulary, value)) if vocabulary < NEWEST else value
 
 
 def said_to(vocabulary: int, message: Message) -> Message | None:
@@ -131,12 +132,9 @@ def _understood(name: Any, value: Any) -> Any:
     return instead.value if instead is not None else None
 
 
-def _lacks_some(vocabulary: int) -> bool:
-    """Are there words or fields that it hasn't got? Else nothing has to be gone through, however long."""
-    return max([*(word.since for word in WORDS.values()), *FIELDS.values()]) > vocabulary
-
-
 def _said_in(vocabulary: int, value: Any) -> Any:
+    if value is None or type(value) in _PLAIN:
+        return value
     if isinstance(value, Enum):
         word = WORDS.get(value)
         return value if word is None or word.since <= vocabulary else _said_in(vocabulary, word.before)

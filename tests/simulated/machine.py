@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import Final
 
 from agent.core.effects import Durable, Effect, Persist, StartAction
 from agent.core.events import Event
@@ -17,7 +18,7 @@ from agent.core.model import Cluster
 from agent.core.node import Node
 from agent.core.vocabulary import NEWEST
 
-FIRST_MS = 1_000  # a machine's clock when it boots
+FIRST_MS: Final = 1_000  # a machine's clock when it boots
 
 
 @dataclass(eq=False)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from agent.core.events import HeartbeatHeard, MessageHeard, PeerLeft, ReportHeard
 from agent.core.ids import Instant, NodeId, PathId
@@ -33,7 +33,7 @@ class Weather:
     late_ms: int = 0  # at most; later ones overtake earlier ones
 
 
-FAIR = Weather()
+FAIR: Final = Weather()
 
 
 @dataclass(eq=False)

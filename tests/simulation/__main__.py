@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 from pathlib import Path
 
 from tests.simulated.world import World
@@ -71,7 +72,8 @@ def several(
     """What they were worth together, and which failed."""
     batches = [seeds[i : i + BATCH] for i in range(0, len(seeds), BATCH)]
     total, failed = run.Figures(), list[int]()
-    with ProcessPoolExecutor(jobs, initializer=gc.freeze) as pool:  # what is loaded stays
+    fork = get_context("fork")  # a process that is started in another way doesn't find this file's functions
+    with ProcessPoolExecutor(jobs, fork, initializer=gc.freeze) as pool:  # what is loaded stays
         for figures, bad in pool.map(partial(_batch, scale, live), batches):
             total.take_in(figures)
             failed += bad

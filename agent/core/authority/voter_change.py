@@ -115,8 +115,11 @@ def _why_not_yet(seat: Seat, peer: NodeId) -> str:
 
 def _gone(before: Cluster, after: Cluster) -> set[NodeId]:
     """The nodes of which no machine stays that votes now."""
-    replaced = Counter(after.replaced) - Counter(before.replaced)
-    return {node for node in before.nodes if node not in after.nodes or replaced[node]}
+    return {
+        node
+        for node in before.nodes
+        if node not in after.nodes or after.replaced.count(node) > before.replaced.count(node)
+    }
 
 
 def _too_much(before: Cluster, after: Cluster, gone: set[NodeId]) -> str:
