@@ -13,6 +13,7 @@ from statistics import median_low
 from recovery_kits.mirror.relay.backlog import Bound
 
 _EPOCH_MS = 500  # what one may take: half of the balanced preset's patience with a leg that is copied to
+_WRITING_MS = 150  # and at least so long beyond its flush: a smaller epoch would hardly be quicker
 _EPOCHS = 8  # at least so many fit in the bound
 _SLOWEST_BYTES_PER_MS, _FIRST_BYTES_PER_MS, _FIRST_FLUSH_MS = 1_000, 2_000, 10
 _FLUSHES = 9  # so many are remembered: one pause says nothing of the next
@@ -30,7 +31,8 @@ class Speed:
     @property
     def epoch_bytes(self) -> int:
         """An epoch without a flush ends there."""
-        return min(self._bytes_per_ms * _EPOCH_MS, self._largest_epoch_bytes)
+        takes_ms = max(_EPOCH_MS, min(self._flushes_ms, default=0) + _WRITING_MS)
+        return min(self._bytes_per_ms * takes_ms, self._largest_epoch_bytes)
 
     def keeps_up(self, size_bytes: int, flushes: int) -> bool:
         """Whether it writes such a backlog well within the bound's time."""

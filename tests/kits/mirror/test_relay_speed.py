@@ -131,6 +131,23 @@ def test_a_target_that_is_far_away_keeps_its_rate(run: Run) -> None:
     assert run(disk(125, flush_s=0.3), Load(10)).answered_bytes > 10 * 18 * MB
 
 
+@pytest.mark.parametrize(("flush_s", "mb_per_s"), [(0.45, 12), (0.6, 9), (0.8, 6)])
+def test_so_does_one_whose_flush_alone_takes_as_long_as_an_epoch_should(
+    run: Run, flush_s: float, mb_per_s: int
+) -> None:
+    superblock = commits(0.5, pause_s=0.4)  # md writes it before it copies
+    kernel = run(disk(125, flush_s), superblock, Load(30))
+    assert kernel.answered_bytes > 30 * mb_per_s * MB
+    assert max(kernel.longest_wait_s.values()) < PATIENCE_S
+
+
+def test_a_first_flush_that_paused_doesnt_make_the_epochs_of_a_slow_target_long(run: Run) -> None:
+    def pausing(now_s: float, size_bytes: int) -> float:
+        return disk(2)(now_s, size_bytes) + 3 * (now_s < 0.5)
+
+    assert run(pausing, commits(5, pause_s=0.4), copy := Load(30)).longest_wait_s[copy] < PATIENCE_S
+
+
 def test_a_quick_target_may_be_behind_by_the_whole_bound(run: Run) -> None:
     assert run(disk(125), commits(2, pause_s=0.1), Load(4)).most_ahead_bytes > 63 * MB
 
