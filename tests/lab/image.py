@@ -1,6 +1,6 @@
 """What guests boot: a kernel, an initramfs, and an image of the packages that only guests need.
 
-`python -m tests.lab.image` (`make lab`) makes them under build/lab; again only when this file changed.
+`python -m tests.lab.image` (`make lab`) makes them under build/lab; again only when their sources changed.
 The packages are downloaded and unpacked, never installed: no service of theirs can start on the host.
 """
 

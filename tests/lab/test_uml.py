@@ -21,14 +21,14 @@ pytestmark = pytest.mark.cluster
 # What a guest needs to start programs without end.
 SHELL = ("/bin/sh", "/lib64/ld-linux-x86-64.so.2", "/lib/x86_64-linux-gnu/libc.so.6")
 INIT = """#!/bin/sh
-echo it runs
+echo it runs{more}
 while :; do (:); done
 """
 
 
 @pytest.fixture
-def guest(built: None, tmp_path: Path) -> Iterator[UmlGuest]:
-    """One that does no more than that."""
+def guest(built: None, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[UmlGuest]:
+    """One that does no more than that; its parameter: what else it says."""
     if why := debian.why_not():
         pytest.skip(why)
     tree, root = tmp_path / "tree", tmp_path / "root.img"
@@ -38,7 +38,7 @@ def guest(built: None, tmp_path: Path) -> Iterator[UmlGuest]:
         shutil.copy(file, copy)
     init = tree / "sbin/init"
     init.parent.mkdir()
-    init.write_text(INIT)
+    init.write_text(INIT.format(more=getattr(request, "param", "")))
     init.chmod(0o755)
     subprocess.run(["mke2fs", "-q", "-t", "ext4", "-d", str(tree), str(root), "16M"], check=True)
     with VmLab(("db-01",), root=root) as lab:
@@ -65,6 +65,13 @@ def test_nothing_of_a_guest_has_rights_here_or_outlives_its_kernel(guest: UmlGue
     assert [rights(each) for each in found] == [({str(USER)}, {f"{0:016x}"})] * len(found)
     guest.thaw()
     os.kill(guest.kernel, signal.SIGKILL)
+    wait_until(lambda: not guest.on, 20, "it is off")
+    assert processes(inside) == []
+
+
+@pytest.mark.parametrize("guest", [", reboot: Power down"], indirect=True)
+def test_a_kernel_that_says_that_it_has_ended_and_goes_on_loses_its_power(guest: UmlGuest) -> None:
+    inside = Path(f"/proc/{guest.kernel}/ns/pid").readlink()
     wait_until(lambda: not guest.on, 20, "it is off")
     assert processes(inside) == []
 
