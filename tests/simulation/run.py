@@ -12,7 +12,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from agent.core.effects import Kind
-from agent.core.ids import HierarchyId
+from agent.core.enums import Quorum
+from agent.core.ids import HierarchyId, NodeId
+from agent.core.messages import VoteRecord
 from agent.core.node import Node
 from tests.simulated.order import Order
 from tests.simulated.ownership import Ownership
@@ -108,8 +110,19 @@ def _have_one_file(world: World) -> bool:
 
 def _becomes_well(world: World, name: HierarchyId) -> None:
     bound_ms = HEALED_WITHIN * world.grant_ms
-    if not world.run_until(lambda: well(world, name), bound_ms):
-        raise Violation(f"(5) {name} isn't well {bound_ms} ms after everything was: {seen(world)}")
+    if not world.run_until(lambda: well(world, name) and not _withheld(world, name), bound_ms):
+        how = f"votes are withheld, {_withheld(world, name)}" if well(world, name) else seen(world)
+        raise Violation(f"(5) {name} isn't well {bound_ms} ms after everything was: {how}")
+
+
+def _withheld(world: World, name: HierarchyId) -> dict[NodeId, VoteRecord]:
+    """Votes that aren't the owner's. It runs without them, until it loses one more voter."""
+    nodes = [world.node(node) for node, machine in world.machines.items() if not machine.scrapped]
+    owner = nodes[0].parts.authority.register(name).owner
+    if owner is None or world.cluster.quorum is not Quorum.MAJORITY:
+        return {}
+    votes = {node.state.me: node.state.quorum.seats[name].voter.vote for node in nodes}
+    return {node: vote for node, vote in votes.items() if vote.candidate != owner}
 
 
 def _was_moved(world: World, name: HierarchyId, since: int) -> bool:

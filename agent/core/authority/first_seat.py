@@ -21,7 +21,11 @@ def begin_seat(
     at: Instant,
     peers: Iterable[PeerLife],
 ) -> SeatLife:
-    """A voter that has just started; what it owned in this boot it asks to be granted anew."""
+    """A voter that has just started; what it owned in this boot it asks to be granted anew.
+
+    Every other term it gives up once more. A voter that was away when an earlier life did so still votes
+    for this node, and its heartbeats would bind that one for ever.
+    """
     binds = binds_ms(max([cluster.runs_ms, *(peer.runs_ms for peer in peers)]))
     life = SeatLife(fresh(vote, at, binds), register)
     if register.owner == me and vote.candidate == me and vote.term >= register.term:
@@ -29,6 +33,8 @@ def begin_seat(
         life.claim = Claim(
             LeaseLife(register.term), Stage.OWNING, since=at, expired_since=at, patience_ms=patience_ms
         )
-    elif vote.candidate == me:
-        life.ended = life.gave_up = vote.term  # never won, or another's for long
+    elif vote.candidate is not None:  # never won, or another's for long; or it voted for another since
+        life.ended = life.gave_up = vote.term
+    else:  # it had lost its memory: whether anything runs by those terms remains to be seen
+        life.ended = vote.term
     return life
