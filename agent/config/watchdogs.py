@@ -8,7 +8,10 @@ from typing import Annotated
 
 from msgspec import Meta
 
-SLACK_MS = 100  # between sending the heartbeat whose answer renews authority, and feeding
+from agent.core.model import Heartbeat
+
+SHORTEST_MS = 1_000  # devices count whole seconds
+SLACK_MS = 100  # for the way of the heartbeat that renews authority and of its answer, and for feeding
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -21,11 +24,17 @@ class WatchdogSetup:
     ] = Path("/dev/watchdog")
 
 
-def timeout_for(authority_ms: int, margin_ms: int) -> int | None:
-    """The timeout in seconds for grants that last `authority_ms`; None where the smallest is too long.
+def least_dead_after_ms(interval_ms: int, margin_ms: int) -> int:
+    """With a shorter one a watchdog may reset a node that is well.
 
-    It is at most authority + margin, and by SLACK_MS less: it is fed when a renewal arrives, and must
-    fire by the end of what was renewed even so.
+    A peer answers a heartbeat with its own next one, so a renewal may be an interval old when it arrives.
+    The shortest timeout must still fit in what is left of it, or the device is never fed.
     """
-    timeout_s = (authority_ms + margin_ms - SLACK_MS) // 1_000  # devices count whole seconds
-    return timeout_s if timeout_s > 0 else None
+    return SHORTEST_MS + SLACK_MS + interval_ms - margin_ms
+
+
+def timeout_for(heartbeat: Heartbeat, margin_ms: int) -> int | None:
+    """The longest timeout in seconds that a new grant and the margin allow; None: no device is used."""
+    if heartbeat.dead_after_ms < least_dead_after_ms(heartbeat.interval_ms, margin_ms):
+        return None
+    return (heartbeat.dead_after_ms + margin_ms - SLACK_MS) // SHORTEST_MS

@@ -21,8 +21,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-from agent.config.watchdogs import SLACK_MS, WatchdogSetup, timeout_for
+from agent.config.watchdogs import WatchdogSetup, least_dead_after_ms, timeout_for
 from agent.core.ids import Instant, later
+from agent.core.model import Heartbeat
 from agent.fencing import device
 from agent.fencing.device import DeviceFile, DeviceInfo, RawDevice
 from recovery_kits.contract import Finding
@@ -165,14 +166,15 @@ class Watchdog:
         armed.timeout_s, armed.fires_at = timeout_s, fires_at
 
 
-def findings(setup: WatchdogSetup, authority_ms: int, margin_ms: int) -> list[Finding]:
+def findings(setup: WatchdogSetup, heartbeat: Heartbeat, margin_ms: int) -> list[Finding]:
     """What can be told without opening the device, which would arm it."""
     found = []
-    if timeout_for(authority_ms, margin_ms) is None:
-        within_ms = authority_ms + margin_ms
-        problem = f"no watchdog can reset this node within {within_ms} ms: they only count whole seconds"
-        remedy = f"make dead_after {1_000 + SLACK_MS - margin_ms}ms or longer, or configure fencing"
-        found.append(Finding(problem, remedy))
+    if timeout_for(heartbeat, margin_ms) is None:
+        enough_ms = least_dead_after_ms(heartbeat.interval_ms, margin_ms)
+        problem = (
+            f"no watchdog is used with a dead_after of {heartbeat.dead_after_ms} ms: they count whole seconds"
+        )
+        found.append(Finding(problem, f"make dead_after {enough_ms}ms or longer, or configure fencing"))
     if not setup.device.is_char_device():
         found.append(Finding(f"there is no device {setup.device}", "modprobe softdog"))
     return found

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.config.model import Config
-from agent.config.watchdogs import timeout_for
+from agent.config.watchdogs import SHORTEST_MS, SLACK_MS, timeout_for
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Quorum
 from agent.core.ids import FOREVER, Instant, later
@@ -43,6 +43,7 @@ class Lifeline:
         self._guard: Guard | None = None
         self._watchdog: Watchdog | None = None
         self._harmless_by: Instant = FOREVER
+        self._feeding: asyncio.TimerHandle | None = None
         self._troubles: dict[str, str] = {}
         if config.cluster.quorum is Quorum.MAJORITY:
             self._guard = Guard(directory, config.self_fence, config.cluster.takeover_margin_ms)
@@ -78,6 +79,7 @@ class Lifeline:
         was told an instant by that life isn't called off.
         """
         self._harmless_by = harmless_by
+        self._stop_feeding()
         if harmless_by <= self._clock_ms():
             return
         by = None if harmless_by >= FOREVER else harmless_by
@@ -85,8 +87,24 @@ class Lifeline:
             # It needs a moment to act, and shares the margin's second half.
             early_ms = self._config.cluster.takeover_margin_ms // 4
             self._guard.set(by if by is None else later(by, -early_ms))
-        if self._watchdog is not None:
-            self._watchdog.feed(by)
+        self._feed(by)
+
+    def _feed(self, by: Instant | None) -> None:
+        """Now, again before its shortest timeout could end, and last when that only just ends in time.
+
+        The core's steps may be further apart than that timeout. And a watchdog that fires a step's distance
+        early leaves no time for the vote that replaces a lost one.
+        """
+        if self._watchdog is None:
+            return
+        self._watchdog.feed(by)
+        last_in_ms = (by or FOREVER) - self._clock_ms() - SHORTEST_MS - SLACK_MS // 2
+        if (wait_ms := min(last_in_ms, SHORTEST_MS // 2)) > 0:
+            self._feeding = asyncio.get_running_loop().call_later(wait_ms / 1_000, self._feed, by)
+
+    def _stop_feeding(self) -> None:
+        if self._feeding is not None:
+            self._feeding.cancel()
 
     async def close(self, *, disarm: bool) -> None:
         """Let go of both; without `disarm` they end this node unless another agent takes them up in time."""
@@ -95,6 +113,7 @@ class Lifeline:
                 await self._guard.close(disarm=disarm)
         except GuardFailed as error:
             _log.warning("%s", error)
+        self._stop_feeding()
         try:
             if self._watchdog is not None:
                 await self._watchdog.close(disarm=disarm)
@@ -124,7 +143,7 @@ class Lifeline:
         setup, cluster = self._config.watchdog, self._config.cluster
         if setup is None:
             return
-        timeout_s = timeout_for(cluster.heartbeat.dead_after_ms, cluster.margin_ms)
+        timeout_s = timeout_for(cluster.heartbeat, cluster.margin_ms)
         if timeout_s is None:  # the configuration's notes say so
             return
         by = None if self._harmless_by >= FOREVER else self._harmless_by

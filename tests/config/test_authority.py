@@ -193,8 +193,8 @@ REQUIRED = f"\n[fencing]\nrequired = true\n{STOP_INSTANCE}"
         ([], "", ["no [watchdog]: "]),
         ([], STOP_INSTANCE, ["no [watchdog]: "]),
         ([], REQUIRED, []),
-        ([FAST], "", ["watchdogs count whole seconds, and none can reset a node within 400ms: "]),
-        ([FAST], WATCHDOG, ["watchdogs count whole seconds, and none can reset a node within 400ms: "]),
+        ([FAST], "", ["watchdogs count whole seconds, so none is used with a dead_after of 300ms: "]),
+        ([FAST], WATCHDOG, ["watchdogs count whole seconds, so none is used with a dead_after of 300ms: "]),
         ([FAST], REQUIRED, []),
         ([ONLY_POWER_OFF], WATCHDOG, ['on_authority_lost = "poweroff": ']),
         ([*THIRD_NODE], WATCHDOG, ["with 4 votes the cluster survives the loss of 1, the same as with 3: "]),
@@ -216,8 +216,10 @@ def test_without_quorum_the_note_says_what_a_lost_network_does() -> None:
 
 def test_the_dead_after_that_is_noted_as_enough_is_enough() -> None:
     (note,) = parsed(FAST, append=WATCHDOG).notes
-    assert note.endswith('a dead_after of at least "1s".')
-    assert parsed(settings('dead_after = "1s"'), append=WATCHDOG).notes == ()
+    assert note.endswith('a dead_after of at least "1037ms".')
+    (note,) = parsed(settings('dead_after = "1s"'), append=WATCHDOG).notes
+    assert note.endswith('a dead_after of at least "1250ms".')
+    assert parsed(settings('dead_after = "1250ms"'), append=WATCHDOG).notes == ()
 
 
 def test_a_stop_that_may_take_longer_than_it_has_is_noted() -> None:

@@ -14,6 +14,7 @@ import pytest
 
 from agent.config.watchdogs import WatchdogSetup, timeout_for
 from agent.core.ids import Instant
+from agent.core.model import Heartbeat
 from agent.fencing import watchdog
 from agent.fencing.device import (
     INFO,
@@ -29,6 +30,10 @@ from agent.fencing.watchdog import Watchdog, WatchdogFailed, findings
 WDIOF_SETTIMEOUT = 0x0080
 PATH = Path("/dev/watchdog")
 DEAD_AFTER_MS, MARGIN_MS = 2_000, 100
+
+
+def heartbeat(dead_after_ms: int, interval_ms: int = 250) -> Heartbeat:
+    return Heartbeat(interval_ms=interval_ms, dead_after_ms=dead_after_ms)
 
 
 class Machine:
@@ -313,8 +318,8 @@ def test_a_node_in_service_is_never_alive_unfed_beyond_its_authority(
 ) -> None:
     """Renewals that come and go, pauses, two hierarchies' worth of changes: the device fires in time."""
     dice = random.Random(seed)
-    authority_ms = dice.choice([1_000, 2_000, 10_000])
-    timeout_s = timeout_for(authority_ms, MARGIN_MS)
+    authority_ms = dice.choice([1_250, 2_000, 10_000])
+    timeout_s = timeout_for(heartbeat(authority_ms), MARGIN_MS)
     assert timeout_s is not None
     node = node_on(machine, timeout_s)
     node.open()
@@ -379,17 +384,17 @@ def test_a_device_that_cannot_be_disarmed_is_told(machine: Machine, node_on: Cal
 
 
 @pytest.mark.parametrize(
-    ("dead_after_ms", "timeout_s"), [(300, None), (999, None), (1_000, 1), (2_000, 2), (10_000, 10)]
+    ("dead_after_ms", "timeout_s"), [(750, None), (1_249, None), (1_250, 1), (2_000, 2), (10_000, 10)]
 )
 def test_the_timeout_is_never_beyond_grant_and_margin(dead_after_ms: int, timeout_s: int | None) -> None:
-    assert timeout_for(dead_after_ms, MARGIN_MS) == timeout_s
+    assert timeout_for(heartbeat(dead_after_ms), MARGIN_MS) == timeout_s
 
 
 def test_what_no_watchdog_can_cover_is_found_in_advance(tmp_path: Path) -> None:
     there = WatchdogSetup(device=Path("/dev/null"))
-    assert findings(there, DEAD_AFTER_MS, MARGIN_MS) == []
-    (too_fast,) = findings(there, 300, MARGIN_MS)
-    assert "within 400 ms" in too_fast.problem
-    assert "dead_after 1000ms" in too_fast.remedy
-    (missing,) = findings(WatchdogSetup(device=tmp_path / "none"), DEAD_AFTER_MS, MARGIN_MS)
+    assert findings(there, heartbeat(DEAD_AFTER_MS), MARGIN_MS) == []
+    (too_fast,) = findings(there, heartbeat(300, 37), MARGIN_MS)
+    assert "dead_after of 300 ms" in too_fast.problem
+    assert "dead_after 1037ms" in too_fast.remedy
+    (missing,) = findings(WatchdogSetup(device=tmp_path / "none"), heartbeat(DEAD_AFTER_MS), MARGIN_MS)
     assert missing.remedy == "modprobe softdog"

@@ -3,14 +3,15 @@
 Either is told, after every step of the agent, by when what runs there must have ended; where authority isn't
 renewed it is told nothing, and what it was told runs out. A guardian acts at that very moment by the
 machine's clock, or when a suspended machine wakes. A watchdog counts from when it was last fed, one of two
-times, the longer one that ends in time; it stands still with a suspended machine.
+times, the longer one that ends in time; it is fed once more when the shorter one only just does, and stands
+still with a suspended machine.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.core.ids import FOREVER
+from agent.core.ids import FOREVER, Instant
 from tests.simulated.machine import Agent, Machine
 
 if TYPE_CHECKING:
@@ -40,6 +41,15 @@ class Lifeline:
             takes_ms = next((ms for ms in self._takes_ms if ms <= left_ms), None)
             if takes_ms is not None:
                 self._set(machine, world.now + takes_ms)
+            wait_ms = left_ms - self._takes_ms[-1] - world.grant_ms // 40
+            if 0 < wait_ms < 2 * world.cluster.heartbeat.interval_ms:
+                world.deliver_to(machine, agent, wait_ms, self._feed_last, machine, agent, by)
+
+    def _feed_last(self, machine: Machine, agent: Agent, by: Instant) -> None:
+        """Unless its agent was told something else since."""
+        takes_ms = self._takes_ms[-1]
+        if agent.node.parts.harmless_by() == by and machine.clock(self._world.now) + takes_ms <= by:
+            self._set(machine, self._world.now + takes_ms)
 
     def slept(self, machine: Machine, ms: int) -> None:
         """A watchdog stands still while the machine does."""
