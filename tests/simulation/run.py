@@ -1,4 +1,4 @@
-"""One seed from its beginning to its end: any fault, then healing, then service within a bound.
+"""One seed from its beginning to its end: any fault, healing, service within a bound, and one more loss.
 
 A seed that fails is shrunk (faults are left out while it still fails) and can be written to a file,
 which `replay` runs again.
@@ -15,7 +15,9 @@ from agent.core.effects import Kind
 from agent.core.enums import Quorum
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import VoteRecord
+from agent.core.model import Hierarchy
 from agent.core.node import Node
+from agent.core.vocabulary import FIRST
 from tests.simulated.order import Order
 from tests.simulated.ownership import Ownership
 from tests.simulated.rule import Rule
@@ -96,6 +98,7 @@ def lived(world: World, what: Faults, options: Options, faults: list[Fault]) -> 
             if not well(world, name) and not _was_moved(world, name, settled):
                 raise Violation(f"(5) {name} was well, but not for long: {seen(world)}")
             _becomes_well(world, name)
+        _bears_a_loss(world)
         world.verify()
     except (Violation, AssertionError) as broken:
         broken.add_note(story(world))
@@ -123,6 +126,35 @@ def _withheld(world: World, name: HierarchyId) -> dict[NodeId, VoteRecord]:
         return {}
     votes = {node.state.me: node.state.quorum.seats[name].voter.vote for node in nodes}
     return {node: vote for node, vote in votes.items() if vote.candidate != owner}
+
+
+def _bears_a_loss(world: World) -> None:
+    """Nothing that happened has left it weaker than a new cluster: any one machine may die.
+
+    An agent of the first release may have found a record of the arbiter's that it can't read; it says so.
+    """
+    cluster = world.cluster
+    if cluster.voters < 3 or cluster.quorum is not Quorum.MAJORITY:
+        return
+    if any(world.node(node).state.speaks == FIRST for node in cluster.nodes):
+        return
+    dead = world.random.choice(cluster.nodes)
+    lasting = [spec.name for spec in cluster.hierarchies if _outlasts(world, spec, dead)]
+    boots = {node: world.machines[node].boots for node in cluster.nodes if node != dead}
+    world.power_off(dead)
+    world.machines[dead].scrapped = True
+    world.run(AFTERMATH * world.grant_ms)
+    if not world.run_until(lambda: all(map(world.in_service, lasting)), HEALED_WITHIN * world.grant_ms):
+        raise Violation(f"(5) something runs nowhere after {dead} alone has died: {seen(world)}")
+    for node, count in boots.items():
+        if not world.machines[node].powered or world.machines[node].boots != count:
+            raise Violation(f"(5) {node} was reset after {dead} alone had died")
+
+
+def _outlasts(world: World, spec: Hierarchy, dead: NodeId) -> bool:
+    """Does it run elsewhere, or may another node take it over unasked?"""
+    may_move = len(spec.nodes) > 1 and (spec.confirm is None or spec.confirm.default)
+    return any(may_move or node != dead for node in world.in_service(spec.name))
 
 
 def _was_moved(world: World, name: HierarchyId, since: int) -> bool:
