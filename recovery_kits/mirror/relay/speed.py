@@ -17,6 +17,7 @@ _WRITING_MS = 150  # and at least so long beyond its flush: a smaller epoch woul
 _EPOCHS = 8  # at least so many fit in the bound
 _SLOWEST_BYTES_PER_MS, _FIRST_BYTES_PER_MS, _FIRST_FLUSH_MS = 1_000, 2_000, 10
 _FLUSHES = 9  # so many are remembered: one pause says nothing of the next
+_SLOW_FLUSHES = 3  # so many must all be slow before epochs take longer: full ones never correct that
 
 
 class Speed:
@@ -31,7 +32,8 @@ class Speed:
     @property
     def epoch_bytes(self) -> int:
         """An epoch without a flush ends there."""
-        takes_ms = max(_EPOCH_MS, min(self._flushes_ms, default=0) + _WRITING_MS)
+        flush_ms = min(self._flushes_ms) if len(self._flushes_ms) >= _SLOW_FLUSHES else 0
+        takes_ms = max(_EPOCH_MS, flush_ms + _WRITING_MS)
         return min(self._bytes_per_ms * takes_ms, self._largest_epoch_bytes)
 
     def keeps_up(self, size_bytes: int, flushes: int) -> bool:

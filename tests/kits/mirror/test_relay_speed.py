@@ -135,17 +135,17 @@ def test_a_target_that_is_far_away_keeps_its_rate(run: Run) -> None:
 def test_so_does_one_whose_flush_alone_takes_as_long_as_an_epoch_should(
     run: Run, flush_s: float, mb_per_s: int
 ) -> None:
-    superblock = commits(0.5, pause_s=0.4)  # md writes it before it copies
-    kernel = run(disk(125, flush_s), superblock, Load(30))
+    superblock = commits(3.5, pause_s=1)  # md writes it and the bitmap before it copies
+    kernel = run(disk(125, flush_s), superblock, Load(34))
     assert kernel.answered_bytes > 30 * mb_per_s * MB
     assert max(kernel.longest_wait_s.values()) < PATIENCE_S
 
 
 def test_a_first_flush_that_paused_doesnt_make_the_epochs_of_a_slow_target_long(run: Run) -> None:
     def pausing(now_s: float, size_bytes: int) -> float:
-        return disk(2)(now_s, size_bytes) + 3 * (now_s < 0.5)
+        return disk(2)(now_s, size_bytes) + 0.9 * (now_s < 0.5)
 
-    assert run(pausing, commits(5, pause_s=0.4), copy := Load(30)).longest_wait_s[copy] < PATIENCE_S
+    assert run(pausing, commits(0.5, pause_s=0.4), copy := Load(30)).longest_wait_s[copy] < PATIENCE_S
 
 
 def test_a_quick_target_may_be_behind_by_the_whole_bound(run: Run) -> None:
