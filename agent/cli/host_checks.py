@@ -189,7 +189,7 @@ def _watchdog(config: Config) -> list[Look]:
         return []
 
     async def find() -> list[Finding]:
-        return watchdog.findings(setup, cluster.heartbeat, cluster.margin_ms)
+        return watchdog.findings(setup, cluster)
 
     return [("watchdog", find)]
 

@@ -16,7 +16,7 @@ from agent.config.fencing import FencingDraft
 from agent.config.reader import Table, parameters_of, read_one
 from agent.config.tables import ClusterTable
 from agent.config.values import Problems, show
-from agent.config.watchdogs import WatchdogSetup, least_dead_after_ms, timeout_for
+from agent.config.watchdogs import WatchdogSetup, least_dead_after_ms, timeouts_for
 from agent.core.enums import Fencing, OnAuthorityLost, Quorum
 from agent.core.ids import NodeId, Tag
 from agent.core.model import Cluster, Hierarchy
@@ -118,16 +118,15 @@ def _check_stop(table: Table, quorum: Quorum | None, problems: Problems) -> None
 
 
 def _watchdog_notes(cluster: Cluster, watchdog: WatchdogSetup | None) -> Iterator[str]:
-    beat, margin_ms = cluster.heartbeat, cluster.margin_ms
     uncovered = (
         "a machine whose kernel hangs, or stops every process of the agent, isn't reset"  # see guard.py
     )
-    if timeout_for(beat, margin_ms) is None:
-        enough = format_duration(least_dead_after_ms(beat.interval_ms, margin_ms))
+    if timeouts_for(cluster) is None:
+        enough = format_duration(least_dead_after_ms(cluster))
         yield (
             f"watchdogs count whole seconds, so none is used with a dead_after of "
-            f"{format_duration(beat.dead_after_ms)}: {uncovered} when another node takes over; write "
-            f'[fencing] with required = true, or a dead_after of at least "{enough}".'
+            f"{format_duration(cluster.heartbeat.dead_after_ms)}: {uncovered} when another node takes over; "
+            f'write [fencing] with required = true, or a dead_after of at least "{enough}".'
         )
     elif watchdog is None:
         yield (

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from agent.core.model import Heartbeat
+from agent.core.model import Cluster
 
 SHORTEST_MS = 1_000  # devices count whole seconds
 SLACK_MS = 100  # for the way of the heartbeat that renews authority and of its answer, and for feeding
@@ -24,17 +24,27 @@ class WatchdogSetup:
     ] = Path("/dev/watchdog")
 
 
-def least_dead_after_ms(interval_ms: int, margin_ms: int) -> int:
-    """With a shorter one a watchdog may reset a node that is well.
+class Timeouts(NamedTuple):
+    """What a device is set to, in seconds, besides the shortest."""
 
-    A peer answers a heartbeat with its own next one, so a renewal may be an interval old when it arrives.
-    The shortest timeout must still fit in what is left of it, or the device is never fed.
+    longest_s: int  # ends in time after a renewal that is new
+    sure_s: int  # after each renewal. A device that can't be set to it may never be fed
+
+
+def timeouts_for(cluster: Cluster) -> Timeouts | None:
+    """None: no device is used, for it could reset a node that is well.
+
+    A renewal counts from when it was asked for. A peer answers with its next heartbeat, so it may be an
+    interval old when it arrives; the arbiter may take a third of a grant.
     """
-    return SHORTEST_MS + SLACK_MS + interval_ms - margin_ms
+    beat = cluster.heartbeat
+    left_ms = cluster.runs_ms - SLACK_MS
+    age_ms = max(beat.interval_ms, beat.dead_after_ms // 3 if cluster.arbiter else 0)
+    sure_s = (left_ms - age_ms) // SHORTEST_MS
+    return Timeouts(left_ms // SHORTEST_MS, sure_s) if sure_s > 0 else None
 
 
-def timeout_for(heartbeat: Heartbeat, margin_ms: int) -> int | None:
-    """The longest timeout in seconds that a new grant and the margin allow; None: no device is used."""
-    if heartbeat.dead_after_ms < least_dead_after_ms(heartbeat.interval_ms, margin_ms):
-        return None
-    return (heartbeat.dead_after_ms + margin_ms - SLACK_MS) // SHORTEST_MS
+def least_dead_after_ms(cluster: Cluster) -> int:
+    """From which on a device is used."""
+    needed_ms = SHORTEST_MS + SLACK_MS - cluster.margin_ms
+    return needed_ms + max(cluster.heartbeat.interval_ms, needed_ms // 2 if cluster.arbiter else 0)

@@ -21,9 +21,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-from agent.config.watchdogs import WatchdogSetup, least_dead_after_ms, timeout_for
+from agent.config.watchdogs import Timeouts, WatchdogSetup, least_dead_after_ms, timeouts_for
 from agent.core.ids import Instant, later
-from agent.core.model import Heartbeat
+from agent.core.model import Cluster
 from agent.fencing import device
 from agent.fencing.device import DeviceFile, DeviceInfo, RawDevice
 from recovery_kits.contract import Finding
@@ -57,11 +57,12 @@ class Watchdog:
     def __init__(
         self,
         path: Path,
-        timeout_s: int,  # of timeout_for
+        timeouts: Timeouts,
         clock: Callable[[], Instant],
         opener: Callable[[Path], RawDevice] = DeviceFile,
     ) -> None:
-        self._path, self._timeout_s, self._clock, self._opener = path, timeout_s, clock, opener
+        self._path, self._clock, self._opener = path, clock, opener
+        self._timeout_s, self._sure_s = timeouts
         self._thread = ThreadPoolExecutor(1, "watchdog")
         self._armed: _Armed | None = None
         self._feeding: Future[None] | None = None
@@ -135,13 +136,14 @@ class Watchdog:
 
     def _arm(self, raw: RawDevice, info: DeviceInfo, *, disarm: bool) -> _Armed:
         """Set the timeout; raises WatchdogFailed, the device closed, when it isn't fit."""
-        wanted = sorted({1, max(1, self._timeout_s // 2), self._timeout_s})
+        wanted = sorted({1, self._sure_s, self._timeout_s})
         try:
             real = {each: device.set_timeout(raw, each) for each in wanted}
         except OSError as error:
             device.close(raw, disarm=disarm)
             raise WatchdogFailed(f"{self._path} has no timeout: {error}", "use softdog") from error
-        if unfit := _unfit(self._path, info, real[self._timeout_s], self._timeout_s):
+        needed = (self._timeout_s, self._sure_s)
+        if unfit := next(filter(None, (_unfit(self._path, info, real[each], each) for each in needed)), None):
             device.close(raw, disarm=disarm)
             raise unfit
         usable = tuple(each for each in reversed(wanted) if real[each] == each)
@@ -166,14 +168,12 @@ class Watchdog:
         armed.timeout_s, armed.fires_at = timeout_s, fires_at
 
 
-def findings(setup: WatchdogSetup, heartbeat: Heartbeat, margin_ms: int) -> list[Finding]:
+def findings(setup: WatchdogSetup, cluster: Cluster) -> list[Finding]:
     """What can be told without opening the device, which would arm it."""
     found = []
-    if timeout_for(heartbeat, margin_ms) is None:
-        enough_ms = least_dead_after_ms(heartbeat.interval_ms, margin_ms)
-        problem = (
-            f"no watchdog is used with a dead_after of {heartbeat.dead_after_ms} ms: they count whole seconds"
-        )
+    if timeouts_for(cluster) is None:
+        has_ms, enough_ms = cluster.heartbeat.dead_after_ms, least_dead_after_ms(cluster)
+        problem = f"no watchdog is used with a dead_after of {has_ms} ms: they count whole seconds"
         found.append(Finding(problem, f"make dead_after {enough_ms}ms or longer, or configure fencing"))
     if not setup.device.is_char_device():
         found.append(Finding(f"there is no device {setup.device}", "modprobe softdog"))

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.config.model import Config
-from agent.config.watchdogs import SHORTEST_MS, SLACK_MS, timeout_for
+from agent.config.watchdogs import SHORTEST_MS, SLACK_MS, timeouts_for
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Quorum
 from agent.core.ids import FOREVER, Instant, later
@@ -143,11 +143,10 @@ class Lifeline:
         setup, cluster = self._config.watchdog, self._config.cluster
         if setup is None:
             return
-        timeout_s = timeout_for(cluster.heartbeat, cluster.margin_ms)
-        if timeout_s is None:  # the configuration's notes say so
+        if (timeouts := timeouts_for(cluster)) is None:  # the configuration's notes say so
             return
         by = None if self._harmless_by >= FOREVER else self._harmless_by
-        watchdog, former = Watchdog(setup.device, timeout_s, self._clock_ms), self._watchdog
+        watchdog, former = Watchdog(setup.device, timeouts, self._clock_ms), self._watchdog
         try:
             if former is not None:
                 self._watchdog = None

@@ -216,10 +216,10 @@ def test_without_quorum_the_note_says_what_a_lost_network_does() -> None:
 
 def test_the_dead_after_that_is_noted_as_enough_is_enough() -> None:
     (note,) = parsed(FAST, append=WATCHDOG).notes
-    assert note.endswith('a dead_after of at least "1037ms".')
+    assert note.endswith('a dead_after of at least "1500ms".')
     (note,) = parsed(settings('dead_after = "1s"'), append=WATCHDOG).notes
-    assert note.endswith('a dead_after of at least "1250ms".')
-    assert parsed(settings('dead_after = "1250ms"'), append=WATCHDOG).notes == ()
+    assert note.endswith('a dead_after of at least "1500ms".')
+    assert parsed(settings('dead_after = "1500ms"'), append=WATCHDOG).notes == ()
 
 
 def test_a_stop_that_may_take_longer_than_it_has_is_noted() -> None:

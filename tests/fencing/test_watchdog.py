@@ -8,13 +8,14 @@ import os
 import random
 import threading
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from agent.config.watchdogs import WatchdogSetup, timeout_for
+from agent.config.watchdogs import Timeouts, WatchdogSetup, least_dead_after_ms, timeouts_for
 from agent.core.ids import Instant
-from agent.core.model import Heartbeat
+from agent.core.model import Cluster, Heartbeat
 from agent.fencing import watchdog
 from agent.fencing.device import (
     INFO,
@@ -26,14 +27,17 @@ from agent.fencing.device import (
     WDIOF_MAGICCLOSE,
 )
 from agent.fencing.watchdog import Watchdog, WatchdogFailed, findings
+from tests.simulation.directed import CLUSTER
 
 WDIOF_SETTIMEOUT = 0x0080
 PATH = Path("/dev/watchdog")
 DEAD_AFTER_MS, MARGIN_MS = 2_000, 100
+BALANCED = Timeouts(longest_s=2, sure_s=1)
 
 
-def heartbeat(dead_after_ms: int, interval_ms: int = 250) -> Heartbeat:
-    return Heartbeat(interval_ms=interval_ms, dead_after_ms=dead_after_ms)
+def cluster(dead_after_ms: int, interval_ms: int = 250, *, arbiter: bool = False) -> Cluster:
+    beat = Heartbeat(interval_ms=interval_ms, dead_after_ms=dead_after_ms)
+    return replace(CLUSTER, heartbeat=beat, takeover_margin_ms=MARGIN_MS, arbiter=arbiter)
 
 
 class Machine:
@@ -104,9 +108,9 @@ class Machine:
 class Node:
     """An agent's watchdog on that machine."""
 
-    def __init__(self, runner: asyncio.Runner, machine: Machine, timeout_s: int = 2) -> None:
+    def __init__(self, runner: asyncio.Runner, machine: Machine, timeouts: Timeouts = BALANCED) -> None:
         self.runner, self.machine = runner, machine
-        self.watchdog = Watchdog(PATH, timeout_s, machine.clock, machine.open)
+        self.watchdog = Watchdog(PATH, timeouts, machine.clock, machine.open)
 
     def open(self, harmless_by: int | None = None) -> str:
         return self.runner.run(self.watchdog.open(instant(harmless_by)))
@@ -140,8 +144,8 @@ def machine() -> Machine:
 def node_on(runner: asyncio.Runner) -> Iterator[Callable[..., Node]]:
     made: list[Node] = []
 
-    def make(machine: Machine, timeout_s: int = 2) -> Node:
-        made.append(Node(runner, machine, timeout_s))
+    def make(machine: Machine, timeouts: Timeouts = BALANCED) -> Node:
+        made.append(Node(runner, machine, timeouts))
         return made[-1]
 
     yield make
@@ -165,6 +169,7 @@ def test_it_is_armed_with_the_timeout_that_was_asked_for(
     [
         (Machine(shortest_s=5), "fires after 60 s and can't be set to 2 s"),
         (Machine(rounds_to_s=4), "fires after 4 s and can't be set to 2 s"),
+        (Machine(rounds_to_s=2), "fires after 2 s and can't be set to 1 s"),
         (Machine(options=WDIOF_MAGICCLOSE), "fires after 60 s and can't be set to 2 s"),
         (
             Machine(options=WDIOF_MAGICCLOSE | WDIOF_SETTIMEOUT | WDIOF_ALARMONLY),
@@ -172,7 +177,14 @@ def test_it_is_armed_with_the_timeout_that_was_asked_for(
         ),
         (Machine(options=WDIOF_SETTIMEOUT), "switched off when the agent dies"),
     ],
-    ids=["too-long", "rounded-up", "one-timeout-only", "alarm-only", "no-magic-close"],
+    ids=[
+        "too-long",
+        "rounded-up",
+        "only-after-new-renewals",
+        "one-timeout-only",
+        "alarm-only",
+        "no-magic-close",
+    ],
 )
 def test_a_device_that_cannot_protect_is_refused_and_disarmed(
     machine: Machine, says: str, node_on: Callable[..., Node]
@@ -190,7 +202,7 @@ def test_why_it_cannot_be_opened_is_told_with_a_remedy(runner: asyncio.Runner, e
         raise OSError(error, os.strerror(error))
 
     with pytest.raises(WatchdogFailed, match=says):
-        runner.run(Watchdog(PATH, 2, Machine().clock, opener).open(None))
+        runner.run(Watchdog(PATH, BALANCED, Machine().clock, opener).open(None))
 
 
 def test_a_file_that_is_no_watchdog_is_left_as_it_was(runner: asyncio.Runner, tmp_path: Path) -> None:
@@ -198,7 +210,7 @@ def test_a_file_that_is_no_watchdog_is_left_as_it_was(runner: asyncio.Runner, tm
     file.write_text("precious")
     for path in (file, Path("/dev/null")):
         with pytest.raises(WatchdogFailed, match="isn't a watchdog"):
-            runner.run(Watchdog(path, 2, Machine().clock).open(None))
+            runner.run(Watchdog(path, BALANCED, Machine().clock).open(None))
     assert file.read_text() == "precious"
 
 
@@ -319,9 +331,9 @@ def test_a_node_in_service_is_never_alive_unfed_beyond_its_authority(
     """Renewals that come and go, pauses, two hierarchies' worth of changes: the device fires in time."""
     dice = random.Random(seed)
     authority_ms = dice.choice([1_250, 2_000, 10_000])
-    timeout_s = timeout_for(heartbeat(authority_ms), MARGIN_MS)
-    assert timeout_s is not None
-    node = node_on(machine, timeout_s)
+    timeouts = timeouts_for(cluster(authority_ms))
+    assert timeouts is not None
+    node = node_on(machine, timeouts)
     node.open()
     harmless_by: int | None = None
     for _ in range(100):
@@ -383,18 +395,27 @@ def test_a_device_that_cannot_be_disarmed_is_told(machine: Machine, node_on: Cal
 # Fit for the configuration.
 
 
+@pytest.mark.parametrize(("dead_after_ms", "timeouts"), [(750, None), (2_000, (2, 1)), (10_000, (10, 6))])
+def test_no_timeout_is_beyond_grant_and_margin(dead_after_ms: int, timeouts: Timeouts | None) -> None:
+    assert timeouts_for(cluster(dead_after_ms, arbiter=True)) == timeouts
+
+
 @pytest.mark.parametrize(
-    ("dead_after_ms", "timeout_s"), [(750, None), (1_249, None), (1_250, 1), (2_000, 2), (10_000, 10)]
+    ("interval_ms", "arbiter", "least_ms"), [(37, False, 1_037), (250, False, 1_250), (37, True, 1_500)]
 )
-def test_the_timeout_is_never_beyond_grant_and_margin(dead_after_ms: int, timeout_s: int | None) -> None:
-    assert timeout_for(heartbeat(dead_after_ms), MARGIN_MS) == timeout_s
+def test_a_device_is_used_where_a_second_fits_after_each_renewal(
+    interval_ms: int, arbiter: bool, least_ms: int
+) -> None:
+    assert least_dead_after_ms(cluster(750, interval_ms, arbiter=arbiter)) == least_ms
+    assert timeouts_for(cluster(least_ms, interval_ms, arbiter=arbiter)) == (1, 1)
+    assert timeouts_for(cluster(least_ms - 2, interval_ms, arbiter=arbiter)) is None
 
 
 def test_what_no_watchdog_can_cover_is_found_in_advance(tmp_path: Path) -> None:
     there = WatchdogSetup(device=Path("/dev/null"))
-    assert findings(there, heartbeat(DEAD_AFTER_MS), MARGIN_MS) == []
-    (too_fast,) = findings(there, heartbeat(300, 37), MARGIN_MS)
+    assert findings(there, cluster(DEAD_AFTER_MS)) == []
+    (too_fast,) = findings(there, cluster(300, 37))
     assert "dead_after of 300 ms" in too_fast.problem
     assert "dead_after 1037ms" in too_fast.remedy
-    (missing,) = findings(WatchdogSetup(device=tmp_path / "none"), heartbeat(DEAD_AFTER_MS), MARGIN_MS)
+    (missing,) = findings(WatchdogSetup(device=tmp_path / "none"), cluster(DEAD_AFTER_MS))
     assert missing.remedy == "modprobe softdog"

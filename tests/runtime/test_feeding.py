@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.watchdogs import WatchdogSetup, least_dead_after_ms
+from agent.config.watchdogs import WatchdogSetup
 from agent.core.ids import FOREVER, NEVER, Instant
 from agent.core.model import Heartbeat
 from agent.fencing import watchdog
@@ -93,7 +93,6 @@ def test_whenever_its_peer_answers(run: Run, interval_ms: int, dead_after_ms: in
 
 
 def test_times_by_which_it_might_never_be_fed_open_no_device(run: Run) -> None:
-    assert least_dead_after_ms(250, MARGIN_MS) > 1_000
     assert not run(250, 1_000, answered_late).opened
 
 
