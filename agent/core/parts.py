@@ -244,7 +244,10 @@ class Parts:
         An instant in the past: not renewed in this life of the agent, or over. What an earlier life told
         the watchdogs then stays as it is, and runs out. It is never later than by a grant that answers what
         is sent now: an agent that hangs is noticed as soon as ever (`agent.core.authority.alone`).
+        After its goodbye nobody grants it, and nobody takes over what it leaves running.
         """
+        if self.state.said_goodbye:
+            return FOREVER
         names = [name for name in self.machines if self.runs_on_authority(name)]
         by = min((self.authority.safe_until(name) for name in names), default=FOREVER)
         return by if by >= FOREVER else min(by, later(self.state.stepped_at, self.state.cluster.runs_ms))

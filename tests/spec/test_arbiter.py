@@ -119,6 +119,15 @@ def test_an_agent_that_hangs_while_it_is_alone_is_noticed_as_soon_as_ever(world:
     assert world.counts["resets by the guardian"] == 1
 
 
+def test_nothing_guards_an_agent_that_has_said_goodbye_and_waits_for_its_actions(world: World) -> None:
+    """Peers grant it no more, so a guardian would end what it was agreed to leave running."""
+    owner = world.node(A)
+    assert owner.parts.harmless_by() < FOREVER
+    world.stop(A)
+    assert world.run_until(lambda: owner.state.said_goodbye, world.grant_ms)
+    assert owner.parts.harmless_by() == FOREVER
+
+
 def test_a_cluster_of_one_node_needs_no_renewal() -> None:
     made = running(nodes=(A,), quorum=Quorum.MAJORITY)
     assert made.node(A).parts.harmless_by() >= FOREVER
