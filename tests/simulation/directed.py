@@ -124,7 +124,8 @@ class Scene(World):
     def _granted_until(self) -> int:
         """Until when the owner counts the voter's grant, in the world's time; 0: it counts none."""
         machine = self.machines[OWNER]
-        claim = machine.agent.node.state.quorum.seats[SERVICE].claim if machine.agent is not None else None
+        seat = machine.agent.node.state.quorum.seats.get(SERVICE) if machine.agent is not None else None
+        claim = seat.claim if seat is not None else None
         if claim is None or VOTER not in claim.lease.until:
             return 0
         return machine.when(claim.lease.until[VOTER])

@@ -119,13 +119,17 @@ def _becomes_well(world: World, name: HierarchyId) -> None:
 
 
 def _withheld(world: World, name: HierarchyId) -> dict[NodeId, VoteRecord]:
-    """Votes that aren't the owner's. It runs without them, until it loses one more voter."""
+    """Votes that aren't the owner's, or aren't free where there is none. It may run without them, as yet."""
     nodes = [world.node(node) for node, machine in world.machines.items() if not machine.scrapped]
-    owner = nodes[0].parts.authority.register(name).owner
-    if owner is None or world.cluster.quorum is not Quorum.MAJORITY:
+    if world.cluster.quorum is not Quorum.MAJORITY:
         return {}
-    votes = {node.state.me: node.state.quorum.seats[name].voter.vote for node in nodes}
-    return {node: vote for node, vote in votes.items() if vote.candidate != owner}
+    owner = nodes[0].parts.authority.register(name).owner
+    voters = [(node.state, node.state.quorum.seats[name].voter) for node in nodes]
+    return {
+        state.me: voter.vote
+        for state, voter in voters
+        if (voter.vote.candidate != owner if owner is not None else voter.bound_until > state.stepped_at)
+    }
 
 
 def _bears_a_loss(world: World) -> None:
@@ -141,14 +145,16 @@ def _bears_a_loss(world: World) -> None:
     dead = world.random.choice(cluster.nodes)
     lasting = [spec.name for spec in cluster.hierarchies if _outlasts(world, spec, dead)]
     boots = {node: world.machines[node].boots for node in cluster.nodes if node != dead}
+    told = len(world.notices)
     world.power_off(dead)
     world.machines[dead].scrapped = True
     world.run(AFTERMATH * world.grant_ms)
     if not world.run_until(lambda: all(map(world.in_service, lasting)), HEALED_WITHIN * world.grant_ms):
         raise Violation(f"(5) something runs nowhere after {dead} alone has died: {seen(world)}")
+    deposed = {node for _, node, each in world.notices[told:] if each.kind is Kind.OWNERSHIP_LOST}
     for node, count in boots.items():
-        if not world.machines[node].powered or world.machines[node].boots != count:
-            raise Violation(f"(5) {node} was reset after {dead} alone had died")
+        if node in deposed or not world.machines[node].powered or world.machines[node].boots != count:
+            raise Violation(f"(5) {node} lost a term or was reset after {dead} alone had died")
 
 
 def _outlasts(world: World, spec: Hierarchy, dead: NodeId) -> bool:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from agent.core.ids import NodeId
+from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import BringInService, TakeOutOfService
-from tests.simulation.directed import CANDIDATE, GRANT_MS, OWNER, SERVICE, VOTER, Scene
+from agent.core.model import Hierarchy, Resource
+from tests.simulation.directed import CANDIDATE, CLUSTER, GRANT_MS, OWNER, SERVICE, VOTER, Scene
 
 
 def restart(scene: Scene, node: NodeId, how: str) -> None:
@@ -43,3 +46,21 @@ def test_though_the_former_owners_agent_has_restarted_since(how: str) -> None:
     scene.boot(VOTER)
     scene.run(8 * GRANT_MS)
     assert survives_its_former_owner(scene)
+
+
+def test_though_the_former_owner_has_lost_its_disk_while_the_hierarchy_wasnt_configured() -> None:
+    resources = (Resource(tag=Tag("h1-low"), kit="generic"),)
+    other = Hierarchy(name=HierarchyId("h1"), resources=resources, nodes=(CANDIDATE, OWNER))
+    both = replace(CLUSTER, hierarchies=(*CLUSTER.hierarchies, other))
+    scene = Scene(cluster=both)
+    scene.command(OWNER, TakeOutOfService(hierarchy=SERVICE))
+    scene.run(2 * GRANT_MS)
+    scene.reload(replace(both, hierarchies=(other,)))
+    scene.run(2 * GRANT_MS)
+    scene.machines[OWNER].id = "new"
+    restart(scene, OWNER, "lose_disk")
+    scene.reload(both)
+    scene.run(8 * GRANT_MS)
+    scene.command(CANDIDATE, BringInService(hierarchy=SERVICE, node=CANDIDATE))
+    scene.run(8 * GRANT_MS)
+    assert scene.in_service(SERVICE) == [CANDIDATE]

@@ -49,7 +49,8 @@ it is enough that no voter ever has live grants to two nodes, as each node count
 4. *Giving up is for good.* An owner that gives a term up says so (`gave_up`), and that life of it
    never again counts a grant up to that term, so its voters are free at once. It says so when nothing
    runs by that term any more, no sooner. Losing a campaign is giving its term up. Another life of the
-   owner binds its voters anew by its own heartbeats, and only those are counted.
+   owner binds its voters anew by its own heartbeats, and only those are counted; so it gives up again
+   each term that it doesn't claim and in which a peer still votes for it.
 5. *Restarts.* A restarted voter knows its vote but not until when it is bound: it is bound for one
    full time. It may go on granting the candidate of its durable vote, since a promise is always to
    that one. A restarted owner counts nothing of its former life; it asks to be granted anew.

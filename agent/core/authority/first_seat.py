@@ -23,8 +23,7 @@ def begin_seat(
 ) -> SeatLife:
     """A voter that has just started; what it owned in this boot it asks to be granted anew.
 
-    Every other term it gives up once more. A voter that was away when an earlier life did so still votes
-    for this node, and its heartbeats would bind that one for ever.
+    Every other term up to its vote's it gives up once more: a voter may have missed that.
     """
     binds = binds_ms(max([cluster.runs_ms, *(peer.runs_ms for peer in peers)]))
     life = SeatLife(fresh(vote, at, binds), register)
@@ -35,6 +34,4 @@ def begin_seat(
         )
     elif vote.candidate is not None:  # never won, or another's for long; or it voted for another since
         life.ended = life.gave_up = vote.term
-    else:  # it had lost its memory: whether anything runs by those terms remains to be seen
-        life.ended = vote.term
     return life

@@ -343,6 +343,7 @@ class QuorumBased(AuthorityMode):
         for seat in self._seats.values():
             claim = seat.life.claim
             if claim is None:
+                seat.end_forgotten_terms()
                 effects += seat.look(at)
             elif claim.stage is Stage.OWNING:
                 effects += tenure.go_on(seat, claim, at)

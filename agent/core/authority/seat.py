@@ -175,6 +175,17 @@ class Seat:
             self.life.gave_up = self.life.ended
             self.voter.candidate_gave_up(self.table.me, self.life.gave_up, at)
 
+    def end_forgotten_terms(self) -> None:
+        """Those in which peers still vote for this node, which claims none: its heartbeats bind them.
+
+        It gives them up when it has seen that nothing runs here.
+        """
+        assert self.life.claim is None, self.life.claim
+        for peer in self.table.peers:
+            said = self.said(peer)
+            if said is not None and (vote := said[1].vote) is not None and vote.candidate == self.table.me:
+                self.life.ended = max(self.life.ended, vote.term)
+
     def withdraw(self, at: Instant, until_term: int = 0) -> None:
         """Both at once, for a claim by which nothing runs."""
         if self.life.claim is not None:
