@@ -16,10 +16,11 @@ from agent.core.ids import FOREVER, NEVER, Instant
 from agent.core.model import Heartbeat
 from agent.fencing import watchdog
 from agent.runtime import lifeline
-from tests.fencing.test_watchdog import MARGIN_MS, Machine
+from tests.fencing.watchdog_model import Machine
 from tests.runtime.inside import read_config, write_config
 from tests.virtual_time import VirtualTime
 
+MARGIN_MS = 100
 WAY_MS = 20  # of a heartbeat and its answer
 TIMES = [(250, 2_000), (1_250, 10_000), (500, 2_000), (660, 2_000), (1_000, 3_000), (250, 1_250), (37, 1_037)]
 
