@@ -146,7 +146,7 @@ class World(Machines):
             return
         self.step(machine, agent, Stopping(machine.clock(self.now)))
         if machine.is_run_by(agent):
-            self.deliver_to(machine, agent, LEAVES_WITHIN * self.grant_ms, self.crash, name)
+            self.deliver_to(machine, agent, LEAVES_WITHIN * self.grant_ms, self._end, machine, agent)
 
     def _leave(self, machine: Machine, agent: Agent) -> None:
         agent.leaving = True
@@ -158,8 +158,10 @@ class World(Machines):
     def crash(self, name: NodeId) -> None:
         """The agent is killed; what runs goes on, what it was writing may or may not be on disk."""
         machine, agent = self.machines[name], self.machines[name].agent
-        if agent is None:
-            return
+        if agent is not None:
+            self._end(machine, agent)
+
+    def _end(self, machine: Machine, agent: Agent) -> None:
         if agent.writing and agent.to_persist and not machine.disk_full and self.random.random() < 0.5:
             self.disks.write(machine, agent.to_persist)
         elif agent.writing:
