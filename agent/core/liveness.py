@@ -47,8 +47,7 @@ class Liveness:
             path.state = PathState.UP
             self._silence_at = min(self._silence_at, later(path.heard_at, self._dead_after_ms))
             effects += self._tell_path(event.at, event.peer, event.path, up=True)
-        if peer.incarnation != event.incarnation:  # another life: what the one before said is over
-            peer.incarnation, peer.report = event.incarnation, None
+        _meet(peer, event.incarnation, event.at)
         if peer.standing is not PeerStanding.ALIVE:
             before, peer.standing, peer.since = peer.standing, PeerStanding.ALIVE, event.at
             text = say("heard", before=say(f"was-{before.value}"))
@@ -63,7 +62,8 @@ class Liveness:
             return False
         if same_life and peer.report is not None and peer.report.revision >= event.report.revision:
             return False
-        peer.incarnation, peer.report = event.incarnation, event.report
+        _meet(peer, event.incarnation, event.at)
+        peer.report = event.report
         return True
 
     def left(self, event: PeerLeft) -> list[Effect]:
@@ -116,3 +116,9 @@ class Liveness:
         severity = Severity.INFO if up else Severity.WARNING
         text = say("path-up" if up else "path-down", path=path, peer=peer)
         return [notify(at, kind, severity, text, peer=peer)]
+
+
+def _meet(peer: PeerLife, incarnation: int, at: Instant) -> None:
+    """If it is another life, what the one before said is over."""
+    if peer.incarnation != incarnation:
+        peer.incarnation, peer.met_at, peer.report = incarnation, at, None

@@ -7,23 +7,32 @@ from agent.core.authority.voter_list import is_outdated
 from agent.core.fitness import failure, why_not_fit
 from agent.core.ids import HierarchyId, Instant
 from agent.core.messages import HierarchyReport, Report, brief
+from agent.core.model import VoterList
 from agent.core.parts import Parts
 from agent.core.state import NodeState
+from agent.core.vocabulary import VOTER_LISTS
 
 OUTDATED = "its record has a newer list of voters than this node's configuration"
 
 
 def report(parts: Parts, at: Instant) -> Report:
     """With the revision of the one before."""
-    published, voter_list = parts.state.published, parts.state.quorum.voter_list
+    published = parts.state.published
     hierarchies = tuple(report_of(parts, name, at) for name in parts.machines)
     return Report(
         revision=published.revision if published else 0,
         hierarchies=hierarchies,
         maintenance=tuple(parts.state.maintenance),
-        voter_list=voter_list if voter_list.number else None,
+        voter_list=_voter_list(parts),
         lacks_arbiter=bool(arbiter_troubles(parts.state)),
     )
+
+
+def _voter_list(parts: Parts) -> VoterList | None:
+    """The cluster's first isn't told. A node without memory doesn't know which its own is."""
+    quorum = parts.state.quorum
+    is_unsure = quorum.learning is not None and parts.vocabulary >= VOTER_LISTS
+    return quorum.voter_list if quorum.voter_list.number or is_unsure else None
 
 
 def arbiter_troubles(state: NodeState) -> dict[HierarchyId, str]:

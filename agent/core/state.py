@@ -43,6 +43,7 @@ class PeerLife:
     standing: PeerStanding = PeerStanding.NEVER_HEARD
     since: Instant = NEVER  # of this standing
     incarnation: int = 0
+    met_at: Instant = NEVER  # when that life of its agent was first heard
     report: Report | None = None
     has_alone: tuple[HierarchyReport, ...] = ()  # hierarchies that this node's configuration hasn't got
     lacks: tuple[HierarchyId, ...] = ()  # the other way round

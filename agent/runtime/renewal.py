@@ -19,7 +19,7 @@ from agent.config.model import Config
 from agent.config.voters import why_not_one_by_one
 from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding
-from agent.core.ids import NodeId, later
+from agent.core.ids import FOREVER, Instant, NodeId, later
 from agent.core.node import Node
 from agent.core.phrases import Words, say
 from agent.runtime.agent import Agent
@@ -57,7 +57,7 @@ class Renewal:
                 f"{', '.join(needs.touched)} would change, too, and only a running agent can do that: apply "
                 "that change first, and then what needs a restart"
             )
-        return self._why_not(needs.config)
+        return self._why_not(needs.config, FOREVER)  # what only takes time is waited for
 
     async def foresee(self, needs: NeedsRestart) -> Reloaded:
         """What comes of applying it to all nodes."""
@@ -76,10 +76,11 @@ class Renewal:
             by_hand = f"take every hierarchy out of service, {write} on each node, then restart all agents"
         return Reloaded(accepted=False, text=f"{why}\nor by hand: {by_hand}")
 
-    def _why_not(self, config: Config) -> str:
+    def _why_not(self, config: Config, at: Instant) -> str:
         if (node := self._agent.node) is None:
             return "this agent has just started: try again in a moment"
-        reasons = [*why_not_one_by_one(self._agent.config, config), _why_not_voters(node, config)]
+        voters = node.parts.authority.why_no_change(config.cluster, at)
+        reasons = [*why_not_one_by_one(self._agent.config, config), voters]
         return "\n".join(filter(None, reasons))
 
     def begin(self, config: Config) -> None:
@@ -127,9 +128,9 @@ class Renewal:
 
     def finish(self) -> None:
         """Once the agent has ended: have its next life begin with it, if the disk takes it."""
-        if (config := self.next) is None or self._agent.node is None:
+        if (config := self.next) is None or (node := self._agent.node) is None:
             return
-        if why := _why_not_voters(self._agent.node, config):
+        if why := node.parts.authority.why_no_change(config.cluster, node.state.stepped_at):
             _log.warning("the previous configuration stays in force: %s", why)
             return
         now = time.time()
@@ -162,13 +163,9 @@ class Renewal:
                 and known[name].config_digest != config.digest
             ):
                 return say("restarts-first", node=name)
-        return self._why_not(config)
+        return self._why_not(config, node.state.stepped_at)
 
     @staticmethod
     def _rank(node: Node, name: NodeId) -> tuple[bool, int]:
         owners = {each.owner for each in node.state.ownership.registers.values()}
         return name in owners, node.state.cluster.nodes.index(name)
-
-
-def _why_not_voters(node: Node, config: Config) -> str:
-    return node.parts.authority.why_no_change(config.cluster)

@@ -86,6 +86,7 @@ class World(Machines):
         self.mirrors = dict[HierarchyId, Mirror]()
         self.counts = Counter[str]()  # what happened, to see what a run was worth
         self.notices: list[tuple[int, NodeId, Notice]] = []
+        self.listeners: list[Callable[[Machine, Notice], None]] = []  # who acts at the moment of a notice
         self.actions: list[tuple[int, NodeId, StartAction]] = []
         self.asked: dict[RequestId, tuple[int, Agent]] = {}  # operators' commands, and whom
         self.answers: dict[RequestId, Answer] = {}
@@ -339,6 +340,8 @@ class World(Machines):
                 self.counts["takeovers"] += notice.kind is Kind.OWNERSHIP_TAKEN
                 text = texts().event(notice.phrase, notice.text)
                 self.notices.append((self.now, machine.name, replace(notice, text=text)))
+                for listener in self.listeners:
+                    listener(machine, notice)
 
     def _probed(self, machine: Machine, agent: Agent, reached: int) -> None:
         self.step(machine, agent, OutsideProbed(machine.clock(self.now), reached, OUTSIDE))

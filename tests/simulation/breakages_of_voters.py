@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from agent.core import first_state
-from agent.core.authority import arbiters, arbitration, quorum, voter_change
+from agent.core.authority import arbiters, arbitration, learning, quorum, voter_change
 from agent.core.authority.seat import Seat
+from agent.core.ids import Instant
 from agent.core.model import Cluster
 from tests.simulation.breakages import Patch, mutant
 
@@ -46,6 +47,24 @@ def a_change_doesnt_wait_for_the_one_before() -> list[Patch]:
 
 
 @mutant
+def a_change_follows_the_one_before_at_once() -> list[Patch]:
+    """While something may still run by a majority of the list before both."""
+    return [(voter_change, "_why_too_soon", lambda table, peer, at: "")]
+
+
+@mutant
+def a_promise_passes_to_the_next_machine() -> list[Patch]:
+    """A node takes up a list while it is bound to a machine that goes."""
+    return [(voter_change, "_why_bound", lambda seats, peer, at: "")]
+
+
+@mutant
+def a_new_machine_inherits_no_promise() -> list[Patch]:
+    """It votes as soon as it has heard all others."""
+    return [(learning, "_inherit_promises", lambda table, life, at: None)]
+
+
+@mutant
 def an_arbiter_is_replaced_at_once() -> list[Patch]:
     """Some nodes have the vote of the one, and some of the other."""
     return [(voter_change, "_shares_arbiter", lambda before, after: True)]
@@ -62,8 +81,8 @@ def an_owner_may_go() -> list[Patch]:
     """While others take it for the owner still, and leave it to that to tell the arbiter who votes."""
     why_not = quorum.QuorumBased.why_no_change
 
-    def regardless(self: quorum.QuorumBased, after: Cluster) -> str:
-        why = why_not(self, after)
+    def regardless(self: quorum.QuorumBased, after: Cluster, at: Instant) -> str:
+        why = why_not(self, after, at)
         return "" if "belongs to" in why else why
 
     return [

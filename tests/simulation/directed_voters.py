@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from agent.core.enums import PeerStanding
-from agent.core.ids import NodeId
+from agent.core.enums import Action, OnAuthorityLost, PeerStanding
+from agent.core.ids import NodeId, Tag
+from agent.core.messages import BringInService
 from agent.core.model import Cluster
 from tests.simulated.arbiter import FIRST
 from tests.simulated.machine import Machine
+from tests.simulated.script import Turn
 from tests.simulated.violation import Violation
 from tests.simulation.directed import (
     ARBITRATED,
@@ -29,6 +31,8 @@ from tests.simulation.directed import (
 SECOND = "second"  # another arbiter
 MORE = (NodeId("n4"), NodeId("n5"))
 FIVE = replace(CLUSTER, nodes=(*CLUSTER.nodes, *MORE), witnesses=(VOTER, *MORE))
+STOPPING = replace(CLUSTER, on_authority_lost=OnAuthorityLost.STOP, stop_within_ms=8 * GRANT_MS)
+OLD = NodeId("old")  # the key of a machine whose name another one has
 
 
 class Staffed(Scene):
@@ -65,7 +69,7 @@ class Staffed(Scene):
         """That one, in which a new machine has the name; the one that had it is `old` from then on."""
         self.cluster, mark = after, after.voters_mark
         new = Machine(node, self.cluster, id="new", persist_ms=1)
-        self.machines[NodeId("old")], self.machines[node] = self.machines[node], new
+        self.machines[OLD], self.machines[node] = self.machines[node], new
         known = {name: machine for name, machine in self.machines.items() if name in self.cluster.nodes}
         new.knows = self.lists[mark] = known
         self.start(node)
@@ -79,16 +83,24 @@ class Staffed(Scene):
         )
         return self.cluster
 
+    def why_not(self, node: NodeId, after: Cluster) -> str:
+        """What its core has against it now."""
+        core = self.node(node)
+        return core.parts.authority.why_no_change(after, core.state.stepped_at)
+
+    def takes_up_soon(self, node: NodeId, after: Cluster) -> None:
+        """As soon as it may."""
+        assert self.run_until(lambda: not self.why_not(node, after), 40 * GRANT_MS), self.why_not(node, after)
+        self.takes_up(node, after)
+
     def takes_up(self, node: NodeId, after: Cluster, *, without_arbiter: bool = False) -> bool:
         """Its agent's next life goes by it, if the core has nothing against that."""
         machine = self.machines[node]
-        agent = machine.agent
-        assert agent is not None, node
-        if agent.node.parts.authority.why_no_change(after):
+        if self.why_not(node, after):
             return False
         self.crash(node) if without_arbiter else self.stop(node)
         self.run(SOON_MS)
-        assert machine.agent is None, node
+        self.crash(node)  # if it hasn't ended by itself
         machine.cluster, machine.knows = after, self.lists[after.voters_mark]
         if without_arbiter:
             self.arbiter.unreachable.add(node)
@@ -104,7 +116,7 @@ def the_replaced_machine_returns() -> Staffed:
     assert scene.takes_up(OWNER, scene.replaced(CANDIDATE, "1"))
     scene.run(10 * GRANT_MS)
     assert scene.in_service(SERVICE) == [OWNER]
-    scene.boot(NodeId("old"))
+    scene.boot(OLD)
     scene.run(10 * GRANT_MS)
     return scene
 
@@ -122,7 +134,7 @@ def a_removed_machine_returns() -> Staffed:
     assert scene.takes_up(OWNER, scene.with_new(CANDIDATE, first))
     scene.run(10 * GRANT_MS)
     assert scene.in_service(SERVICE) == [OWNER]
-    scene.boot(NodeId("old"))
+    scene.boot(OLD)
     scene.run(10 * GRANT_MS)
     return scene
 
@@ -134,7 +146,7 @@ def a_new_machine_is_heard_by_the_owner_alone() -> Staffed:
     scene.run(4 * GRANT_MS)
     after = scene.replaced(CANDIDATE, "1")
     scene.network.part(OWNER, CANDIDATE)
-    scene.boot(NodeId("old"))
+    scene.boot(OLD)
     scene.run(8 * GRANT_MS)
     assert scene.takes_up(OWNER, after, without_arbiter=True)
     scene.network.heal()
@@ -151,7 +163,7 @@ def a_new_machine_isnt_heard_by_the_owner() -> Staffed:
     scene.run(4 * GRANT_MS)
     assert scene.takes_up(CANDIDATE, scene.replaced(VOTER, "1"))
     scene.run(4 * GRANT_MS)
-    scene.boot(NodeId("old"))
+    scene.boot(OLD)
     scene.run(GRANT_MS)
     scene.network.part(OWNER, CANDIDATE)
     scene.run(10 * GRANT_MS)
@@ -221,6 +233,71 @@ def a_second_arbiter_votes_too() -> Staffed:
     return scene
 
 
+def the_machine_that_goes_wins_unheard() -> Staffed:
+    """Its voter is cut off before it hears of that. The new machine gives up that term, in the same name."""
+    scene, after = _given_to_the_machine_that_goes()
+    old = scene.node(OLD).parts.authority
+    while old.register(SERVICE).owner != OWNER:
+        scene.run(1)
+    scene.network.part(OWNER, CANDIDATE)
+    scene.takes_up_soon(CANDIDATE, after)
+    scene.network.heal()
+    scene.run(20 * GRANT_MS)
+    return scene
+
+
+def its_voter_returns_without_a_disk() -> Staffed:
+    """And with the new file: that is the last one that the new machine has waited for."""
+    scene, after = _given_to_the_machine_that_goes()
+    scene.run(4 * GRANT_MS)
+    scene.lose_disk(CANDIDATE)
+    machine = scene.machines[CANDIDATE]
+    machine.id, machine.cluster, machine.knows = "another", after, scene.lists["1"]
+    scene.boot(CANDIDATE)
+    scene.run(20 * GRANT_MS)
+    return scene
+
+
+def two_changes_while_an_owner_stops() -> Staffed:
+    """Its voter goes and an arbiter comes: neither voter of the next majority has promised it anything."""
+    scene = Staffed(STOPPING)
+    _stops_slowly(scene)
+    scene.network.part(OWNER, CANDIDATE)
+    assert scene.run_until(lambda: scene.node(CANDIDATE).state.quorum.seats[SERVICE].claim, 20 * GRANT_MS)
+    scene.run(GRANT_MS)
+    scene.power_off(VOTER)
+    scene.run(GRANT_MS * 3 // 2)
+    scene.network.heal()
+    without = scene.without(VOTER, mark="1")
+    for node in (CANDIDATE, OWNER):
+        scene.takes_up_soon(node, without)
+    scene.cluster, scene.lists["2"] = replace(without, arbiter=True, voters_mark="2"), scene.lists["1"]
+    scene.takes_up_soon(CANDIDATE, scene.cluster)
+    scene.run(GRANT_MS // 2)
+    scene.network.part(OWNER, CANDIDATE)
+    scene.run(20 * GRANT_MS)
+    return scene
+
+
+def _given_to_the_machine_that_goes() -> tuple[Staffed, Cluster]:
+    """The witness has the new list; the other node hasn't, and hands over to the old machine."""
+    scene = Staffed(STOPPING)
+    scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
+    scene.run(4 * GRANT_MS)
+    _switch_off(scene, (OWNER,))
+    after = scene.replaced(OWNER, "1")
+    scene.takes_up_soon(VOTER, after)
+    scene.boot(OLD)
+    scene.run(12 * GRANT_MS)
+    _stops_slowly(scene)
+    scene.command(CANDIDATE, BringInService(hierarchy=SERVICE, node=OWNER))
+    return scene, after
+
+
+def _stops_slowly(scene: Staffed) -> None:
+    scene.script.always(OWNER, Tag("h0-low"), Action.REMOVE, Turn(takes_ms=5 * GRANT_MS))
+
+
 def _switch_off(scene: Staffed, nodes: tuple[NodeId, ...]) -> None:
     for node in nodes:
         scene.power_off(node)
@@ -244,6 +321,9 @@ SCHEDULES: dict[str, Schedule] = {
     "a_new_voter_votes_at_once": a_new_machine_isnt_heard_by_the_owner,
     "voters_change_by_leaps": two_go_at_once,
     "a_change_doesnt_wait_for_the_one_before": two_go_before_the_owner_knows_of_one,
+    "a_promise_passes_to_the_next_machine": the_machine_that_goes_wins_unheard,
+    "a_new_machine_inherits_no_promise": its_voter_returns_without_a_disk,
+    "a_change_follows_the_one_before_at_once": two_changes_while_an_owner_stops,
     "an_owner_may_go": an_owner_goes,
     "an_arbiter_is_replaced_at_once": another_arbiter_votes,
     "one_of_two_arbiters_suffices": a_second_arbiter_votes_too,

@@ -207,7 +207,7 @@ class Small:
         """Its agent's next life begins if it may go by the newest one."""
         if self.files[me] < self.newest and me in PEERS[self.newest]:
             authority = Node(self.states[me]).parts.authority
-            if not authority.why_no_change(FILES[self.newest]):
+            if not authority.why_no_change(FILES[self.newest], self.clock(me)):
                 self.files[me] = self.newest
                 self.start(me, same_boot=True)
 

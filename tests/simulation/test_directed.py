@@ -51,6 +51,10 @@ TWO_OWN_IT = rf"\(1\) {SERVICE} is owned by \['{OWNER}', '{CANDIDATE}'\]"
 OTHERWISE = {
     "a_voter_votes_twice_in_a_term": rf"\(2b\) .* while it may run on .*{OWNER}",
     "maintenance_outranks_authority": rf"\(2b\) .* while it may run on .*{OWNER}",
+    "a_promise_passes_to_the_next_machine": rf"\(2b\) .* while it may run on .*{OWNER}",
+    "a_change_follows_the_one_before_at_once": rf"\(2b\) .* while it may run on .*{OWNER}",
+    "a_new_machine_inherits_no_promise": rf"\(1\) {SERVICE} is owned by \['{OWNER}', '{OWNER}'\]",
+    "a_new_voter_doesnt_wait_for_the_arbiter": rf"\(1\) {SERVICE} is owned by .*'{CANDIDATE}'",
     "a_guardian_waits_as_long_as_the_vote": rf"\(2b\) .* while it may run on .*{OWNER}",
     "what_ran_before_came_up_with_the_machine": rf"\(2b\) .* while it may run on .*{OWNER}",
     "a_long_vote_is_asked_for_whoever_can_read_it": f"{CANDIDATE} doesn't own it",

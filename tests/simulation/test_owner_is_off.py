@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.core.ids import NodeId
+from agent.core.ids import FOREVER, NodeId
 from agent.core.messages import BringInService
 from tests.simulation.directed import CANDIDATE, GRANT_MS, OWNER, SERVICE, Scene
 from tests.simulation.directed_voters import FIVE, MORE, Staffed
@@ -61,4 +61,4 @@ def test_its_name_is_not_given_to_another_machine() -> None:
     scene.run(2 * GRANT_MS)
     scene.network.heal()
     scene.run(4 * GRANT_MS)
-    assert f"{SERVICE} belongs to {OWNER}" in authority.why_no_change(after)
+    assert f"{SERVICE} belongs to {OWNER}" in authority.why_no_change(after, FOREVER)

@@ -6,9 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from agent.core.enums import Action
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.core.model import Hierarchy, Resource
+from tests.simulated.script import Turn
 from tests.simulation.directed import CANDIDATE, CLUSTER, GRANT_MS, OWNER, SERVICE, VOTER, Scene
 
 
@@ -45,6 +47,20 @@ def test_though_the_former_owners_agent_has_restarted_since(how: str) -> None:
     scene.run(8 * GRANT_MS)
     scene.boot(VOTER)
     scene.run(8 * GRANT_MS)
+    assert survives_its_former_owner(scene)
+
+
+def test_though_the_former_owners_first_checks_take_long() -> None:
+    scene = Scene()
+    scene.power_off(VOTER)
+    scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
+    scene.run(4 * GRANT_MS)
+    for action in (Action.CHECK, Action.REMOVE):
+        scene.script.always(OWNER, Tag("h0-low"), action, Turn(takes_ms=20 * GRANT_MS))
+    scene.crash(OWNER)
+    scene.start(OWNER)
+    scene.boot(VOTER)
+    scene.run(4 * GRANT_MS)
     assert survives_its_former_owner(scene)
 
 

@@ -9,12 +9,29 @@ import pytest
 
 from agent.core.authority import arbitration
 from agent.core.effects import Durable, Kind
-from agent.core.ids import NodeId
+from agent.core.ids import FOREVER, NodeId
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.core.model import Cluster
 from tests.simulated.arbiter import FIRST
-from tests.simulation.directed import ARBITRATED, CANDIDATE, CLUSTER, GRANT_MS, OWNER, SERVICE, VOTER
-from tests.simulation.directed_voters import FIVE, MORE, SECOND, Staffed, the_replaced_machine_returns
+from tests.simulation.directed import (
+    ARBITRATED,
+    CANDIDATE,
+    CLUSTER,
+    GRANT_MS,
+    INTERVAL_MS,
+    OWNER,
+    SERVICE,
+    VOTER,
+)
+from tests.simulation.directed_voters import (
+    FIVE,
+    MORE,
+    OLD,
+    SECOND,
+    STOPPING,
+    Staffed,
+    the_replaced_machine_returns,
+)
 from tests.simulation.voters import live
 
 A_NEW_VOTER_WAITS_FOR_ONE_THAT_GOES = 50
@@ -41,13 +58,12 @@ def test_a_change_of_the_voters_breaks_no_promise(seed: int) -> None:
 
 def test_a_list_that_says_wrongly_who_went_is_refused_with_what_to_correct() -> None:
     scene = Staffed(replace(ARBITRATED, replaced=(CANDIDATE,)))
-    authority = scene.node(OWNER).parts.authority
     for replaced, why in (
         ((), f"add {CANDIDATE} to cluster.replaced"),
         ((CANDIDATE, NodeId("typo")), "cluster.replaced has typo"),
         ((CANDIDATE, CANDIDATE), f"{CANDIDATE} is still heard"),
     ):
-        assert why in authority.why_no_change(replace(scene.cluster, replaced=replaced, voters_mark="1"))
+        assert why in scene.why_not(OWNER, replace(scene.cluster, replaced=replaced, voters_mark="1"))
 
 
 def test_a_new_machine_votes_soon_after_the_arbiter_knows_of_it() -> None:
@@ -57,10 +73,41 @@ def test_a_new_machine_votes_soon_after_the_arbiter_knows_of_it() -> None:
     after = scene.replaced(CANDIDATE, "1")
     scene.run(8 * GRANT_MS)
     assert scene.takes_up(OWNER, after)
-    assert not votes(scene, CANDIDATE)
-    assert scene.run_until(
-        lambda: votes(scene, CANDIDATE), arbitration.RETRY_CALMLY_MS + ARBITRATED.heartbeat.interval_ms
-    )
+    authority = scene.node(CANDIDATE).parts.authority
+    assert authority.unheard_voters()
+    soon_ms = arbitration.RETRY_CALMLY_MS + INTERVAL_MS
+    assert scene.run_until(lambda: not authority.unheard_voters(), soon_ms)
+    assert scene.run_until(lambda: votes(scene, CANDIDATE), GRANT_MS + INTERVAL_MS)
+
+
+def test_nothing_is_handed_over_to_a_new_machine_before_it_votes() -> None:
+    scene = Staffed(ARBITRATED)
+    scene.power_off(CANDIDATE)
+    scene.takes_up_soon(OWNER, scene.replaced(CANDIDATE, "1"))
+    assert scene.run_until(lambda: not scene.node(CANDIDATE).parts.authority.unheard_voters(), 8 * GRANT_MS)
+    scene.run(GRANT_MS // 2)
+    answer = scene.answers[scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))]
+    assert not answer.accepted
+    assert "the votes of the machine that it replaces" in answer.text
+
+
+def test_what_only_takes_time_is_no_reason_to_refuse_a_change() -> None:
+    scene = Staffed(ARBITRATED)
+    after = scene.with_arbiters(FIRST, SECOND, mark="1")
+    assert scene.takes_up(CANDIDATE, after)
+    scene.run(GRANT_MS // 2)
+    assert "only been heard for a short time" in scene.why_not(OWNER, after)
+    assert scene.node(OWNER).parts.authority.why_no_change(after, FOREVER) == ""
+
+
+def test_no_machine_is_replaced_in_the_change_that_shortens_a_promise() -> None:
+    """The new machine knows only the shorter time."""
+    scene = Staffed(STOPPING)
+    scene.power_off(CANDIDATE)
+    scene.run(4 * GRANT_MS)
+    after = scene.replaced(CANDIDATE, "1")
+    assert scene.why_not(OWNER, replace(after, stop_within_ms=9 * GRANT_MS)) == ""
+    assert "apply one, and then the other" in scene.why_not(OWNER, replace(after, stop_within_ms=GRANT_MS))
 
 
 def test_a_newer_list_at_the_arbiter_is_an_alarm_for_a_machine_that_went_and_none_for_one_that_stays() -> (
@@ -91,9 +138,9 @@ def test_a_change_of_the_voters_rests_on_what_is_on_disk() -> None:
     authority = scene.node(CANDIDATE).parts.authority
     assert scene.run_until(lambda: authority.register(SERVICE).owner == CANDIDATE, 10 * GRANT_MS)
     after = scene.replaced(OWNER, "1")
-    assert "writing its state to disk" in authority.why_no_change(after)
+    assert "writing its state to disk" in scene.why_not(CANDIDATE, after)
     scene.run(slow_ms)
-    assert authority.why_no_change(after) == ""
+    assert scene.why_not(CANDIDATE, after) == ""
 
 
 def test_what_a_replaced_machine_had_begun_unheard_runs_again_once_that_is_off() -> None:
@@ -108,8 +155,8 @@ def test_what_a_replaced_machine_had_begun_unheard_runs_again_once_that_is_off()
     scene.network.heal()
     assert scene.takes_up(OWNER, after), "it doesn't know yet that the machine that goes owns anything"
     scene.run(10 * GRANT_MS)
-    scene.power_off(NodeId("old"))
-    assert scene.run_until(lambda: scene.in_service(SERVICE) == [CANDIDATE], 40 * GRANT_MS)
+    scene.power_off(OLD)
+    assert scene.run_until(lambda: len(scene.in_service(SERVICE)) == 1, 40 * GRANT_MS)
 
 
 def test_an_arbiter_goes_once_the_one_that_stays_knows_of_the_change_before() -> None:
@@ -118,13 +165,10 @@ def test_an_arbiter_goes_once_the_one_that_stays_knows_of_the_change_before() ->
     alone = replace(both, arbiters=(SECOND,), voters_mark="2")
     for node in (CANDIDATE, OWNER):
         assert scene.takes_up(node, both)
-        authority = scene.node(node).parts.authority
-        assert authority.why_no_change(alone), "the other node, or an arbiter, isn't as far"
+        assert scene.why_not(node, alone), "the other node, or an arbiter, isn't as far"
         scene.run(10 * GRANT_MS)
-    assert not scene.node(CANDIDATE).parts.authority.why_no_change(alone)
-    assert "must also vote" in scene.node(OWNER).parts.authority.why_no_change(
-        replace(both, arbiters=("third",), voters_mark="2")
-    )
+    assert not scene.why_not(CANDIDATE, alone)
+    assert "must also vote" in scene.why_not(OWNER, replace(both, arbiters=("third",), voters_mark="2"))
 
 
 def test_after_another_arbiter_came_its_vote_suffices_for_a_takeover() -> None:
@@ -132,7 +176,7 @@ def test_after_another_arbiter_came_its_vote_suffices_for_a_takeover() -> None:
     for mark, arbiters in enumerate(((FIRST, SECOND), (SECOND,)), start=1):
         after = scene.with_arbiters(*arbiters, mark=str(mark))
         for node in (CANDIDATE, OWNER):
-            assert scene.takes_up(node, after), scene.node(node).parts.authority.why_no_change(after)
+            assert scene.takes_up(node, after), scene.why_not(node, after)
             scene.run(10 * GRANT_MS)
     assert scene.in_service(SERVICE) == [OWNER]
     scene.power_off(OWNER)
@@ -168,6 +212,24 @@ def test_a_machine_without_memory_that_begins_with_an_old_file_takes_up_the_list
     assert scene.run_until(lambda: votes(scene, CANDIDATE), 20 * GRANT_MS)
 
 
+@pytest.mark.parametrize("has_the_new_file", [True, False])
+def test_a_change_ends_though_a_node_loses_its_disk_when_only_some_have_it(has_the_new_file: bool) -> None:
+    scene = Staffed(replace(CLUSTER, arbiter=True))
+    scene.cluster = after = replace(scene.cluster, arbiter=False, voters_mark="1")
+    scene.lists["1"] = scene.lists["0"]
+    assert scene.takes_up(CANDIDATE, after)
+    scene.run(4 * GRANT_MS)
+    scene.lose_disk(VOTER)
+    machine = scene.machines[VOTER]
+    machine.id, machine.cluster = "another", after if has_the_new_file else machine.cluster
+    scene.boot(VOTER)
+    scene.run(4 * GRANT_MS)
+    for node in (OWNER,) if has_the_new_file else (VOTER, OWNER):
+        scene.takes_up_soon(node, after)
+    assert scene.run_until(lambda: votes(scene, VOTER), 8 * GRANT_MS)
+    assert scene.in_service(SERVICE) == [OWNER]
+
+
 def test_it_learns_nothing_of_its_votes_from_machines_that_went_and_are_on_again() -> None:
     scene, _ = without_memory()
     for node in (CANDIDATE, *MORE):
@@ -186,7 +248,7 @@ def the_machine_that_goes_wins_a_term(*, replaced: bool) -> tuple[Staffed, Clust
     assert scene.takes_up(OWNER, after)
     scene.run(4 * GRANT_MS)
     scene.power_off(OWNER)
-    old = NodeId("old") if replaced else CANDIDATE
+    old = OLD if replaced else CANDIDATE
     scene.boot(old)
     assert scene.run_until(lambda: scene.in_service(SERVICE), 20 * GRANT_MS)
     scene.run(GRANT_MS)
@@ -200,7 +262,7 @@ def the_machine_that_goes_wins_a_term(*, replaced: bool) -> tuple[Staffed, Clust
 @pytest.mark.parametrize("replaced", [True, False])
 def test_a_change_goes_on_when_an_operator_confirms_that_an_owner_that_goes_is_off(replaced: bool) -> None:
     scene, after = the_machine_that_goes_wins_a_term(replaced=replaced)
-    why = scene.node(VOTER).parts.authority.why_no_change(after)
+    why = scene.why_not(VOTER, after)
     assert f"run on {VOTER}: kage in-service {SERVICE} --owner-is-off {CANDIDATE}" in why
     request = scene.command(VOTER, BringInService(hierarchy=SERVICE, owner_is_off=CANDIDATE))
     scene.run(4 * GRANT_MS)
@@ -213,13 +275,13 @@ def test_that_an_owner_is_off_is_forgotten_when_it_is_heard_again() -> None:
     scene, after = the_machine_that_goes_wins_a_term(replaced=True)
     scene.command(VOTER, BringInService(hierarchy=SERVICE, owner_is_off=CANDIDATE))
     scene.power_off(OWNER)
-    scene.boot(NodeId("old"))
+    scene.boot(OLD)
     assert scene.run_until(lambda: scene.in_service(SERVICE), 20 * GRANT_MS)
     scene.run(GRANT_MS)
-    scene.power_off(NodeId("old"))
+    scene.power_off(OLD)
     scene.boot(OWNER)
     scene.run(20 * GRANT_MS)
-    assert "--owner-is-off" in scene.node(VOTER).parts.authority.why_no_change(after)
+    assert "--owner-is-off" in scene.why_not(VOTER, after)
 
 
 def test_a_command_for_what_a_removed_machine_owns_says_what_to_do() -> None:

@@ -109,8 +109,8 @@ class AuthorityMode(ABC):
         """Why this node can take nothing over, whatever it is; empty if it can, as far as is known."""
         return f"its state can't be written to disk: {self._ledger.failed}" if self._ledger.failed else ""
 
-    def why_no_change(self, after: Cluster) -> str:  # noqa: ARG002
-        """Why this node's next life may not go by other voters; empty if it may."""
+    def why_no_change(self, after: Cluster, at: Instant) -> str:  # noqa: ARG002
+        """Why this node's next life may not go by other voters; empty if it may. `at` FOREVER: not ever."""
         return ""
 
     def unheard_voters(self) -> tuple[NodeId, ...]:

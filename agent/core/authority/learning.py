@@ -7,7 +7,8 @@ stands for a voter that is off for good.
 
 So a new voter begins as well. It hears only those whose configuration has it, and the arbiter's records must
 be by that list of voters, too (`voter_list`). Who goes by another list teaches it nothing: that may be a
-replaced machine that is on again.
+replaced machine that is on again. What that machine promised binds the one that takes its place, like a
+promise that it has forgotten; and it can promise until the last of the others has the new list.
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from agent.core.authority.seat import ARBITER, Seat, Table
+from agent.core.authority.state import Learning
 from agent.core.effects import Effect, Kind, Severity, notify
-from agent.core.ids import Instant, NodeId
+from agent.core.ids import Instant, NodeId, later
 from agent.core.messages import VoteRecord
 from agent.core.phrases import Phrase, say
 
@@ -29,6 +31,15 @@ def missing(table: Table, seats: Iterable[Seat]) -> tuple[NodeId, ...]:
     peers = tuple(peer for peer in table.peers if peer not in learning.heard)
     told = all(seat.arbiter is None or seat.arbiter.shares_voter_list for seat in seats)
     return peers if told or ARBITER in learning.heard else (*peers, ARBITER)
+
+
+def why_unable(table: Table, seats: Iterable[Seat]) -> str:
+    """Why nobody should hand anything over to this node; empty if it votes, or does right after its start."""
+    if table.life.learning is None:
+        return ""
+    if names := ", ".join("the arbiter" if each == ARBITER else each for each in missing(table, seats)):
+        return f"its stored state is new or lost, so it must first hear from {names}"
+    return "it waits until the votes of the machine that it replaces have expired" if _is_heir(table) else ""
 
 
 def go_on(table: Table, seats: Iterable[Seat], at: Instant) -> list[Effect]:
@@ -45,6 +56,9 @@ def go_on(table: Table, seats: Iterable[Seat], at: Instant) -> list[Effect]:
             return []
         learning.told = True
         return [notify(at, Kind.STORE_FAILED, Severity.ALARM, _what_to_do(table.me, waits_for))]
+    if not learning.has_heard_all:
+        learning.has_heard_all = True
+        _inherit_promises(table, learning, at)
     is_bound = not deadlines.passed(learning.bound_until, at)
     if is_bound or not table.ledger.is_idle:  # what it heard is on disk, too
         return []
@@ -54,6 +68,17 @@ def go_on(table: Table, seats: Iterable[Seat], at: Instant) -> list[Effect]:
     table.life.learning = None
     over = notify(at, Kind.STORE_MENDED, Severity.INFO, say("votes-again"))
     return [table.ledger.record(), *([over] if learning.told else [])]
+
+
+def _is_heir(table: Table) -> bool:
+    """Did another machine have this node's name?"""
+    return table.me in table.cluster.replaced
+
+
+def _inherit_promises(table: Table, learning: Learning, at: Instant) -> None:
+    """Of that machine: the last of them may have been counted just now."""
+    for peer in table.peers if _is_heir(table) else ():
+        learning.bound_until = max(learning.bound_until, later(at, table.binds_ms(peer)))
 
 
 def _highest_term(seat: Seat) -> int:

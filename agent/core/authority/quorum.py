@@ -128,10 +128,7 @@ class QuorumBased(AuthorityMode):
 
     def why_unable(self) -> str:
         """A node that can't record its vote, or doesn't know its votes, can't take anything over."""
-        if self._ledger.failed:
-            return super().why_unable()
-        names = ", ".join("the arbiter" if each == ARBITER else each for each in self.unheard_voters())
-        return f"its stored state is new or lost, so it must first hear from {names}" if names else ""
+        return super().why_unable() or learning.why_unable(self._table, self._seats.values())
 
     def unheard_voters(self) -> tuple[NodeId, ...]:
         """Voters that a node which lost its memory has to hear first."""
@@ -143,9 +140,9 @@ class QuorumBased(AuthorityMode):
         if self._life.learning is not None:
             self._life.learning.heard.append(voter)
 
-    def why_no_change(self, after: Cluster) -> str:
+    def why_no_change(self, after: Cluster, at: Instant) -> str:
         """Why this node's next life may not go by those voters; empty if it may."""
-        return voter_change.why_not(self._table, self._seats.values(), after)
+        return voter_change.why_not(self._table, self._seats.values(), after, at)
 
     def seek(self, hierarchy: HierarchyId, at: Instant, trust: Trust = Trust.IN_SYNC) -> list[Effect]:
         """Begin a campaign if no promise and no earlier defeat stands against it."""
@@ -247,7 +244,7 @@ class QuorumBased(AuthorityMode):
     def _teaches(self, report: Report | None) -> bool:
         """Does it go by this node's voters? What one tells of others may be what those have overruled."""
         known = report.voter_list if report is not None else None
-        return known is None or known.mark == self._cluster.voters_mark
+        return known is None or not known.number or known.mark == self._cluster.voters_mark
 
     def _asked(self, peer: NodeId, message: VoteRequest, at: Instant) -> list[Effect]:
         """A candidate wants this node's vote."""

@@ -113,6 +113,7 @@ class Learning:
     bound_until: Instant  # a forgotten promise may bind so long
     tell_at: Instant  # people are told when it takes longer
     heard: list[NodeId] = field(default_factory=list)  # voters, since this agent began; or an operator's word
+    has_heard_all: bool = False
     told: bool = False
 
 

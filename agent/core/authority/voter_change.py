@@ -8,40 +8,47 @@ node after the other. So for a while two lists are in force. Keeps:
   former goes when both know by which list;
 - whoever goes owns nothing: the machine that gets its name would be taken for the owner. If it came back and
   won a term in the middle of the change, perhaps nobody can take over: an operator confirms that it is off;
+- a node takes it up only when it has promised nothing to a machine that goes, and has known the agents of
+  those that stay for as long as a promise binds;
 - what that rests on is on disk: the next life knows nothing else;
 - whoever goes stays named in `replaced`: two lists of the same names, before and after, aren't the same list;
 - a new voter grants nobody before it has heard all others, and before the arbiter's records are by its list
-  (`learning`); nor does a machine that has the name of another one;
+  (`learning`); a machine that has the name of another one waits for one more promise's time after that;
 - whoever finds at the arbiter that his list is outdated writes nothing there (`voter_list`);
-- a machine that has lost its memory, and begins with an old file, takes up the list of all that it hears: it
+- a machine that has lost its memory, and begins with an old file, takes up a list that a peer goes by: it
   has granted nobody by its own.
 
 Why that is safe: of two majorities that can form while two lists are in force, one by each, both have a voter
 that stays. It votes once in a term and is bound by what it promised, whichever list it goes by. Once all that
 stay have the new list, nobody gets a majority by the old one: those that stay don't hear a voter that went,
-and it doesn't write at the arbiter. Only then may the list after that be taken up.
+and it doesn't write at the arbiter. But a majority that has formed counts for one promise's time more, and
+each majority that needn't share a voter with it waits so long: one with a machine that takes another's place,
+and one by the list after the next. A promise is to a name, so none may pass from one machine to another.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection
 
 from agent.core.authority.seat import Seat, Table
 from agent.core.effects import Effect, Kind, Severity
 from agent.core.enums import PeerStanding
-from agent.core.ids import Instant, NodeId
+from agent.core.ids import Instant, NodeId, later
 from agent.core.model import FIRST_VOTERS, Cluster, VoterList
 from agent.core.phrases import say
 from agent.core.vocabulary import VOTER_LISTS
 
 
-def why_not(table: Table, seats: Iterable[Seat], after: Cluster) -> str:
-    """Why this node's next life may not go by the voters of that configuration; empty if it may."""
+def why_not(table: Table, seats: Collection[Seat], after: Cluster, at: Instant) -> str:
+    """Why this node's next life may not go by the voters of that configuration; empty if it may.
+
+    `at` FOREVER: why not, however long it waits while nothing happens.
+    """
     before = table.cluster
     if before.voters_mark == after.voters_mark:
         return ""
-    if table.life.learning is not None and _is_everybodys(table, after):
+    if table.life.learning is not None and any(_has(table, name, after) for name in table.alive()):
         return ""
     gone = _gone(before, after)
     if why := _too_much(before, after, gone):
@@ -54,11 +61,12 @@ def why_not(table: Table, seats: Iterable[Seat], after: Cluster) -> str:
         _why_not_without(table, name) if name in gone else _why_not_with(table, name, after)
         for name in table.peers
     ]
+    lacking = [name for name in table.peers if not _has(table, name, after)]
     is_first_without_one = _parts_arbiters(before, after) and not any(
-        _list_of(table, name).mark == after.voters_mark for name in table.peers
+        _has(table, name, after) and _list_of(table, name).number for name in table.peers
     )
     for seat in seats:
-        whys += [_why_not_yet(seat, name) for name in table.peers if name not in gone]
+        whys += [_why_not_yet(seat, name) for name in lacking if name not in gone]
         if (owner := seat.register.owner) in gone and owner not in table.life.confirmed_off:
             whys.append(
                 f"{seat.name} belongs to {owner}: another node must take it over first. If none does, and "
@@ -69,6 +77,10 @@ def why_not(table: Table, seats: Iterable[Seat], after: Cluster) -> str:
             whys.append(f"the arbiter must answer: {seat.arbiter.trouble}")
         elif is_first_without_one and seat.arbiter is not None and not seat.arbiter.shares_voter_list:
             whys.append(f"the arbiters don't all know of the previous change yet ({seat.name})")
+    whys += [
+        _why_bound(seats, name, at) if name in gone else _why_too_soon(table, name, at)
+        for name in table.peers
+    ]
     return next(filter(None, whys), "")
 
 
@@ -82,9 +94,9 @@ def tell_outdated(seat: Seat, at: Instant) -> list[Effect]:
     return [seat.tell(Kind.ARBITER_TROUBLE, at, say("voters-outdated"), Severity.ALARM)]
 
 
-def _is_everybodys(table: Table, after: Cluster) -> bool:
-    """Do all that are heard go by it?"""
-    return {_list_of(table, name).mark for name in table.alive()} == {after.voters_mark}
+def _has(table: Table, peer: NodeId, after: Cluster) -> bool:
+    """Does that peer go by it already?"""
+    return _list_of(table, peer).mark == after.voters_mark
 
 
 def _why_not_without(table: Table, peer: NodeId) -> str:
@@ -104,13 +116,30 @@ def _why_not_with(table: Table, name: NodeId, after: Cluster) -> str:
 
 
 def _why_not_yet(seat: Seat, peer: NodeId) -> str:
-    """A voter that still has to hear one that goes would wait for it for ever."""
+    """A voter that still has to hear one that goes would wait for it for ever.
+
+    It isn't asked of one that has the next list: that one waits for this node to take it up.
+    """
     said = seat.said(peer)
     return (
         ""
         if said is not None and said[1].vote is not None
         else f"{peer} doesn't vote yet: kage status says why"
     )
+
+
+def _why_bound(seats: Collection[Seat], peer: NodeId, at: Instant) -> str:
+    """It may have won a term by this node's vote, and have been cut off before it could say so."""
+    for seat in seats:
+        if seat.voter.vote.candidate == peer and at < seat.voter.free_at():
+            return f"{peer} may still run {seat.name}: end its agent, or switch that machine off"
+    return ""
+
+
+def _why_too_soon(table: Table, peer: NodeId, at: Instant) -> str:
+    """An earlier life of its agent may have had a majority by the list before: that may still count."""
+    is_long_known = at >= later(table.peers[peer].met_at, table.binds_ms(peer))
+    return "" if is_long_known else f"the agent of {peer} has only been heard for a short time"
 
 
 def _gone(before: Cluster, after: Cluster) -> set[NodeId]:
@@ -147,6 +176,8 @@ def _too_much(before: Cluster, after: Cluster, gone: set[NodeId]) -> str:
         return (
             "it has another arbiter, and the old one must also vote during the change: use kage config apply"
         )
+    if len(gone) > len(removed) and after.runs_ms < before.runs_ms:  # the new machine would wait too little
+        return "a machine is replaced, and a time of the cluster gets shorter: apply one, and then the other"
     if not _overlap(before, after, staying_nodes=len(before.nodes) - len(gone)):
         return "too few voters stay: the others could be a majority without them"
     return ""
@@ -182,7 +213,7 @@ def _overlap(before: Cluster, after: Cluster, *, staying_nodes: int) -> bool:
 def _is_near(table: Table, peer: NodeId, after: Cluster) -> bool:
     """Does that peer go by this node's list, or by the next one?"""
     said, mine = _list_of(table, peer), table.life.voter_list
-    return said.mark == after.voters_mark or (said == mine if said.number else mine.number == 0)
+    return _has(table, peer, after) or (said == mine if said.number else mine.number == 0)
 
 
 def _list_of(table: Table, peer: NodeId) -> VoterList:

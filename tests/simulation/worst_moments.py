@@ -1,0 +1,91 @@
+"""Changes of the voters with the faults that hurt them most, which drawn times hardly ever meet.
+
+Some nodes get a change late, and the next change follows at once. Meanwhile services are moved, also to a
+machine that goes. Whoever wins a term is cut off before it can say so, or loses its voter, and stops slowly.
+A node loses its disk when only some have the change, and comes back with the file that it had or the new one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+
+from agent.core.effects import Kind, Notice
+from agent.core.ids import NodeId
+from agent.core.messages import BringInService
+from tests.simulated.machine import Machine
+from tests.simulated.world import World
+from tests.simulation.voter_changes import Step, VoterChanges
+
+LATE = 24  # times G, until a node that is late has a change
+MEDDLES = 4  # times G, between two things that befall a change
+SLOW = 300  # times as long as ever: what is stopped then takes most of its limit
+
+
+class WorstMoments(VoterChanges):
+    """See the top of this file."""
+
+    def __init__(self, world: World, random: Random, kinds: Sequence[str]) -> None:
+        super().__init__(world, random)
+        self._kinds, self._has_lost_a_disk = kinds, False
+        world.listeners.append(self._noticed)
+
+    def _first_look_ms(self) -> int:
+        return self._span(self._random.choice((LATE, 0.5)))
+
+    def _place(self) -> None:
+        super()._place()
+        self._world.at(self._world.now + self._span(MEDDLES), self._meddle, self._step)
+
+    def _finish(self, step: Step) -> None:
+        super()._finish(step)
+        if self._step is None and self._random.random() < 0.5:
+            self.change(self._random.choice(self._kinds))
+
+    def _meddle(self, step: Step) -> None:
+        """For as long as that change is on its way."""
+        world = self._world
+        if step is not self._step or self.over:
+            return
+        staying = [each for each in step.knows.values() if each not in step.new]
+        late = [each for each in staying if each.knows is not step.knows]
+        machine = self._random.choice(late)
+        if len(late) < len(staying) and self._random.random() < 0.3:
+            self._lose_disk(step, self._random.choice(staying))
+        else:
+            spec = self._random.choice(machine.cluster.hierarchies)
+            to = step.gone[0].name if step.gone else self._random.choice(spec.nodes)
+            world.command(machine.name, BringInService(hierarchy=spec.name, node=to))
+        world.at(world.now + self._span(MEDDLES), self._meddle, step)
+
+    def _lose_disk(self, step: Step, machine: Machine) -> None:
+        """Once; and not while that disk and the machine that goes may alone know what is left running."""
+        if self._has_lost_a_disk or any(map(_leaves_running, step.gone)):
+            return
+        world, self._has_lost_a_disk = self._world, True
+        world.counts["voters: disks lost"] += 1
+        world.lose_disk(machine.name)
+        machine.id = "another"
+        if self._random.random() < 0.5:
+            machine.cluster, machine.knows = step.after, step.knows
+        world.at(world.now + self._span(1), world.boot, machine.name)
+        self._finish(step)
+
+    def _noticed(self, machine: Machine, notice: Notice) -> None:
+        if notice.kind is not Kind.OWNERSHIP_TAKEN or self._step is None or self.over:
+            return
+        world, machine.slow = self._world, self._random.choice((1, SLOW))
+        if self._random.random() < 0.5:
+            world.counts["voters: winners cut off"] += 1
+            for peer in machine.cluster.nodes:
+                world.network.part(machine.name, peer)
+            world.at(world.now + self._span(3), self._mend, machine.name)
+
+    def _mend(self, node: NodeId) -> None:
+        network = self._world.network
+        network.cuts = {link for link in network.cuts if node not in link}
+
+
+def _leaves_running(machine: Machine) -> bool:
+    is_stopping = machine.agent is not None and machine.agent.node.state.stopping
+    return is_stopping or any(each.unattended for each in machine.disk.registers)
