@@ -159,6 +159,18 @@ class VoterChanges:
             self._scrap(key)
         if step is not None and begun and step.gone:
             self._confirm_off(step, step.gone[0].name)
+        if world.counts["voters: disks lost"]:
+            self._confirm_removed()
+
+    def _confirm_removed(self) -> None:
+        """The same where a removal went on all the same: the node that objected has lost its disk."""
+        world = self._world
+        for key, machine in world.machines.items():
+            registers = machine.agent.node.state.ownership.registers if machine.agent is not None else {}
+            for hierarchy, register in registers.items():
+                if register.owner is not None and register.owner not in machine.cluster.nodes:
+                    world.command(key, BringInService(hierarchy=hierarchy, owner_is_off=register.owner))
+        world.at(world.now + self._span(PATIENCE), self._confirm_removed)
 
     def _confirm_off(self, step: Step, gone: NodeId) -> None:
         """As nodes ask for if the machine that went, which is off for good, has won a term meanwhile."""

@@ -50,17 +50,29 @@ class WorstMoments(VoterChanges):
         staying = [each for each in step.knows.values() if each not in step.new]
         late = [each for each in staying if each.knows is not step.knows]
         machine = self._random.choice(late)
-        if len(late) < len(staying) and self._random.random() < 0.3:
+        if len(late) < len(staying) and self._random.random() < 0.1:
             self._lose_disk(step, self._random.choice(staying))
         else:
+            self._repair(step)
             spec = self._random.choice(machine.cluster.hierarchies)
             to = step.gone[0].name if step.gone else self._random.choice(spec.nodes)
             world.command(machine.name, BringInService(hierarchy=spec.name, node=to))
         world.at(world.now + self._span(MEDDLES), self._meddle, step)
 
+    def _repair(self, step: Step) -> None:
+        """Or what drawn faults have left would keep most changes from going on."""
+        world = self._world
+        world.network.heal()
+        world.arbiter.heal()
+        for key, machine in world.machines.items():
+            machine.disk_full = False
+            if machine in step.gone:
+                world.boot(key)
+
     def _lose_disk(self, step: Step, machine: Machine) -> None:
         """Once; and not while that disk and the machine that goes may alone know what is left running."""
-        if self._has_lost_a_disk or any(map(_leaves_running, step.gone)):
+        is_over = step is not self._step or self.over
+        if is_over or self._has_lost_a_disk or any(map(_leaves_running, step.gone)):
             return
         world, self._has_lost_a_disk = self._world, True
         world.counts["voters: disks lost"] += 1
@@ -72,14 +84,26 @@ class WorstMoments(VoterChanges):
         self._finish(step)
 
     def _noticed(self, machine: Machine, notice: Notice) -> None:
-        if notice.kind is not Kind.OWNERSHIP_TAKEN or self._step is None or self.over:
+        world, step = self._world, self._step
+        if notice.kind is not Kind.OWNERSHIP_TAKEN or step is None or self.over:
             return
-        world, machine.slow = self._world, self._random.choice((1, SLOW))
-        if self._random.random() < 0.5:
-            world.counts["voters: winners cut off"] += 1
-            for peer in machine.cluster.nodes:
-                world.network.part(machine.name, peer)
-            world.at(world.now + self._span(3), self._mend, machine.name)
+        world.counts["voters: terms won by one that goes"] += machine in step.gone
+        if machine in step.gone or self._random.random() < 0.3:
+            self._strike(step, machine)
+
+    def _strike(self, step: Step, winner: Machine) -> None:
+        """It loses its voters, which hurry to take the change up."""
+        world = self._world
+        world.at(world.now + self._span(1), setattr, winner, "slow", SLOW)
+        late = [each for each in step.knows.values() if each.knows is not step.knows]
+        if len(late) == 1 and len(step.knows) - len(step.new) > 1 and self._random.random() < 0.5:
+            world.at(world.now + self._span(2), self._lose_disk, step, late[0])
+            return
+        for peer in winner.cluster.nodes:
+            world.network.part(winner.name, peer)
+        world.at(world.now + self._span(2), self._mend, winner.name)
+        for machine in late:
+            world.at(world.now + self._span(1), self._look, step, machine.name, machine)
 
     def _mend(self, node: NodeId) -> None:
         network = self._world.network
