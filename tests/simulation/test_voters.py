@@ -9,6 +9,7 @@ import pytest
 
 from agent.core.authority import arbitration
 from agent.core.effects import Durable, Kind
+from agent.core.enums import Fencing
 from agent.core.ids import FOREVER, NodeId
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.core.model import Cluster
@@ -94,10 +95,41 @@ def test_nothing_is_handed_over_to_a_new_machine_before_it_votes() -> None:
 def test_what_only_takes_time_is_no_reason_to_refuse_a_change() -> None:
     scene = Staffed(ARBITRATED)
     after = scene.with_arbiters(FIRST, SECOND, mark="1")
-    assert scene.takes_up(CANDIDATE, after)
+    scene.crash(CANDIDATE)
+    scene.start(CANDIDATE)
     scene.run(GRANT_MS // 2)
     assert "only been heard for a short time" in scene.why_not(OWNER, after)
     assert scene.node(OWNER).parts.authority.why_no_change(after, FOREVER) == ""
+
+
+def test_no_node_waits_long_for_one_that_has_the_change() -> None:
+    scene = Staffed(STOPPING)
+    scene.power_off(VOTER)
+    after = scene.replaced(VOTER, "1")
+    scene.takes_up_soon(CANDIDATE, after)
+    scene.run(GRANT_MS)
+    assert scene.why_not(OWNER, after) == ""
+
+
+@pytest.mark.parametrize("fencing", [Fencing.REQUIRED, Fencing.BESIDE])
+def test_a_machine_that_couldnt_be_fenced_goes_by_an_operators_word_and_no_other_is_shot(
+    fencing: Fencing,
+) -> None:
+    scene = Staffed(replace(CLUSTER, fencing=fencing))
+    scene.script.fence_works = False
+    scene.power_off(OWNER)
+    scene.run(10 * GRANT_MS)
+    after = scene.replaced(OWNER, "1")
+    scene.crash(OWNER)  # the new machine is on, and has no agent yet
+    for node in (VOTER, CANDIDATE):
+        assert f"kage in-service {SERVICE} --owner-is-off {OWNER}" in scene.why_not(node, after)
+    scene.command(VOTER, BringInService(hierarchy=SERVICE, owner_is_off=OWNER))
+    for node in (VOTER, CANDIDATE):
+        scene.takes_up_soon(node, after)
+    scene.script.fence_works = True
+    scene.run(10 * GRANT_MS)
+    assert scene.in_service(SERVICE) == [CANDIDATE]
+    assert scene.machines[OWNER].powered
 
 
 def test_no_machine_is_replaced_in_the_change_that_shortens_a_promise() -> None:

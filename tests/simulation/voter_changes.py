@@ -173,13 +173,13 @@ class VoterChanges:
         world.at(world.now + self._span(PATIENCE), self._confirm_removed)
 
     def _confirm_off(self, step: Step, gone: NodeId) -> None:
-        """As nodes ask for if the machine that went, which is off for good, has won a term meanwhile."""
+        """As nodes ask for if the machine that went, and is off for good, has won a term or isn't fenced."""
         world = self._world
         for name, machine in step.knows.items():
             if machine.agent is None or (gone in step.knows and machine.knows is step.knows):
                 continue  # where it has the new list, that name is the new machine's
             for hierarchy, register in machine.agent.node.state.ownership.registers.items():
-                if register.owner == gone:
+                if gone in {register.owner, *register.suspects}:
                     world.command(name, BringInService(hierarchy=hierarchy, owner_is_off=gone))
         world.at(world.now + self._span(PATIENCE), self._confirm_off, step, gone)
 

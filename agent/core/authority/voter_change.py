@@ -2,18 +2,18 @@
 
 Each node goes by the list of its configuration, and takes up another one between two lives of its agent, one
 node after the other. So for a while two lists are in force. Keeps:
-- a node takes up another list only while all that stay are heard, and go by its own list or the next one;
+- a node takes up another list only while all that stay are heard, and go by the next list, or by its own with
+  an agent that it has known for as long as a promise binds;
 - one voter comes or goes at a time, or machines are replaced and enough voters stay (`_overlap`);
 - an arbiter takes the place of another one in two steps: in between both vote as one (`arbiters`), and the
   former goes when both know by which list;
-- whoever goes owns nothing: the machine that gets its name would be taken for the owner. If it came back and
-  won a term in the middle of the change, perhaps nobody can take over: an operator confirms that it is off;
-- a node takes it up only when it has promised nothing to a machine that goes, and has known the agents of
-  those that stay for as long as a promise binds;
+- whoever goes has no promise of this node's, owns nothing, and isn't still to be fenced: all three are by its
+  name, which another machine may get. If it came back and won a term in the middle of the change, perhaps
+  nobody can take over: an operator confirms that it is off;
 - what that rests on is on disk: the next life knows nothing else;
 - whoever goes stays named in `replaced`: two lists of the same names, before and after, aren't the same list;
-- a new voter grants nobody before it has heard all others, and before the arbiter's records are by its list
-  (`learning`); a machine that has the name of another one waits for one more promise's time after that;
+- a new voter grants nobody before it has heard all others, and before the arbiter's records are by its list;
+  one that has another machine's name waits for one promise's time more (`learning`);
 - whoever finds at the arbiter that his list is outdated writes nothing there (`voter_list`);
 - a machine that has lost its memory, and begins with an old file, takes up a list that a peer goes by: it
   has granted nobody by its own.
@@ -21,9 +21,12 @@ node after the other. So for a while two lists are in force. Keeps:
 Why that is safe: of two majorities that can form while two lists are in force, one by each, both have a voter
 that stays. It votes once in a term and is bound by what it promised, whichever list it goes by. Once all that
 stay have the new list, nobody gets a majority by the old one: those that stay don't hear a voter that went,
-and it doesn't write at the arbiter. But a majority that has formed counts for one promise's time more, and
-each majority that needn't share a voter with it waits so long: one with a machine that takes another's place,
-and one by the list after the next. A promise is to a name, so none may pass from one machine to another.
+and it doesn't write at the arbiter. But a majority that has formed counts for one promise's time more. Each
+one that needn't share a voter with it waits so long: one with a machine that takes another's place, and one
+by the list after the next.
+
+That needs all that stay to remember, and to get the new list before they go themselves. What follows where
+they don't is in docs/safety.md, under "What isn't promised".
 """
 
 from __future__ import annotations
@@ -67,12 +70,7 @@ def why_not(table: Table, seats: Collection[Seat], after: Cluster, at: Instant) 
     )
     for seat in seats:
         whys += [_why_not_yet(seat, name) for name in lacking if name not in gone]
-        if (owner := seat.register.owner) in gone and owner not in table.life.confirmed_off:
-            whys.append(
-                f"{seat.name} belongs to {owner}: another node must take it over first. If none does, and "
-                f"that machine is certainly off, run on {table.me}: "
-                f"kage in-service {seat.name} --owner-is-off {owner}"
-            )
+        whys += [_why_named(seat, name) for name in sorted(gone) if name not in table.life.confirmed_off]
         if seat.arbiter is not None and after.arbiter and seat.arbiter.trouble:
             whys.append(f"the arbiter must answer: {seat.arbiter.trouble}")
         elif is_first_without_one and seat.arbiter is not None and not seat.arbiter.shares_voter_list:
@@ -80,6 +78,7 @@ def why_not(table: Table, seats: Collection[Seat], after: Cluster, at: Instant) 
     whys += [
         _why_bound(seats, name, at) if name in gone else _why_too_soon(table, name, at)
         for name in table.peers
+        if name in gone or name in lacking
     ]
     return next(filter(None, whys), "")
 
@@ -128,6 +127,18 @@ def _why_not_yet(seat: Seat, peer: NodeId) -> str:
     )
 
 
+def _why_named(seat: Seat, node: NodeId) -> str:
+    """The machine that gets its name would be taken for the owner, or be fenced in its place."""
+    if node == seat.register.owner:
+        why = f"{seat.name} belongs to {node}: another node must take it over first. If none does"
+    elif node in seat.register.suspects:
+        why = f"{seat.name} was taken from {node}, which must be fenced first. If that fails"
+    else:
+        return ""
+    command = f"kage in-service {seat.name} --owner-is-off {node}"
+    return f"{why}, and that machine is certainly off, run on {seat.table.me}: {command}"
+
+
 def _why_bound(seats: Collection[Seat], peer: NodeId, at: Instant) -> str:
     """It may have won a term by this node's vote, and have been cut off before it could say so."""
     for seat in seats:
@@ -137,7 +148,10 @@ def _why_bound(seats: Collection[Seat], peer: NodeId, at: Instant) -> str:
 
 
 def _why_too_soon(table: Table, peer: NodeId, at: Instant) -> str:
-    """An earlier life of its agent may have had a majority by the list before: that may still count."""
+    """An earlier life of its agent may have had a majority by the list before: that may still count.
+
+    It isn't asked of one that has the next list: that one has waited so long itself.
+    """
     is_long_known = at >= later(table.peers[peer].met_at, table.binds_ms(peer))
     return "" if is_long_known else f"the agent of {peer} has only been heard for a short time"
 
