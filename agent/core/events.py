@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from agent.core.enums import ArbiterOutcome, Fault, Outcome
 from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, PathId, RequestId, Tag
-from agent.core.messages import ArbiterRecord, Command, CopyReport, Message, Reach, Report
+from agent.core.messages import ArbiterRecord, Command, CopyReport, Message, Reach, Register, Report
 from agent.core.model import Cluster
 from agent.core.vocabulary import FIRST
 
@@ -110,6 +110,15 @@ class Addressed:
 
     at: Instant
     own: bool
+
+
+@dataclass(frozen=True)
+class LifelineReady:
+    """What ends this node if its agent can't is ready; said once, when the agent starts."""
+
+    at: Instant
+    left_running: tuple[Register, ...] = ()  # as they were at the last goodbye of an agent here
+    watchdog_ms: int = 0  # the watchdog can't be told to fire sooner; 0: there is none
 
 
 @dataclass(frozen=True)
@@ -257,6 +266,7 @@ Event = (
     | CommandGiven
     | ArbiterAnswered
     | Addressed
+    | LifelineReady
     | OutsideProbed
     | FencingEnded
     | KitAnswered

@@ -26,6 +26,7 @@ from agent.core.events import (
     FencingEnded,
     HeartbeatHeard,
     KitAnswered,
+    LifelineReady,
     MessageHeard,
     OutsideProbed,
     PeerApart,
@@ -99,6 +100,9 @@ def take_in(parts: Parts, event: Event) -> list[Effect]:  # noqa: C901, PLR0912 
             reach.found(parts, event)
         case PeerApart(peer=peer, unlike=unlike):
             parts.state.peers[peer].unlike = unlike
+        case LifelineReady():
+            parts.state.watchdog_ms = event.watchdog_ms
+            departure.come_back(parts, event.left_running)
         case ClockRead(unix_ms=unix_ms):
             parts.state.epoch_ms = unix_ms - event.at
         case _:

@@ -232,6 +232,8 @@ class Parts:
         machine = self.machines[name]
         if self.state.cluster.quorum is not Quorum.MAJORITY or machine.is_down:
             return False
+        if self.is_left_alone(name):
+            return False
         life = machine.life
         ours = (
             life.past.was_up if life.goal is Goal.PROBE else life.goal is Goal.UP or life.leaving is not None
@@ -252,6 +254,18 @@ class Parts:
         by = min((self.authority.safe_until(name) for name in names), default=FOREVER)
         return by if by >= FOREVER else min(by, later(self.state.stepped_at, self.state.cluster.runs_ms))
 
+    def is_late_to_begin(self, name: HierarchyId, at: Instant) -> bool:
+        """Would others come to count on its end, at an instant that guardian or watchdog can't be told?
+
+        Its grants may end sooner than a watchdog can count, or something else runs here and has none.
+        """
+        if self.runs_on_authority(name) and not self.was_left_running(name):
+            return False
+        if min(self.authority.safe_until(name), self.harmless_by()) - at >= self.state.watchdog_ms:
+            return False
+        self.deadlines.hope()
+        return True
+
     def may_act_until(self, name: HierarchyId, at: Instant) -> Instant:
         """Until when this node may change for the hierarchy what others can see; the past: not at all."""
         if self.authority.standing(name, at) is not Standing.HELD:
@@ -259,9 +273,13 @@ class Parts:
         return later(self.authority.safe_until(name), -self.state.cluster.margin_ms)
 
     def was_left_running(self, name: HierarchyId) -> bool:
-        """Did an earlier life of this agent leave it running, with everybody's consent?"""
+        """Did this agent, or an earlier life of it, say that it leaves it running?"""
         register = self.authority.register(name)
         return register.owner == self.state.me and register.unattended
+
+    def is_left_alone(self, name: HierarchyId) -> bool:
+        """Has a majority agreed to that, and is it still so? Then nobody waits for its end."""
+        return name in self.state.left_alone and self.was_left_running(name)
 
     def resource_is_active(self, tag: Tag) -> bool:
         """Does it run here, or may it, as soon as what is in progress has ended?"""

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from agent.core import gates, maintenance, reach, remedies, takeover
+from agent.core import departure, gates, maintenance, reach, remedies, takeover
 from agent.core.action_results import why_it_stays
 from agent.core.authority.contract import Standing
 from agent.core.effects import CancelAction, Effect, Failure, FenceMyself, Kind, Severity, notify
@@ -53,7 +53,7 @@ def reconcile(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]:
         case Standing.SEEKING | Standing.EXPIRED:
             return _clear_away(parts, machine, at)
         case Standing.HELD:
-            return _as_owner(parts, machine, at)
+            return [] if parts.is_late_to_begin(name, at) else _as_owner(parts, machine, at)
         case Standing.NONE if parts.was_left_running(name):  # come back to it without a touch
             return parts.authority.seek(name, at)
         case Standing.NONE:
@@ -61,11 +61,10 @@ def reconcile(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]:
 
 
 def end(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]:
-    """All that an agent that is stopping still does about a hierarchy: what runs without authority ends."""
+    """All that a stopping agent does: what runs without authority ends, what is down is released."""
     machine = parts.machines[name]
     if machine.is_down:
-        machine.life.harmless_by = None
-        parts.authority.nothing_runs(name, at)
+        return departure.give_up(parts, name, at)
     return _be_harmless(parts, machine, at) if _must_end(parts, name, at) and not machine.life.ending else []
 
 

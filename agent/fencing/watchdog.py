@@ -96,6 +96,12 @@ class Watchdog:
             self._feeding = self._thread.submit(self._feed, self._armed, harmless_by)
 
     @property
+    def shortest_ms(self) -> int:
+        """Of the timeouts that it is set to."""
+        assert self._armed is not None, "open it first"
+        return self._armed.timeouts_s[-1] * 1_000
+
+    @property
     def trouble(self) -> str:
         """Why the last feeding failed; empty when it didn't, or isn't done."""
         if self._feeding is None or not self._feeding.done():

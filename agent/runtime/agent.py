@@ -117,7 +117,7 @@ class Agent:
         self._kits = self._make_kits(runtime_dir)
         self.readiness = self._make_readiness()
         self.outside = Outside(me, config, boottime_ms, self.feed)
-        self.lifeline = Lifeline(config, runtime_dir / "guard", boottime_ms, self.tell)
+        self.lifeline = Lifeline(config, runtime_dir, boottime_ms, self.tell)
         self._may_act_until: dict[HierarchyId, Instant] = {}
         self._store = Store(state_dir / "state.db", version)
         self._journal = Journal(state_dir / "journal", version)
@@ -196,7 +196,7 @@ class Agent:
         """Run until `stop` is called; raises OSError (in a group) if a comm path's port is taken."""
         assert self.node is not None, "open it first"
         try:
-            await self.lifeline.start()
+            self.feed(await self.lifeline.start())
             async with asyncio.TaskGroup() as group:
                 self._tasks = group
                 warn = partial(self._warn_of, Kind.DUTY_BROKE)
@@ -237,7 +237,7 @@ class Agent:
             self._steps.close()
             if self._work is not None:
                 self._work.close()
-            await self.lifeline.close(disarm=self.node.state.said_goodbye)
+            await self.lifeline.close(self.node.left_running())
             await self.outside.close()
             await self._store.close()
             self._journal.close()

@@ -2,6 +2,7 @@
 
 Keeps: both are told after every step of the core by when this node must be harmless, and never later than
 its authority reaches; where that isn't renewed they are told nothing, and what they were told runs out.
+What a majority agreed to leave running is noted for the next agent, which needs no grants for it.
 One that is lost raises an alarm and is replaced as soon as that works.
 """
 
@@ -13,11 +14,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+import msgspec
+
 from agent.config.model import Config
 from agent.config.watchdogs import SHORTEST_MS, SLACK_MS, timeouts_for
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Quorum
+from agent.core.events import LifelineReady
 from agent.core.ids import FOREVER, Instant, later
+from agent.core.messages import Register
 from agent.core.phrases import Words, say
 from agent.fencing import reach
 from agent.fencing.guard import Guard, GuardFailed
@@ -45,19 +50,22 @@ class Lifeline:
         self._harmless_by: Instant = FOREVER
         self._feeding: asyncio.TimerHandle | None = None
         self._troubles: dict[str, str] = {}
+        self._left = directory / "left-running.json"
         if config.cluster.quorum is Quorum.MAJORITY:
-            self._guard = Guard(directory, config.self_fence, config.cluster.takeover_margin_ms)
+            self._guard = Guard(directory / "guard", config.self_fence, config.cluster.takeover_margin_ms)
 
     @property
     def troubles(self) -> list[str]:
         """What doesn't protect this node though it should."""
         return list(self._troubles.values())
 
-    async def start(self) -> None:
+    async def start(self) -> LifelineReady:
         """Have both ready before the first restore, as far as they can be had."""
         self._look_at_reach()
         await self._start_guard()
         await self._open_watchdog()
+        has_watchdog = self._config.watchdog is not None and timeouts_for(self._config.cluster) is not None
+        return LifelineReady(self._clock_ms(), self._read_left(), self._last_feed_ms if has_watchdog else 0)
 
     async def run(self) -> None:
         """Replace what is lost."""
@@ -98,16 +106,27 @@ class Lifeline:
         if self._watchdog is None:
             return
         self._watchdog.feed(by)
-        last_in_ms = (by or FOREVER) - self._clock_ms() - SHORTEST_MS - SLACK_MS // 2
+        last_in_ms = (by or FOREVER) - self._clock_ms() - self._last_feed_ms
         if (wait_ms := min(last_in_ms, SHORTEST_MS // 2)) > 0:
             self._feeding = asyncio.get_running_loop().call_later(wait_ms / 1_000, self._feed, by)
+
+    @property
+    def _last_feed_ms(self) -> int:
+        """So long before an instant the watchdog can still be set to it."""
+        return (self._watchdog.shortest_ms if self._watchdog is not None else SHORTEST_MS) + SLACK_MS // 2
 
     def _stop_feeding(self) -> None:
         if self._feeding is not None:
             self._feeding.cancel()
 
-    async def close(self, *, disarm: bool) -> None:
-        """Let go of both; without `disarm` they end this node unless another agent takes them up in time."""
+    async def close(self, left_running: tuple[Register, ...] | None) -> None:
+        """Let go of both; `left_running` at a goodbye.
+
+        None: there was no goodbye, and they end this node unless another agent takes them up in time.
+        """
+        disarm = left_running is not None
+        if left_running:
+            self._write_left(left_running)
         try:
             if self._guard is not None:
                 await self._guard.close(disarm=disarm)
@@ -119,6 +138,18 @@ class Lifeline:
                 await self._watchdog.close(disarm=disarm)
         except WatchdogFailed as error:
             _log.critical("%s", error)
+
+    def _write_left(self, registers: tuple[Register, ...]) -> None:
+        try:
+            self._left.write_bytes(msgspec.json.encode(registers))
+        except OSError as error:
+            _log.warning("the next agent needs a majority at once, for %s", error)
+
+    def _read_left(self) -> tuple[Register, ...]:
+        try:
+            return msgspec.json.decode(self._left.read_bytes(), type=tuple[Register, ...])
+        except (OSError, ValueError, msgspec.DecodeError):
+            return ()
 
     def _look_at_reach(self) -> None:
         found = reach.look(self._config.self_fence)

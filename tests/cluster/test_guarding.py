@@ -145,6 +145,19 @@ def test_a_stopped_agents_services_are_left_alone_even_by_a_peer_that_starts_ane
     assert len(_guardians(cluster, "db-01")) == 1
 
 
+def test_what_was_left_with_consent_needs_none_again_when_its_agent_comes_and_goes(cluster: Cluster) -> None:
+    before, agent = cluster.touched(), cluster.agents["db-01"]
+    agent.stop()
+    cluster.cloud.set_faults(Rule(operation="dynamodb:*", fault="hang"))
+    cluster.power_off("db-02")
+    agent.start()
+    cluster.wait_until(lambda: cluster.status("db-01"), WITHIN_S, "the agent answers")
+    agent.stop()
+    assert "before a majority knows" not in (cluster.logs / "db-01.agent.log").read_text()
+    assert _guardians(cluster, "db-01") == []
+    assert cluster.touched() == before
+
+
 def test_guardians_end_with_their_lab() -> None:
     host = HostState.now()
     with Cluster() as lab:

@@ -34,6 +34,7 @@ from agent.core.events import (
     FencingEnded,
     HeartbeatHeard,
     KitAnswered,
+    LifelineReady,
     MessageHeard,
     OutsideProbed,
     PeerApart,
@@ -150,6 +151,7 @@ EVENTS: list[Event] = [
         for outcome in ArbiterOutcome
     ),
     Addressed(AT, own=False),
+    LifelineReady(AT, (REGISTER,), watchdog_ms=1_050),
     OutsideProbed(AT, 1, 3),
     FencingEnded(AT, B, fenced=True, text="i-0abc is stopped"),
     KitAnswered(AT, REQUEST, accepted=True, text="paused"),

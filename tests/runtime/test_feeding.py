@@ -41,6 +41,7 @@ class Owner(Machine):
         super().__init__()
         self._time, self.beat, self.harmless_by = time, beat, Instant(0)
         self.lifeline: lifeline.Lifeline
+        self.watchdog_ms = 0  # as its core is told
 
     def clock(self) -> Instant:
         self.now = round(1_000 * self._time.now_s)
@@ -59,14 +60,17 @@ class Owner(Machine):
             self.lifeline.set(self.harmless_by)
 
 
-Run = Callable[[int, int, Callable[[Owner], Awaitable[None]]], Owner]
+Run = Callable[..., Owner]
 
 
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
-    def run(interval_ms: int, dead_after_ms: int, life: Callable[[Owner], Awaitable[None]]) -> Owner:
+    def run(
+        interval_ms: int, dead_after_ms: int, life: Callable[[Owner], Awaitable[None]], rounds_to_s: int = 1
+    ) -> Owner:
         time, config = VirtualTime(1_000), read_config(write_config(tmp_path))
         owner = Owner(time, Heartbeat(interval_ms=interval_ms, dead_after_ms=dead_after_ms))
+        owner.rounds_to_s = rounds_to_s
         cluster = replace(config.cluster, heartbeat=owner.beat, takeover_margin_ms=MARGIN_MS)
         config = replace(config, cluster=cluster, watchdog=WatchdogSetup(device=tmp_path / "none"))
         monkeypatch.setattr(watchdog, "ThreadPoolExecutor", lambda *_: AtOnce())
@@ -74,7 +78,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
         owner.lifeline = lifeline.Lifeline(config, tmp_path, owner.clock, lambda *_: None)
         with asyncio.Runner(loop_factory=time.loop) as runner:
             owner.clock()
-            runner.run(owner.lifeline.start())
+            owner.watchdog_ms = runner.run(owner.lifeline.start()).watchdog_ms
             runner.run(life(owner))
         return owner
 
@@ -94,7 +98,24 @@ def test_whenever_its_peer_answers(run: Run, interval_ms: int, dead_after_ms: in
 
 
 def test_times_by_which_it_might_never_be_fed_open_no_device(run: Run) -> None:
-    assert not run(250, 1_000, answered_late).opened
+    owner = run(250, 1_000, answered_late)
+    assert not owner.opened
+    assert not owner.watchdog_ms
+
+
+@pytest.mark.parametrize(
+    ("interval_ms", "dead_after_ms", "rounds_to_s"), [*((*each, 1) for each in TIMES), (1_250, 10_000, 2)]
+)
+def test_what_begins_on_the_oldest_grant_that_the_core_allows_is_ended_in_time(
+    run: Run, interval_ms: int, dead_after_ms: int, rounds_to_s: int
+) -> None:
+    async def begins(owner: Owner) -> None:
+        owner.lifeline.set(FOREVER)
+        owner.renewed(dead_after_ms + MARGIN_MS - owner.watchdog_ms)
+
+    owner = run(interval_ms, dead_after_ms, begins, rounds_to_s)
+    assert owner.fires_at <= owner.harmless_by
+    assert owner.watchdog_ms <= dead_after_ms + MARGIN_MS - interval_ms - WAY_MS, "each renewal allows it"
 
 
 @pytest.mark.parametrize("share", [0, 0.25, 0.5, 0.75, 1])

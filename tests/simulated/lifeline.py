@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from agent.core.events import LifelineReady
 from agent.core.ids import FOREVER, Instant
 from tests.simulated.machine import Agent, Machine
 
@@ -26,6 +27,11 @@ class Lifeline:
         grant_ms = world.grant_ms
         longest_ms = grant_ms * 19 // 20 + world.cluster.takeover_margin_ms  # less than G for a renewal's way
         self._takes_ms = (longest_ms, longest_ms // 2)
+
+    def ready(self, machine: Machine) -> LifelineReady:
+        """What an agent finds that starts."""
+        watchdog_ms = 0 if self._world.setting.guarded else self._takes_ms[-1]
+        return LifelineReady(machine.clock(self._world.now), machine.left_running, watchdog_ms)
 
     def told(self, machine: Machine, agent: Agent) -> None:
         """After a step."""

@@ -13,7 +13,7 @@ from typing import Final
 from agent.core.effects import Durable, Effect, Persist, StartAction
 from agent.core.events import Event
 from agent.core.ids import NEVER, ActionId, Instant, NodeId, PathId, Tag
-from agent.core.messages import Report
+from agent.core.messages import Register, Report
 from agent.core.model import Cluster
 from agent.core.node import Node
 from agent.core.vocabulary import NEWEST
@@ -88,6 +88,7 @@ class Machine:
     occupied: set[Tag] = field(default_factory=set)
     working: set[Tag] = field(default_factory=set)
     bites_at: int | None = None  # its lifeline, in the world's time; None: nothing runs on authority
+    left_running: tuple[Register, ...] = ()  # as the last agent that said goodbye has noted it
     watched: bool = False  # somebody looks whether that is due
     slow: int = 1  # kits take so many times longer
     # Whom its configuration means by each node, where machines of one name follow each other.

@@ -43,6 +43,7 @@ from agent.core.ids import HierarchyId, NodeId, RequestId, Tag
 from agent.core.messages import Command, Register
 from agent.core.model import Cluster
 from agent.core.node import Node
+from agent.core.vocabulary import NEWEST
 from agent.words import texts
 from tests.simulated.arbiter import Arbiter
 from tests.simulated.at_the_end import AtTheEnd
@@ -132,6 +133,7 @@ class World(Machines):
         sessions = {peer: Session() for peer in machine.cluster.nodes if peer != me}
         agent = machine.agent = Agent(begin, begin(), self._lives, sessions)
         self.step(machine, agent, ClockRead(at, self.now + 1))
+        self.step(machine, agent, self.lifeline.ready(machine))
         self.network.beat(machine, agent)
 
     def depart(self, name: NodeId) -> None:
@@ -153,6 +155,8 @@ class World(Machines):
         agent.leaving = True
         self.network.speak(machine, agent)
         machine.agent, machine.bites_at = None, None
+        if agent.node.state.speaks == NEWEST:
+            machine.left_running = agent.node.left_running() or ()
         self.counts["goodbyes"] += 1
         self.counts["goodbyes while services run"] += bool(machine.occupied)
 
@@ -174,7 +178,7 @@ class World(Machines):
         machine = self.machines[name]
         machine.agent, machine.powered, machine.bites_at, machine.asleep_until = None, False, None, 0
         machine.watched = machine.unaware = False
-        machine.used = False
+        machine.used, machine.left_running = False, ()
         machine.occupied.clear()
         machine.working.clear()
 

@@ -73,11 +73,16 @@ class Scene(World):
     """All is well, and `OWNER` owns it; `drift` of ten thousand; the `hasty` count half as long as others."""
 
     def __init__(
-        self, drift: dict[NodeId, int] | None = None, *hasty: NodeId, cluster: Cluster = CLUSTER
+        self,
+        drift: dict[NodeId, int] | None = None,
+        *hasty: NodeId,
+        cluster: Cluster = CLUSTER,
+        guarded: bool = True,
     ) -> None:
         self.voter_heard = list[Heard]()
         clusters = dict.fromkeys(hasty, replace(cluster, heartbeat=HASTY))
-        super().__init__(cluster, Setting(drift=drift or {}, clusters=clusters, persist_ms=1, way_ms=WAY_MS))
+        setting = Setting(drift=drift or {}, clusters=clusters, guarded=guarded, persist_ms=1, way_ms=WAY_MS)
+        super().__init__(cluster, setting)
         self.start()
         assert self.run_until(lambda: well(self, SERVICE), HEALED_WITHIN * GRANT_MS)
         self.command(OWNER, BringInService(hierarchy=SERVICE, node=OWNER))  # whoever was up first

@@ -17,9 +17,11 @@ from unittest.mock import patch
 
 from tests.simulation import (
     breakages_by_people,
+    breakages_of_lifeline,
     breakages_of_reach,
     breakages_of_voters,
     directed,
+    directed_lifeline,
     directed_reach,
     directed_voters,
     faults,
@@ -30,7 +32,9 @@ from tests.simulation.breakages import MUTANTS
 
 SCALE = 100
 SCHEDULES = directed.SCHEDULES | directed_voters.SCHEDULES | directed_reach.SCHEDULES
-FURTHER = (breakages_by_people, breakages_of_voters, breakages_of_reach)  # they enter their own in MUTANTS
+SCHEDULES |= directed_lifeline.SCHEDULES
+# They enter their own in MUTANTS.
+FURTHER = (breakages_by_people, breakages_of_voters, breakages_of_reach, breakages_of_lifeline)
 BY_PEOPLE = ("another_name_is_another_service", "a_new_name_waits_for_nobody", "a_new_disk_is_no_loss")
 
 

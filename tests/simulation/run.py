@@ -142,8 +142,8 @@ def _bears_a_loss(world: World) -> None:
         return
     if any(world.node(node).state.speaks == FIRST for node in cluster.nodes):
         return
-    if not world.run_until(lambda: not _is_held_long(world), HEALED_WITHIN * world.grant_ms):
-        raise Violation(f"(5) the arbiter's vote stays held for long: {world.arbiter.stores}")
+    if not world.run_until(lambda: not _arbiter_is_held(world), HEALED_WITHIN * world.grant_ms):
+        raise Violation(f"(5) the arbiter's vote stays held: {world.arbiter.stores}")
     dead = world.random.choice(cluster.nodes)
     lasting = [spec.name for spec in cluster.hierarchies if _outlasts(world, spec, dead)]
     boots = {node: world.machines[node].boots for node in cluster.nodes if node != dead}
@@ -159,11 +159,14 @@ def _bears_a_loss(world: World) -> None:
             raise Violation(f"(5) {node} lost a term or was reset after {dead} alone had died")
 
 
-def _is_held_long(world: World) -> bool:
-    """Does an owner still wait for the arbiter's vote, which a former one has held while it was alone?"""
-    seats = (seat for node in world.cluster.nodes for seat in world.node(node).state.quorum.seats.values())
+def _arbiter_is_held(world: World) -> bool:
+    """Does an owner still wait for its vote, which one has had that was alone, or that was removed since?"""
+    nodes = world.cluster.nodes
+    seats = (seat for node in nodes for seat in world.node(node).state.quorum.seats.values())
     records = (seat.arbiter.record for seat in seats if seat.claim is not None)
-    return world.cluster.arbiter and any(record is not None and record.long for record in records)
+    return world.cluster.arbiter and any(
+        record is not None and (record.long or record.candidate not in (None, *nodes)) for record in records
+    )
 
 
 def _outlasts(world: World, spec: Hierarchy, dead: NodeId) -> bool:

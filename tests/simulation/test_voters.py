@@ -24,6 +24,7 @@ from tests.simulation.directed import (
     SERVICE,
     VOTER,
 )
+from tests.simulation.directed_lifeline import TWO
 from tests.simulation.directed_voters import (
     FIVE,
     MORE,
@@ -39,12 +40,14 @@ A_NEW_VOTER_WAITS_FOR_ONE_THAT_GOES = 50
 TWO_LISTS_GET_ONE_NUMBER = 221
 A_MACHINE_THAT_GOES_WINS_A_TERM = (50000232, 50001691)  # one that is removed, one that is replaced
 A_NAME_IS_GIVEN_AWAY_WHILE_ITS_AGENT_STOPS = 50252141
+A_REMOVED_MACHINE_HOLDS_THE_ARBITERS_VOTE = 60083277
 SEEDS = (
     *range(int(os.environ.get("KAGE_VOTER_SEEDS", "12"))),
     A_NEW_VOTER_WAITS_FOR_ONE_THAT_GOES,
     TWO_LISTS_GET_ONE_NUMBER,
     *A_MACHINE_THAT_GOES_WINS_A_TERM,
     A_NAME_IS_GIVEN_AWAY_WHILE_ITS_AGENT_STOPS,
+    A_REMOVED_MACHINE_HOLDS_THE_ARBITERS_VOTE,
 )
 
 
@@ -129,6 +132,25 @@ def test_a_machine_that_couldnt_be_fenced_goes_by_an_operators_word_and_no_other
     scene.script.fence_works = True
     scene.run(10 * GRANT_MS)
     assert scene.in_service(SERVICE) == [CANDIDATE]
+    assert scene.machines[OWNER].powered
+
+
+@pytest.mark.parametrize("fencing", [Fencing.REQUIRED, Fencing.BESIDE])
+def test_that_word_is_asked_for_each_hierarchy_that_was_taken_from_it(fencing: Fencing) -> None:
+    scene = Staffed(replace(TWO, fencing=fencing))
+    scene.script.fence_works = False
+    scene.power_off(OWNER)
+    scene.run(10 * GRANT_MS)
+    after = scene.replaced(OWNER, "1")
+    scene.crash(OWNER)
+    for spec in TWO.hierarchies:
+        assert f"kage in-service {spec.name} --owner-is-off {OWNER}" in scene.why_not(CANDIDATE, after)
+        scene.command(CANDIDATE, BringInService(hierarchy=spec.name, owner_is_off=OWNER))
+        scene.run(GRANT_MS)
+    for node in (VOTER, CANDIDATE):
+        scene.takes_up_soon(node, after)
+    scene.script.fence_works = True
+    scene.run(10 * GRANT_MS)
     assert scene.machines[OWNER].powered
 
 
@@ -323,3 +345,24 @@ def test_a_command_for_what_a_removed_machine_owns_says_what_to_do() -> None:
     answer = scene.answers[scene.command(OWNER, BringInService(hierarchy=SERVICE))]
     assert "it was removed from the cluster" in answer.text
     assert f"--owner-is-off {CANDIDATE}" in answer.text
+
+
+@pytest.mark.parametrize("is_removed", [True, False])
+def test_the_arbiter_learns_of_a_new_machine_though_the_owner_is_gone_for_good(is_removed: bool) -> None:
+    """Only the witness can tell it, and the new machine alone can run the service."""
+    scene = Staffed(replace(CLUSTER, arbiter=True))
+    scene.power_off(CANDIDATE)
+    scene.run(4 * GRANT_MS)
+    after = scene.replaced(CANDIDATE, "1")
+    scene.takes_up_soon(VOTER, after)
+    scene.power_off(OWNER)
+    if is_removed:
+        after = scene.without(OWNER, mark="2")
+        for node in after.nodes:
+            scene.crash(node)
+            scene.machines[node].cluster, scene.machines[node].knows = after, scene.lists["2"]
+            scene.start(node)
+    scene.run(8 * GRANT_MS)
+    for node in (CANDIDATE,) if is_removed else (CANDIDATE, VOTER):
+        scene.command(node, BringInService(hierarchy=SERVICE, owner_is_off=OWNER))
+    assert scene.run_until(lambda: votes(scene, CANDIDATE), 8 * GRANT_MS)

@@ -169,7 +169,7 @@ class Arbitration:
         return record.candidate in {None, self._me} and not is_known
 
     def tell(self, register: Register, at: Instant) -> list[AskArbiter]:
-        """Let it know a register that is nobody's; its vote is free after that."""
+        """Let it know a register that nobody claims; its vote is free after that."""
         if not self.may_tell(at):
             return []
         if not self._life.read:

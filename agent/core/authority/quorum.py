@@ -137,7 +137,7 @@ class QuorumBased(AuthorityMode):
     def confirm_off(self, voter: NodeId) -> None:
         """An operator confirms that one of them, or an owner, is off."""
         self._life.confirmed_off = (*dict.fromkeys((*self._life.confirmed_off, voter)),)
-        if self._life.learning is not None:
+        if self._life.learning is not None and voter not in self._life.learning.heard:
             self._life.learning.heard.append(voter)
 
     def why_no_change(self, after: Cluster, at: Instant) -> str:

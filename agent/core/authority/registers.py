@@ -39,6 +39,7 @@ def taken(
     """The register after `me` takes the hierarchy over.
 
     `suspect`: an owner that it is taken from. `trust`: other than IN_SYNC, and the copy of `me` alone counts.
+    What `me` left running stays so until it has authority, and says otherwise.
     """
     owner, suspects = register.owner, register.suspects
     if suspect and owner is not None and owner not in {me, *suspects}:
@@ -53,7 +54,7 @@ def taken(
         in_sync=register.in_sync if trust is Trust.IN_SYNC else (me,),
         successor=None,
         held=False,
-        unattended=False,
+        unattended=register.unattended and owner == me,
     )
 
 

@@ -252,13 +252,15 @@ class Seat:
         if self.arbiter is None or not self.arbiter.is_behind or not self._is_unclaimed:
             return False
         is_free = self.table.deadlines.passed(self.arbiter.free_at(), at)
-        return is_free and self.table.life.learning is None and not self.may_run_yet
+        return (
+            is_free and self.register_is_durable and self.table.life.learning is None and not self.may_run_yet
+        )
 
     @property
     def _is_unclaimed(self) -> bool:
-        """Is it nobody's, or another machine's that has the owner's name by now, and knows nothing of it?"""
+        """Is its owner gone, or is there none? Another machine may have its name, and know nothing of it."""
         owner, table = self.register.owner, self.table
-        if owner is None:
+        if owner not in table.cluster.nodes or owner in table.life.confirmed_off:
             return True
         said = self.said(owner) if owner in table.alive() else None
         if said is None or said[1].claims:

@@ -70,7 +70,7 @@ def why_not(table: Table, seats: Collection[Seat], after: Cluster, at: Instant) 
     )
     for seat in seats:
         whys += [_why_not_yet(seat, name) for name in lacking if name not in gone]
-        whys += [_why_named(seat, name) for name in sorted(gone) if name not in table.life.confirmed_off]
+        whys += [_why_named(seat, name) for name in sorted(gone)]
         if seat.arbiter is not None and after.arbiter and seat.arbiter.trouble:
             whys.append(f"the arbiter must answer: {seat.arbiter.trouble}")
         elif is_first_without_one and seat.arbiter is not None and not seat.arbiter.shares_voter_list:
@@ -128,7 +128,12 @@ def _why_not_yet(seat: Seat, peer: NodeId) -> str:
 
 
 def _why_named(seat: Seat, node: NodeId) -> str:
-    """The machine that gets its name would be taken for the owner, or be fenced in its place."""
+    """The machine that gets its name would be taken for the owner, or be fenced in its place.
+
+    An owner fences until it has an operator's word for this very hierarchy.
+    """
+    if node in seat.table.life.confirmed_off and seat.register.owner != seat.table.me:
+        return ""
     if node == seat.register.owner:
         why = f"{seat.name} belongs to {node}: another node must take it over first. If none does"
     elif node in seat.register.suspects:

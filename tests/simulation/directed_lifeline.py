@@ -1,0 +1,88 @@
+"""Schedules made by hand in which only a guardian or a watchdog keeps two apart: see `directed`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from agent.core.ids import HierarchyId, Tag
+from agent.core.messages import BringInService
+from agent.core.model import Hierarchy, Resource
+from tests.simulation.directed import (
+    CANDIDATE,
+    CLUSTER,
+    GRANT_MS,
+    OWNER,
+    SERVICE,
+    SOON_MS,
+    VOTER,
+    Scene,
+    Schedule,
+)
+
+OTHER = Hierarchy(
+    name=HierarchyId("h1"), resources=(Resource(tag=Tag("h1-low"), kit="generic"),), nodes=(OWNER, CANDIDATE)
+)
+TWO = replace(CLUSTER, hierarchies=(*CLUSTER.hierarchies, OTHER))
+
+
+def a_winner_is_slow_to_begin() -> Scene:
+    """It has a watchdog alone, and is cut off. Its disk takes most of its grant; then its agent hangs."""
+    scene = Scene(guarded=False)
+    scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
+    authority, machine = scene.node(CANDIDATE).parts.authority, scene.machines[CANDIDATE]
+    while authority.register(SERVICE).owner != CANDIDATE:
+        assert scene.now < 100 * GRANT_MS, "it is never handed over"
+        has_voted = scene.node(VOTER).state.quorum.seats[SERVICE].voter.vote.candidate == CANDIDATE
+        machine.persist_ms = GRANT_MS * 3 // 4 if has_voted else 1
+        scene.run(1)
+    for peer in (OWNER, VOTER):
+        scene.network.part(CANDIDATE, peer)
+    scene.run(GRANT_MS * 7 // 8)
+    scene.pause(CANDIDATE, 10 * GRANT_MS)
+    scene.wait_for(OWNER, 4 * GRANT_MS)
+    scene.run(SOON_MS)
+    return scene
+
+
+def one_of_two_is_never_granted_again(*, noted: bool) -> Scene:
+    """Both were left running, and the other nodes have lost one from their files."""
+    scene = Scene(cluster=TWO)
+    scene.stop(OWNER)
+    scene.run(GRANT_MS)
+    for node in (CANDIDATE, VOTER):
+        scene.edit(node, CLUSTER)
+    if not noted:
+        scene.machines[OWNER].left_running = ()
+    scene.start(OWNER)
+    scene.wait_for(OWNER, GRANT_MS)
+    scene.run(4 * GRANT_MS)
+    return scene
+
+
+def an_agent_hangs_beside_what_isnt_granted() -> Scene:
+    """The one before it noted nothing at its goodbye, as an older version does."""
+    scene = one_of_two_is_never_granted_again(noted=False)
+    scene.pause(OWNER, 10 * GRANT_MS)
+    scene.run(4 * GRANT_MS)
+    return scene
+
+
+def an_owner_is_restarted_unheard() -> Scene:
+    """Its disk says that it left the service running; nobody else knows."""
+    scene = Scene()
+    for peer in (CANDIDATE, VOTER):
+        scene.network.part(OWNER, peer)
+    scene.stop(OWNER)
+    scene.run(SOON_MS)
+    scene.crash(OWNER)
+    scene.start(OWNER)
+    scene.wait_for(CANDIDATE, 4 * GRANT_MS)
+    scene.run(SOON_MS)
+    return scene
+
+
+SCHEDULES: dict[str, Schedule] = {
+    "a_service_begins_on_any_grant": a_winner_is_slow_to_begin,
+    "a_service_begins_beside_one_without_grants": an_agent_hangs_beside_what_isnt_granted,
+    "whatever_was_left_running_was_agreed": an_owner_is_restarted_unheard,
+}

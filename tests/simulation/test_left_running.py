@@ -1,0 +1,104 @@
+"""What an agent leaves running by a majority's consent needs no grants, until its next life has some."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from agent.core.authority.state import Stage
+from agent.core.enums import Fencing
+from agent.core.ids import FOREVER, HierarchyId
+from tests.simulation.directed import CANDIDATE, CLUSTER, GRANT_MS, OWNER, SERVICE, SOON_MS, VOTER, Scene
+from tests.simulation.directed_lifeline import OTHER, one_of_two_is_never_granted_again
+
+
+def the_owners_agent_starts_first() -> Scene:
+    scene = Scene(guarded=False)
+    for node in (OWNER, CANDIDATE, VOTER):
+        scene.stop(node)
+        scene.run(GRANT_MS)
+    scene.start(OWNER)
+    return scene
+
+
+def test_its_watchdog_is_fed_for_as_long_as_the_others_are_away_and_told_an_instant_then() -> None:
+    scene = the_owners_agent_starts_first()
+    for _ in range(5):
+        assert scene.node(OWNER).parts.harmless_by() == FOREVER
+        scene.run(GRANT_MS)
+    scene.start()
+    scene.run(4 * GRANT_MS)
+    assert scene.holders(SERVICE) == scene.in_service(SERVICE) == [OWNER]
+    assert scene.machines[OWNER].bites_at is not None
+
+
+def test_it_may_be_stopped_again_before_they_are_back() -> None:
+    scene = the_owners_agent_starts_first()
+    scene.run(2 * GRANT_MS)
+    scene.stop(OWNER)
+    assert scene.counts["goodbyes while services run"] == 2
+
+
+def asks_for_votes(scene: Scene, name: HierarchyId) -> None:
+    """To the very millisecond."""
+    seat, ends = scene.node(OWNER).state.quorum.seats[name], scene.now + 8 * GRANT_MS
+    while seat.claim is None or seat.claim.stage is not Stage.ASKING:
+        assert scene.now < ends
+        scene.run(1)
+
+
+def test_a_disk_that_fills_while_it_wins_a_new_term_ends_nothing() -> None:
+    scene = the_owners_agent_starts_first()
+    scene.run(3 * GRANT_MS)
+    scene.start()
+    asks_for_votes(scene, SERVICE)
+    scene.machines[OWNER].disk_full = True
+    scene.run(4 * GRANT_MS)
+    assert scene.in_service(SERVICE) == [OWNER]
+
+
+def test_a_campaign_that_nobody_answers_holds_up_no_goodbye() -> None:
+    scene = one_of_two_is_never_granted_again(noted=True)
+    asks_for_votes(scene, OTHER.name)
+    scene.stop(OWNER)
+    scene.run(4 * SOON_MS)
+    assert scene.counts["goodbyes while services run"] == 2
+
+
+def test_the_consent_outlasts_a_crash_of_the_next_agent() -> None:
+    scene = one_of_two_is_never_granted_again(noted=True)
+    scene.crash(OWNER)
+    scene.start(OWNER)
+    scene.run(4 * GRANT_MS)
+    assert scene.in_service(SERVICE) == scene.in_service(OTHER.name) == [OWNER]
+
+
+@pytest.mark.parametrize("crashes", [True, False])
+def test_it_is_over_when_that_agent_has_looked_after_the_service(crashes: bool) -> None:
+    scene = the_owners_agent_starts_first()
+    scene.start()
+    scene.run(4 * GRANT_MS)
+    for peer in (CANDIDATE, VOTER):
+        scene.network.part(OWNER, peer)
+    scene.stop(OWNER)
+    if crashes:
+        scene.run(SOON_MS)
+        scene.crash(OWNER)
+        scene.start(OWNER)
+    scene.run(4 * GRANT_MS)
+    assert scene.in_service(SERVICE) == [CANDIDATE]
+
+
+def test_what_a_stopped_agent_had_won_and_not_begun_is_taken_by_another() -> None:
+    everywhere = replace(CLUSTER.hierarchies[0], nodes=CLUSTER.nodes)
+    scene = Scene(cluster=replace(CLUSTER, witnesses=(), fencing=Fencing.REQUIRED, hierarchies=(everywhere,)))
+    scene.script.fence_works = False
+    scene.power_off(OWNER)
+    scene.run(6 * GRANT_MS)
+    assert scene.holders(SERVICE) == [CANDIDATE]
+    scene.stop(CANDIDATE)
+    scene.run(GRANT_MS)
+    assert scene.counts["goodbyes"] == 1
+    scene.boot(OWNER)
+    assert scene.run_until(lambda: scene.in_service(SERVICE), 20 * GRANT_MS)
