@@ -11,11 +11,14 @@ from dataclasses import replace
 from agent.core.authority.contract import Standing
 from agent.core.effects import CancelAction, Effect, Kind, Severity, notify
 from agent.core.enums import Quorum
-from agent.core.ids import HierarchyId, Instant
+from agent.core.events import LifelineReady
+from agent.core.ids import HierarchyId, Instant, later
 from agent.core.messages import Register
 from agent.core.parts import Parts
 from agent.core.phrases import say
 from agent.core.state import Goal, Leaving
+
+RELEASE_MS = 1_000  # a release that isn't on disk by then doesn't hold up the goodbye
 
 
 def depart(parts: Parts, at: Instant) -> list[Effect]:
@@ -31,7 +34,7 @@ def stop(parts: Parts, at: Instant) -> list[Effect]:
 
     But what must end because authority is gone goes on ending.
     """
-    parts.state.stopping = True
+    parts.state.stopping, parts.state.stopped_at = True, at
     parts.state.left_alone = tuple(filter(parts.is_left_alone, parts.machines))  # the others need consent
     running = [
         life.running
@@ -67,13 +70,22 @@ def may_leave(parts: Parts) -> bool:
 
 
 def left_running(parts: Parts) -> tuple[Register, ...]:
-    """What the next agent may know of this one's goodbye: nobody waits for the end of these."""
-    return tuple(parts.authority.register(name) for name in parts.machines if parts.was_left_running(name))
+    """For the agent's next life: nobody waits for the end of what it finds with one of these registers."""
+    state, authority = parts.state, parts.authority
+    if not state.said_goodbye and not state.left_alone:
+        return ()
+    names = filter(parts.was_left_running if state.said_goodbye else parts.is_left_alone, parts.machines)
+    both = ((authority.register(name), authority.reported_register(name)) for name in names)
+    return tuple(register for each in both for register in each if register.unattended)
 
 
-def come_back(parts: Parts, left: tuple[Register, ...]) -> None:
-    """Such a word holds while the register is the same."""
-    parts.state.left_alone = tuple(name for name in parts.machines if parts.authority.register(name) in left)
+def come_back(parts: Parts, found: LifelineReady) -> None:
+    """Where nothing counts, nothing would end what was left running without consent, either."""
+    parts.state.left_alone = tuple(
+        name
+        for name in filter(parts.was_left_running, parts.machines)
+        if parts.authority.register(name) in found.left_running or not found.is_counting
+    )
 
 
 def _may_leave_alone(parts: Parts, name: HierarchyId) -> bool:
@@ -82,9 +94,14 @@ def _may_leave_alone(parts: Parts, name: HierarchyId) -> bool:
         return True
     if _runs_here(parts, name):
         return authority.register(name).unattended and authority.agreed(name)
-    if authority.reported_register(name).owner == parts.state.me != authority.register(name).owner:
-        return False  # its release isn't told yet
-    return not parts.runs_on_authority(name) and not _was_ended(parts, name)
+    return not (parts.runs_on_authority(name) or _was_ended(parts, name) or _awaits_release(parts, name))
+
+
+def _awaits_release(parts: Parts, name: HierarchyId) -> bool:
+    """Peers would leave it to an owner that said goodbye; without a goodbye they would fence this node."""
+    authority, state = parts.authority, parts.state
+    is_untold = authority.register(name).owner is None and authority.reported_register(name).owner == state.me
+    return is_untold and not parts.deadlines.passed(later(state.stopped_at, RELEASE_MS), state.stepped_at)
 
 
 def _runs_here(parts: Parts, name: HierarchyId) -> bool:

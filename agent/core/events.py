@@ -117,7 +117,8 @@ class LifelineReady:
     """What ends this node if its agent can't is ready; said once, when the agent starts."""
 
     at: Instant
-    left_running: tuple[Register, ...] = ()  # as they were at the last goodbye of an agent here
+    is_counting: bool  # there is a watchdog, or the guardian may have an instant of an earlier life's
+    left_running: tuple[Register, ...] = ()  # as an earlier life has noted it: `departure.left_running`
     watchdog_ms: int = 0  # the watchdog can't be told to fire sooner; 0: there is none
 
 

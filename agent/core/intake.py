@@ -102,7 +102,7 @@ def take_in(parts: Parts, event: Event) -> list[Effect]:  # noqa: C901, PLR0912 
             parts.state.peers[peer].unlike = unlike
         case LifelineReady():
             parts.state.watchdog_ms = event.watchdog_ms
-            departure.come_back(parts, event.left_running)
+            departure.come_back(parts, event)
         case ClockRead(unix_ms=unix_ms):
             parts.state.epoch_ms = unix_ms - event.at
         case _:

@@ -16,7 +16,7 @@ from dataclasses import replace
 
 from agent.core import gates, maintenance, owner_is_off, reach, remedies, replicas
 from agent.core.command_routing import expire
-from agent.core.departure import left_running, may_leave
+from agent.core.departure import may_leave
 from agent.core.effects import (
     AskArbiter,
     Durable,
@@ -34,7 +34,6 @@ from agent.core.events import ActionFinished, Event, HeartbeatHeard, Tick
 from agent.core.first_state import new_state
 from agent.core.ids import HierarchyId, Instant, NodeId, later
 from agent.core.intake import take_in
-from agent.core.messages import Register
 from agent.core.model import Cluster
 from agent.core.parts import Parts
 from agent.core.phrases import say
@@ -113,10 +112,6 @@ class Node:
         stepped_at, interval_ms = self.state.stepped_at, self.state.cluster.heartbeat.interval_ms
         due = min(self._parts.deadlines.next_at, later(stepped_at, interval_ms * 3 // 2))
         return max(due, later(stepped_at, 1))
-
-    def left_running(self) -> tuple[Register, ...] | None:
-        """For the next agent's `LifelineReady`; None: this one has said no goodbye."""
-        return left_running(self._parts) if self.state.said_goodbye else None
 
     def _only_renews(self, event: Event) -> bool:
         """Does it say no more than that time has passed, or that what is known to be well still is?"""

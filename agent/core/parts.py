@@ -255,13 +255,8 @@ class Parts:
         return by if by >= FOREVER else min(by, later(self.state.stepped_at, self.state.cluster.runs_ms))
 
     def is_late_to_begin(self, name: HierarchyId, at: Instant) -> bool:
-        """Would others come to count on its end, at an instant that guardian or watchdog can't be told?
-
-        Its grants may end sooner than a watchdog can count, or something else runs here and has none.
-        """
-        if self.runs_on_authority(name) and not self.was_left_running(name):
-            return False
-        if min(self.authority.safe_until(name), self.harmless_by()) - at >= self.state.watchdog_ms:
+        """Could the watchdog not end in time what begins to run on these grants? It waits for newer ones."""
+        if self.authority.safe_until(name) - at >= self.state.watchdog_ms or self.runs_on_authority(name):
             return False
         self.deadlines.hope()
         return True

@@ -327,4 +327,5 @@ class NodeState:
     addressed: bool = True  # it has an address of this node's on a comm path
     departing: bool = False  # the machine is about to stop
     stopping: bool = False
+    stopped_at: Instant = NEVER  # when it was asked to
     said_goodbye: bool = False

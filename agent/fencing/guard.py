@@ -68,6 +68,11 @@ class Guard:
         """Is there a guardian?"""
         return not self._gone.is_set()
 
+    @property
+    def is_disarmed(self) -> bool:
+        """Is there one, and has it no instant, neither of a living one that an earlier agent started?"""
+        return self.alive and self._word == guardian.DISARMED
+
     async def died(self) -> None:
         """Return once there is none: raise an alarm, and `start` another."""
         await self._gone.wait()

@@ -237,7 +237,7 @@ class Agent:
             self._steps.close()
             if self._work is not None:
                 self._work.close()
-            await self.lifeline.close(self.node.left_running())
+            await self.lifeline.close(disarm=self.node.state.said_goodbye)
             await self.outside.close()
             await self._store.close()
             self._journal.close()
@@ -328,7 +328,7 @@ class Agent:
 
     def _say_how_long(self, parts: Parts) -> None:
         """Before anything is done: by when this node must be harmless, and until when its kits may act."""
-        self.lifeline.set(parts.harmless_by(), remembers=parts.state.quorum.learning is None)
+        self.lifeline.follow(parts)
         for name in parts.machines:
             self._may_act_until[name] = parts.may_act_until(name, parts.state.stepped_at)
 

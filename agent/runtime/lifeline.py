@@ -2,7 +2,6 @@
 
 Keeps: both are told after every step of the core by when this node must be harmless, and never later than
 its authority reaches; where that isn't renewed they are told nothing, and what they were told runs out.
-What a majority agreed to leave running is noted for the next agent, which needs no grants for it.
 One that is lost raises an alarm and is replaced as soon as that works.
 """
 
@@ -14,20 +13,20 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
-
 from agent.config.model import Config
 from agent.config.watchdogs import SHORTEST_MS, SLACK_MS, timeouts_for
+from agent.core.departure import left_running
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Quorum
 from agent.core.events import LifelineReady
 from agent.core.ids import FOREVER, Instant, later
-from agent.core.messages import Register
+from agent.core.parts import Parts
 from agent.core.phrases import Words, say
 from agent.fencing import reach
 from agent.fencing.guard import Guard, GuardFailed
 from agent.fencing.reach import ResetScope
 from agent.fencing.watchdog import Watchdog, WatchdogFailed
+from agent.runtime.left_running import LeftRunning
 
 AGAIN_S = 5.0
 
@@ -50,7 +49,8 @@ class Lifeline:
         self._harmless_by: Instant = FOREVER
         self._feeding: asyncio.TimerHandle | None = None
         self._troubles: dict[str, str] = {}
-        self._left = directory / "left-running.json"
+        self._is_idle = False
+        self._left = LeftRunning(directory / "left-running.json")
         if config.cluster.quorum is Quorum.MAJORITY:
             self._guard = Guard(directory / "guard", config.self_fence, config.cluster.takeover_margin_ms)
 
@@ -65,7 +65,9 @@ class Lifeline:
         await self._start_guard()
         await self._open_watchdog()
         has_watchdog = self._config.watchdog is not None and timeouts_for(self._config.cluster) is not None
-        return LifelineReady(self._clock_ms(), self._read_left(), self._last_feed_ms if has_watchdog else 0)
+        is_counting = has_watchdog or self._guard is None or not self._guard.is_disarmed
+        watchdog_ms = self._last_feed_ms if has_watchdog else 0
+        return LifelineReady(self._clock_ms(), is_counting, self._left.read(), watchdog_ms)
 
     async def run(self) -> None:
         """Replace what is lost."""
@@ -80,13 +82,18 @@ class Lifeline:
             if self._watchdog is None or self._watchdog.trouble:
                 await self._open_watchdog()
 
+    def follow(self, parts: Parts) -> None:
+        """After each step, before its effects."""
+        self.set(parts.harmless_by(), remembers=parts.state.quorum.learning is None)
+        self._left.note(left_running(parts) if self._guard is not None else ())
+
     def set(self, harmless_by: Instant, *, remembers: bool = True) -> None:
         """`harmless_by` of the core's parts; never waits. An instant in the past is told to nobody.
 
         Not `remembers`: this node's state is lost, and with it what an earlier life ran here. A guardian that
         was told an instant by that life isn't called off.
         """
-        self._harmless_by = harmless_by
+        self._harmless_by, self._is_idle = harmless_by, harmless_by >= FOREVER and remembers
         self._stop_feeding()
         if harmless_by <= self._clock_ms():
             return
@@ -119,14 +126,12 @@ class Lifeline:
         if self._feeding is not None:
             self._feeding.cancel()
 
-    async def close(self, left_running: tuple[Register, ...] | None) -> None:
-        """Let go of both; `left_running` at a goodbye.
+    async def close(self, *, disarm: bool) -> None:
+        """Let go of both; they end this node unless another agent takes them up in time.
 
-        None: there was no goodbye, and they end this node unless another agent takes them up in time.
+        Not with `disarm`, and not if they were last told that nothing has to end.
         """
-        disarm = left_running is not None
-        if left_running:
-            self._write_left(left_running)
+        disarm = disarm or self._is_idle
         try:
             if self._guard is not None:
                 await self._guard.close(disarm=disarm)
@@ -138,18 +143,6 @@ class Lifeline:
                 await self._watchdog.close(disarm=disarm)
         except WatchdogFailed as error:
             _log.critical("%s", error)
-
-    def _write_left(self, registers: tuple[Register, ...]) -> None:
-        try:
-            self._left.write_bytes(msgspec.json.encode(registers))
-        except OSError as error:
-            _log.warning("the next agent needs a majority at once, for %s", error)
-
-    def _read_left(self) -> tuple[Register, ...]:
-        try:
-            return msgspec.json.decode(self._left.read_bytes(), type=tuple[Register, ...])
-        except (OSError, ValueError, msgspec.DecodeError):
-            return ()
 
     def _look_at_reach(self) -> None:
         found = reach.look(self._config.self_fence)

@@ -151,7 +151,7 @@ EVENTS: list[Event] = [
         for outcome in ArbiterOutcome
     ),
     Addressed(AT, own=False),
-    LifelineReady(AT, (REGISTER,), watchdog_ms=1_050),
+    LifelineReady(AT, is_counting=True, left_running=(REGISTER,), watchdog_ms=1_050),
     OutsideProbed(AT, 1, 3),
     FencingEnded(AT, B, fenced=True, text="i-0abc is stopped"),
     KitAnswered(AT, REQUEST, accepted=True, text="paused"),

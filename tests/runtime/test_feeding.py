@@ -28,9 +28,9 @@ TIMES = [(250, 2_000), (1_250, 10_000), (500, 2_000), (660, 2_000), (1_000, 3_00
 class AtOnce(Executor):
     """In place of the device's thread."""
 
-    def submit(self, call, /, *args):
+    def submit(self, call, /, *args, **keywords):
         done = Future()
-        done.set_result(call(*args))
+        done.set_result(call(*args, **keywords))
         return done
 
 
@@ -141,3 +141,18 @@ def test_feeding_between_steps_ends_when_something_is_found_that_runs_without_au
 
     owner = run(250, 2_000, finding)
     assert owner.fires_at <= owner.clock()
+
+
+@pytest.mark.parametrize(
+    ("harmless_by", "remembers", "is_disarmed"),
+    [(FOREVER, True, True), (FOREVER, False, False), (NEVER, True, False), (None, True, False)],
+)
+def test_an_agent_that_ends_without_a_goodbye_disarms_it_only_if_it_knows_that_nothing_runs(
+    run: Run, harmless_by: Instant | None, remembers: bool, is_disarmed: bool
+) -> None:
+    async def ends(owner: Owner) -> None:
+        if harmless_by is not None:
+            owner.lifeline.set(harmless_by, remembers=remembers)
+        await owner.lifeline.close(disarm=False)
+
+    assert (run(250, 2_000, ends).fires_at is None) is is_disarmed

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from agent.core.effects import Kind, Severity
-from agent.core.ids import FOREVER, Instant
-from agent.core.messages import Register
+from agent.core.enums import Quorum
+from agent.core.ids import FOREVER, Instant, later
 from agent.fencing import reach
 from agent.fencing.reach import ResetScope
 from agent.runtime.clock import boottime_ms
 from agent.runtime.lifeline import Lifeline
-from tests.runtime.inside import ME, NAME, read_config, write_config
+from tests.runtime.inside import read_config, write_config
 from tests.runtime.waiting import on_loop
+from tests.simulation.directed import CLUSTER, GRANT_MS, OWNER, SERVICE, Scene
 
 
 @on_loop
@@ -41,7 +43,7 @@ async def test_where_there_is_nothing_to_guard_it_sleeps(
     assert len(rounds) == 1
     assert rounds[0] >= 1
     assert said == []
-    await lifeline.close(())
+    await lifeline.close(disarm=True)
 
 
 @on_loop
@@ -65,23 +67,33 @@ async def test_a_node_that_would_take_its_machine_along_says_so_when_it_starts(
 
 
 @on_loop
-async def test_a_starting_agent_learns_what_the_last_goodbye_left_running(tmp_path: Path) -> None:
+async def test_a_starting_agent_learns_whether_a_guardian_counts_for_the_one_before(tmp_path: Path) -> None:
     config = read_config(write_config(tmp_path))
-    left = (Register(hierarchy=NAME, term=3, owner=ME, unattended=True),)
-    found = []
-    for at_its_end in (None, left, None, None):
+    config = replace(config, cluster=replace(config.cluster, quorum=Quorum.MAJORITY))
+    found = list[bool]()
+    for harmless_by in (later(boottime_ms(), 600_000), FOREVER, FOREVER):
         lifeline = Lifeline(config, tmp_path, boottime_ms, lambda *_: None)
-        found.append((await lifeline.start()).left_running)
-        await lifeline.close(at_its_end)
-    assert found == [(), (), left, left]
+        found.append((await lifeline.start()).is_counting)
+        lifeline.set(harmless_by)
+        await lifeline.close(disarm=False)
+    assert found == [False, True, False]
 
 
-@pytest.mark.parametrize("content", [b"", b'[{"hierarchy": "app", "ow', b'"\xff"', b"[1]"])
+@pytest.mark.parametrize("quorum", Quorum)
 @on_loop
-async def test_a_damaged_note_of_that_says_nothing(tmp_path: Path, content: bytes) -> None:
-    (tmp_path / "left-running.json").write_bytes(content)
-    lifeline = Lifeline(read_config(write_config(tmp_path)), tmp_path, boottime_ms, lambda *_: None)
-    assert (await lifeline.start()).left_running == ()
+async def test_it_learns_what_a_majority_agreed_to_leave_running(tmp_path: Path, quorum: Quorum) -> None:
+    config = read_config(write_config(tmp_path))
+    config = replace(config, cluster=replace(config.cluster, quorum=quorum))
+    scene = Scene(cluster=replace(CLUSTER, quorum=quorum))
+    parts = scene.node(OWNER).parts
+    scene.stop(OWNER)
+    scene.run(GRANT_MS)
+    for _ in range(2):
+        lifeline = Lifeline(config, tmp_path, boottime_ms, lambda *_: None)
+        found = await lifeline.start()
+        lifeline.follow(parts)
+        await lifeline.close(disarm=True)
+    assert (parts.authority.register(SERVICE) in found.left_running) is (quorum is Quorum.MAJORITY)
 
 
 class Told:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from agent.core.events import LifelineReady
 from agent.core.ids import FOREVER, Instant
+from agent.core.vocabulary import NEWEST
 from tests.simulated.machine import Agent, Machine
 
 if TYPE_CHECKING:
@@ -28,10 +29,12 @@ class Lifeline:
         longest_ms = grant_ms * 19 // 20 + world.cluster.takeover_margin_ms  # less than G for a renewal's way
         self._takes_ms = (longest_ms, longest_ms // 2)
 
-    def ready(self, machine: Machine) -> LifelineReady:
-        """What an agent finds that starts."""
-        watchdog_ms = 0 if self._world.setting.guarded else self._takes_ms[-1]
-        return LifelineReady(machine.clock(self._world.now), machine.left_running, watchdog_ms)
+    def ready(self, machine: Machine, speaks: int) -> LifelineReady:
+        """What an agent finds that starts; an older one knows of no note."""
+        at, left = machine.clock(self._world.now), machine.left_running if speaks == NEWEST else ()
+        if self._world.setting.guarded:
+            return LifelineReady(at, machine.bites_at is not None, left)
+        return LifelineReady(at, True, left, self._takes_ms[-1])
 
     def told(self, machine: Machine, agent: Agent) -> None:
         """After a step."""

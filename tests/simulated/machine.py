@@ -88,7 +88,7 @@ class Machine:
     occupied: set[Tag] = field(default_factory=set)
     working: set[Tag] = field(default_factory=set)
     bites_at: int | None = None  # its lifeline, in the world's time; None: nothing runs on authority
-    left_running: tuple[Register, ...] = ()  # as the last agent that said goodbye has noted it
+    left_running: tuple[Register, ...] = ()  # as an agent has noted it for the next one
     watched: bool = False  # somebody looks whether that is due
     slow: int = 1  # kits take so many times longer
     # Whom its configuration means by each node, where machines of one name follow each other.

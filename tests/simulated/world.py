@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
+from agent.core.departure import left_running
 from agent.core.effects import (
     Answer,
     AskArbiter,
@@ -132,8 +133,8 @@ class World(Machines):
         self._lives += 1
         sessions = {peer: Session() for peer in machine.cluster.nodes if peer != me}
         agent = machine.agent = Agent(begin, begin(), self._lives, sessions)
+        self.step(machine, agent, self.lifeline.ready(machine, speaks))
         self.step(machine, agent, ClockRead(at, self.now + 1))
-        self.step(machine, agent, self.lifeline.ready(machine))
         self.network.beat(machine, agent)
 
     def depart(self, name: NodeId) -> None:
@@ -155,8 +156,6 @@ class World(Machines):
         agent.leaving = True
         self.network.speak(machine, agent)
         machine.agent, machine.bites_at = None, None
-        if agent.node.state.speaks == NEWEST:
-            machine.left_running = agent.node.left_running() or ()
         self.counts["goodbyes"] += 1
         self.counts["goodbyes while services run"] += bool(machine.occupied)
 
@@ -279,6 +278,8 @@ class World(Machines):
         if machine.unaware and machine.slept is agent:
             machine.unaware, machine.woke_at = False, self.now
         effects = agent.node.step(event)
+        if agent.node.state.speaks == NEWEST:
+            machine.left_running = left_running(agent.node.parts)
         for rule in self.rules:
             rule.stepped(machine, agent, event, effects)
         for effect in effects:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from agent.core.ids import HierarchyId, Instant
 from agent.core.parts import Parts
 from tests.simulation.breakages import Patch, mutant
 
@@ -14,13 +13,9 @@ def a_service_begins_on_any_grant() -> list[Patch]:
 
 
 @mutant
-def a_service_begins_beside_one_without_grants() -> list[Patch]:
-    """Until that has some, the guardian is told nothing of any hierarchy."""
-
-    def by_its_own(self: Parts, name: HierarchyId, at: Instant) -> bool:
-        return self.authority.safe_until(name) - at < self.state.watchdog_ms
-
-    return [(Parts, "is_late_to_begin", by_its_own)]
+def what_was_left_running_waits_for_grants() -> list[Patch]:
+    """Until it has some, the guardian is told nothing of any other hierarchy."""
+    return [(Parts, "is_left_alone", lambda self, name: False)]
 
 
 @mutant

@@ -63,7 +63,8 @@ def an_agent_hangs_beside_what_isnt_granted() -> Scene:
     """The one before it noted nothing at its goodbye, as an older version does."""
     scene = one_of_two_is_never_granted_again(noted=False)
     scene.pause(OWNER, 10 * GRANT_MS)
-    scene.run(4 * GRANT_MS)
+    scene.wait_for(CANDIDATE, 4 * GRANT_MS)
+    scene.run(SOON_MS)
     return scene
 
 
@@ -83,6 +84,6 @@ def an_owner_is_restarted_unheard() -> Scene:
 
 SCHEDULES: dict[str, Schedule] = {
     "a_service_begins_on_any_grant": a_winner_is_slow_to_begin,
-    "a_service_begins_beside_one_without_grants": an_agent_hangs_beside_what_isnt_granted,
+    "what_was_left_running_waits_for_grants": an_agent_hangs_beside_what_isnt_granted,
     "whatever_was_left_running_was_agreed": an_owner_is_restarted_unheard,
 }

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from random import Random
 
-from agent.core import action_results, command_routing, command_rules, gates, reach, reconcile
+from agent.core import action_results, command_routing, command_rules, departure, gates, reach, reconcile
 from agent.core.authority import arbitration, ledger
 from agent.core.enums import Fencing, OnAuthorityLost, Quorum, Switchback
 from agent.core.ids import HierarchyId, NodeId, PathId, Tag
@@ -19,6 +19,7 @@ PATHS = (PathId("eni-0"), PathId("eni-1"))
 MOST_DRIFT = 45  # of ten thousand: two clocks run apart by at most 0.9 %, within the allowance of 1 %
 SCALES = (1, 10, 100)  # of the balanced preset (250 ms and 2 s), and of every time in the core with it
 _TIMES = (
+    (departure, ("RELEASE_MS",)),
     (arbitration, ("READ_EVERY_MS", "RETRY_MS", "RETRY_CALMLY_MS")),
     (command_routing, ("FORWARD_LIMIT_MS",)),
     (command_rules, ("WANTED_FOR_MS",)),

@@ -58,7 +58,7 @@ OTHERWISE = {
     "a_guardian_waits_as_long_as_the_vote": rf"\(2b\) .* while it may run on .*{OWNER}",
     "what_ran_before_came_up_with_the_machine": rf"\(2b\) .* while it may run on .*{OWNER}",
     "a_service_begins_on_any_grant": rf"\(2b\) .* while it may run on .*{CANDIDATE}",
-    "a_service_begins_beside_one_without_grants": rf"\(2b\) .* while it may run on .*{OWNER}",
+    "what_was_left_running_waits_for_grants": rf"\(2b\) .* while it may run on .*{OWNER}",
     "whatever_was_left_running_was_agreed": rf"\(2b\) .* while it may run on .*{OWNER}",
     "a_long_vote_is_asked_for_whoever_can_read_it": f"{CANDIDATE} doesn't own it",
     "an_owner_votes_while_it_owns": rf"on {OWNER}: \(5\) claimed .* there is .*candidate='{CANDIDATE}'",

@@ -9,6 +9,7 @@ import pytest
 from agent.core.authority.state import Stage
 from agent.core.enums import Fencing
 from agent.core.ids import FOREVER, HierarchyId
+from agent.core.messages import BringInService, TakeOutOfService
 from tests.simulation.directed import CANDIDATE, CLUSTER, GRANT_MS, OWNER, SERVICE, SOON_MS, VOTER, Scene
 from tests.simulation.directed_lifeline import OTHER, one_of_two_is_never_granted_again
 
@@ -56,6 +57,9 @@ def test_a_disk_that_fills_while_it_wins_a_new_term_ends_nothing() -> None:
     scene.machines[OWNER].disk_full = True
     scene.run(4 * GRANT_MS)
     assert scene.in_service(SERVICE) == [OWNER]
+    scene.stop(OWNER)
+    scene.start(OWNER)
+    assert scene.node(OWNER).parts.harmless_by() == FOREVER, "also by the older register that is on disk"
 
 
 def test_a_campaign_that_nobody_answers_holds_up_no_goodbye() -> None:
@@ -102,3 +106,36 @@ def test_what_a_stopped_agent_had_won_and_not_begun_is_taken_by_another() -> Non
     assert scene.counts["goodbyes"] == 1
     scene.boot(OWNER)
     assert scene.run_until(lambda: scene.in_service(SERVICE), 20 * GRANT_MS)
+
+
+def test_the_consent_ends_though_a_full_disk_keeps_the_register_of_that_time() -> None:
+    scene = Scene()
+    scene.stop(OWNER)
+    scene.run(GRANT_MS)
+    scene.machines[OWNER].disk_full = True
+    scene.start(OWNER)
+    scene.run(4 * GRANT_MS)
+    assert scene.holders(SERVICE) == [OWNER]
+    assert scene.machines[OWNER].disk.registers[0].unattended
+    scene.crash(OWNER)
+    scene.start(OWNER)
+    assert not scene.node(OWNER).parts.is_left_alone(SERVICE)
+
+
+def test_an_agent_whose_disk_is_full_says_goodbye_once_its_service_has_moved() -> None:
+    scene = Scene()
+    scene.machines[OWNER].disk_full = True
+    scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
+    assert scene.run_until(lambda: scene.in_service(SERVICE) == [CANDIDATE], 10 * GRANT_MS)
+    scene.stop(OWNER)
+    assert scene.counts["goodbyes"] == 1
+
+
+def test_an_agent_whose_release_waits_for_the_disk_isnt_taken_for_lost() -> None:
+    scene = Scene(cluster=replace(CLUSTER, fencing=Fencing.REQUIRED))
+    scene.machines[OWNER].persist_ms = 20 * GRANT_MS
+    scene.command(OWNER, TakeOutOfService(hierarchy=SERVICE))
+    scene.run(GRANT_MS)
+    scene.stop(OWNER)
+    scene.run(12 * GRANT_MS)
+    assert scene.shots == scene.in_service(SERVICE) == []
