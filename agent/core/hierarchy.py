@@ -92,6 +92,12 @@ class HierarchyMachine:
         )
 
     @property
+    def clears_away(self) -> bool:
+        """What an earlier agent brought up is being removed, and may still run until that has worked."""
+        life = self.life
+        return life.goal is Goal.DOWN and not life.arrived and life.past.in_part and life.past.was_up
+
+    @property
     def is_down(self) -> bool:
         """Nothing runs here, certainly, and nothing is in progress."""
         for each in self.life.resources.values():  # a loop: this is asked several times in each step

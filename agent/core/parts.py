@@ -235,10 +235,10 @@ class Parts:
         if self.is_left_alone(name):
             return False
         life = machine.life
-        ours = (
-            life.past.was_up if life.goal is Goal.PROBE else life.goal is Goal.UP or life.leaving is not None
-        )
-        return ours or life.harmless_by is not None
+        if life.goal is Goal.PROBE:
+            return life.past.was_up or life.harmless_by is not None
+        is_ending = life.leaving is not None or life.harmless_by is not None or machine.clears_away
+        return life.goal is Goal.UP or is_ending
 
     def harmless_by(self) -> Instant:
         """When everything here must have ended unless authority is renewed; FOREVER if nothing runs on it.

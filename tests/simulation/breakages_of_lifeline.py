@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from agent.core.hierarchy import HierarchyMachine
 from agent.core.parts import Parts
 from tests.simulation.breakages import Patch, mutant
 
@@ -22,3 +23,9 @@ def what_was_left_running_waits_for_grants() -> list[Patch]:
 def whatever_was_left_running_was_agreed() -> list[Patch]:
     """An agent that starts calls off the guardian of one that ended without a goodbye."""
     return [(Parts, "is_left_alone", Parts.was_left_running)]
+
+
+@mutant
+def a_remove_that_began_is_as_good_as_done() -> list[Patch]:
+    """An agent calls the guardian off when it begins to remove what the one before it ran."""
+    return [(HierarchyMachine, "clears_away", False)]

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from agent.core.enums import Action
 from agent.core.ids import HierarchyId, Tag
 from agent.core.messages import BringInService
 from agent.core.model import Hierarchy, Resource
+from tests.simulated.script import HANGS
 from tests.simulation.directed import (
     CANDIDATE,
     CLUSTER,
@@ -82,8 +84,23 @@ def an_owner_is_restarted_unheard() -> Scene:
     return scene
 
 
+def what_no_check_finds_cant_be_removed() -> Scene:
+    """The owner is cut off, and its agent starts again beside a service that hangs."""
+    scene, (resource,) = Scene(), CLUSTER.hierarchies[0].resources
+    for peer in (CANDIDATE, VOTER):
+        scene.network.part(OWNER, peer)
+    scene.crash(OWNER)
+    scene.breaks(OWNER, resource.tag)
+    scene.script.always(OWNER, resource.tag, Action.REMOVE, HANGS)
+    scene.start(OWNER)
+    scene.wait_for(CANDIDATE, 4 * GRANT_MS)
+    scene.run(SOON_MS)
+    return scene
+
+
 SCHEDULES: dict[str, Schedule] = {
     "a_service_begins_on_any_grant": a_winner_is_slow_to_begin,
     "what_was_left_running_waits_for_grants": an_agent_hangs_beside_what_isnt_granted,
     "whatever_was_left_running_was_agreed": an_owner_is_restarted_unheard,
+    "a_remove_that_began_is_as_good_as_done": what_no_check_finds_cant_be_removed,
 }

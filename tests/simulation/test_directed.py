@@ -57,6 +57,7 @@ OTHERWISE = {
     "a_new_voter_doesnt_wait_for_the_arbiter": rf"\(1\) {SERVICE} is owned by .*'{CANDIDATE}'",
     "a_guardian_waits_as_long_as_the_vote": rf"\(2b\) .* while it may run on .*{OWNER}",
     "what_ran_before_came_up_with_the_machine": rf"\(2b\) .* while it may run on .*{OWNER}",
+    "a_remove_that_began_is_as_good_as_done": rf"\(2b\) .* while it may run on .*{OWNER}",
     "a_service_begins_on_any_grant": rf"\(2b\) .* while it may run on .*{CANDIDATE}",
     "what_was_left_running_waits_for_grants": rf"\(2b\) .* while it may run on .*{OWNER}",
     "whatever_was_left_running_was_agreed": rf"\(2b\) .* while it may run on .*{OWNER}",
