@@ -273,7 +273,7 @@ class Parts:
         return register.owner == self.state.me and register.unattended
 
     def is_left_alone(self, name: HierarchyId) -> bool:
-        """Has a majority agreed to that, and is it still so? Then nobody waits for its end."""
+        """Is it still as an earlier life left it, with consent or with nothing that would end it?"""
         return name in self.state.left_alone and self.was_left_running(name)
 
     def resource_is_active(self, tag: Tag) -> bool:

@@ -70,7 +70,7 @@ class Guard:
 
     @property
     def is_disarmed(self) -> bool:
-        """Is there one, and has it no instant, neither of a living one that an earlier agent started?"""
+        """Is there one, and has it no instant? One that was killed has passed none on."""
         return self.alive and self._word == guardian.DISARMED
 
     async def died(self) -> None:

@@ -1,4 +1,4 @@
-"""What runs here by a majority's consent and needs no grants, noted for the agent's next life.
+"""What was left running here and needs no grants (`departure`), noted for the agent's next life.
 
 The file is in the runtime directory, a tmpfs: no disk is waited for, and a reboot ends what it says. Without
 it the next agent needs a majority before its watchdog fires.
