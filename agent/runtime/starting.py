@@ -61,8 +61,10 @@ def begin_with(path: Path, state_dir: Path, version: str, seen: Seen = lambda co
     if known.by_the_first_release:  # which ran the file: what was accepted before that is out of date
         forget(state_dir)
     before = _accepted(path, state_dir, seen)
-    if before is None or _lacking(before, known):  # an older agent, which keeps nothing, has run since
+    if before is None:
         return Beginning(_first(path, known, seen))
+    if (newer := _run_since(before, path, known, seen)) is not None:
+        return Beginning(newer)
     try:
         new = seen(load(path, kits(), before.borne))
     except ConfigError as error:
@@ -175,6 +177,18 @@ def _first(path: Path, known: Loaded, seen: Seen) -> Config:
     if is_new and (open_to_all := exposed_by(config, None)):
         raise ConfigError(path, [Problem(0, "fencing", each) for each in open_to_all])
     return config
+
+
+def _run_since(before: Config, path: Path, known: Loaded, seen: Seen) -> Config | None:
+    """The file, where an agent that kept nothing has run a hierarchy of it that `before` lacks."""
+    if not (lacking := {each.hierarchy for each in _lacking(before, known)}):
+        return None
+    try:
+        return _first(path, known, seen)
+    except (Contradiction, ConfigError):
+        if lacking.isdisjoint(known.durable.unfinished):
+            return None  # it was deleted while it was down, and its register still names an owner
+        raise
 
 
 def _lacking(config: Config, known: Loaded) -> list[Register]:

@@ -42,13 +42,13 @@ def loopback_stands_for_the_network(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(comm_paths, "loopbacks", lambda _drafts: ())
 
 
-def remember(state: Path, *registers: Register) -> None:
+def remember(state: Path, *registers: Register, unfinished: tuple[HierarchyId, ...] = ()) -> None:
     """What an earlier life of the agent left."""
 
     async def save() -> None:
         store = Store(state / "state.db", VERSION)
         await store.load()
-        await store.save(Durable(registers=registers), "a boot")
+        await store.save(Durable(registers=registers, unfinished=unfinished), "a boot")
         await store.close()
 
     state.mkdir(exist_ok=True)
@@ -254,6 +254,21 @@ def test_what_an_older_agent_ran_with_meanwhile_counts(tmp_path: Path) -> None:
     rewrite(tmp_path, ("hierarchy.app", "hierarchy.shop"))
     remember(tmp_path / "state", Register(hierarchy=HierarchyId("shop"), term=1, owner=PEER))
     assert begin_with(path, tmp_path / "state", VERSION).config.text == path.read_text()
+
+
+@pytest.mark.parametrize("mistake", ["", "nam = 1"])
+def test_a_hierarchy_that_was_deleted_with_an_owner_keeps_no_agent_from_starting(
+    tmp_path: Path, mistake: str
+) -> None:
+    """It never started there, or this node missed that it was taken out of service."""
+    path, gone = accepted(tmp_path), Register(hierarchy=HierarchyId("shop"), term=1, owner=ME)
+    text = path.read_text()
+    path.write_text(text + mistake)
+    remember(tmp_path / "state", gone)
+    assert begin_with(path, tmp_path / "state", VERSION).config.text == text
+    remember(tmp_path / "state", gone, unfinished=(gone.hierarchy,))
+    with pytest.raises(ConfigError if mistake else Contradiction):
+        begin_with(path, tmp_path / "state", VERSION)
 
 
 # Keys
