@@ -12,13 +12,13 @@ from agent.core.authority.contract import Standing
 from agent.core.effects import CancelAction, Effect, Kind, Severity, notify
 from agent.core.enums import Quorum
 from agent.core.events import LifelineReady
-from agent.core.ids import HierarchyId, Instant, later
+from agent.core.ids import NEVER, HierarchyId, Instant, later
 from agent.core.messages import Register
 from agent.core.parts import Parts
 from agent.core.phrases import say
 from agent.core.state import Goal, Leaving
 
-RELEASE_MS = 1_000  # a release that isn't on disk by then doesn't hold up the goodbye
+RELEASE_MS = 1_000  # a word on what is down that isn't on disk by then doesn't hold up the goodbye
 
 
 def depart(parts: Parts, at: Instant) -> list[Effect]:
@@ -81,6 +81,8 @@ def left_running(parts: Parts) -> tuple[Register, ...]:
 
 def come_back(parts: Parts, found: LifelineReady) -> None:
     """Where nothing counts, nothing would end what was left running without consent, either."""
+    if not found.is_counting:
+        parts.state.first_instant = later(found.at, parts.state.cluster.runs_ms)
     parts.state.left_alone = tuple(
         name
         for name in filter(parts.was_left_running, parts.machines)
@@ -88,12 +90,21 @@ def come_back(parts: Parts, found: LifelineReady) -> None:
     )
 
 
+def notice_grants(parts: Parts) -> None:
+    """Once nothing waits for its first grants, `first_instant` could only cut a later instant short."""
+    if parts.state.first_instant != NEVER and NEVER not in parts.grants_end():
+        parts.state.first_instant = NEVER
+
+
 def _may_leave_alone(parts: Parts, name: HierarchyId) -> bool:
     authority = parts.authority
     if parts.is_left_alone(name):
         return True
     if _runs_here(parts, name):
-        return authority.register(name).unattended and authority.agreed(name)
+        if authority.register(name).unattended and authority.agreed(name):
+            return True
+        if parts.state.departing or not parts.machines[name].is_down or not _has_waited(parts):
+            return False
     return not (parts.runs_on_authority(name) or _was_ended(parts, name) or _awaits_release(parts, name))
 
 
@@ -101,13 +112,17 @@ def _awaits_release(parts: Parts, name: HierarchyId) -> bool:
     """Peers would leave it to an owner that said goodbye; without a goodbye they would fence this node."""
     authority, state = parts.authority, parts.state
     is_untold = authority.register(name).owner is None and authority.reported_register(name).owner == state.me
-    return is_untold and not parts.deadlines.passed(later(state.stopped_at, RELEASE_MS), state.stepped_at)
+    return is_untold and not _has_waited(parts)
+
+
+def _has_waited(parts: Parts) -> bool:
+    return parts.deadlines.passed(later(parts.state.stopped_at, RELEASE_MS), parts.state.stepped_at)
 
 
 def _runs_here(parts: Parts, name: HierarchyId) -> bool:
-    """Is it this node's alone? What `on_shutdown` has stopped here starts here again, too."""
-    owned = parts.authority.register(name).owner == parts.state.me
-    return owned and (parts.state.departing or not parts.machines[name].is_down)
+    """Is it this node's alone? What didn't start, or was stopped by `on_shutdown`, starts here again."""
+    machine, owned = parts.machines[name], parts.authority.register(name).owner == parts.state.me
+    return owned and (parts.state.departing or machine.life.goal is Goal.UP or not machine.is_down)
 
 
 def _was_ended(parts: Parts, name: HierarchyId) -> bool:

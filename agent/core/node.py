@@ -16,7 +16,7 @@ from dataclasses import replace
 
 from agent.core import gates, maintenance, owner_is_off, reach, remedies, replicas
 from agent.core.command_routing import expire
-from agent.core.departure import may_leave
+from agent.core.departure import may_leave, notice_grants
 from agent.core.effects import (
     AskArbiter,
     Durable,
@@ -141,6 +141,7 @@ class Node:
 
     def _reconcile(self, at: Instant) -> list[Effect]:
         """Decide about each hierarchy; an agent that is stopping only ends what it has no authority for."""
+        notice_grants(self._parts)
         effects = list[Effect]()
         for name in self._parts.machines:
             if self.state.stopping:

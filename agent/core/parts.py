@@ -240,18 +240,25 @@ class Parts:
         is_ending = life.leaving is not None or life.harmless_by is not None or machine.clears_away
         return life.goal is Goal.UP or is_ending
 
+    def grants_end(self) -> list[Instant]:
+        """With their margin, for all that runs on authority here; NEVER for what has none."""
+        return [self.authority.safe_until(name) for name in self.machines if self.runs_on_authority(name)]
+
     def harmless_by(self) -> Instant:
         """When everything here must have ended unless authority is renewed; FOREVER if nothing runs on it.
 
         An instant in the past: not renewed in this life of the agent, or over. What an earlier life told
-        the watchdogs then stays as it is, and runs out. It is never later than by a grant that answers what
-        is sent now: an agent that hangs is noticed as soon as ever (`agent.core.authority.alone`).
+        the watchdogs then stays as it is, and runs out. Where it told nothing, `first_instant` stands in:
+        else what was granted would run unguarded beside what wasn't. It is never later than by a grant that
+        answers what is sent now, so that an agent that hangs is noticed as soon as ever (`authority.alone`).
         After its goodbye nobody grants it, and nobody takes over what it leaves running.
         """
         if self.state.said_goodbye:
             return FOREVER
-        names = [name for name in self.machines if self.runs_on_authority(name)]
-        by = min((self.authority.safe_until(name) for name in names), default=FOREVER)
+        ends = self.grants_end()
+        by = min(ends, default=FOREVER)
+        if by == NEVER and (granted := [end for end in ends if end != NEVER]):
+            by = min(self.state.first_instant, *granted)
         return by if by >= FOREVER else min(by, later(self.state.stepped_at, self.state.cluster.runs_ms))
 
     def is_late_to_begin(self, name: HierarchyId, at: Instant) -> bool:

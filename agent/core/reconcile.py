@@ -332,13 +332,14 @@ def _clear_away(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Ef
     """While votes are missing, remove what an earlier agent ran here and no check finds.
 
     Once that is certain, nothing has to end with this node's time, and it may wait for as long as it takes.
+    What is in maintenance is touched only for that reason.
     """
-    life = machine.life
+    life, name = machine.life, machine.spec.name
     soon_ms = parts.state.cluster.heartbeat.interval_ms * 3 // 2  # a peer's grant is here by then
     if not life.past.in_part or not parts.deadlines.passed(later(life.begun, soon_ms), at):
         return []
     if life.goal is Goal.PROBE and machine.finds_nothing:
-        return machine.begin(Goal.DOWN, at)
+        return [] if life.hands_off and parts.is_left_alone(name) else machine.begin(Goal.DOWN, at)
     return machine.advance(at) if life.goal is Goal.DOWN else []
 
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+from agent.core import departure
 from agent.core.hierarchy import HierarchyMachine
 from agent.core.parts import Parts
 from tests.simulation.breakages import Patch, mutant
@@ -15,7 +18,7 @@ def a_service_begins_on_any_grant() -> list[Patch]:
 
 @mutant
 def what_was_left_running_waits_for_grants() -> list[Patch]:
-    """Until it has some, the guardian is told nothing of any other hierarchy."""
+    """Until it has some, the guardian's instant isn't renewed for any other hierarchy."""
     return [(Parts, "is_left_alone", lambda self, name: False)]
 
 
@@ -29,3 +32,10 @@ def whatever_was_left_running_was_agreed() -> list[Patch]:
 def a_remove_that_began_is_as_good_as_done() -> list[Patch]:
     """An agent calls the guardian off when it begins to remove what the one before it ran."""
     return [(HierarchyMachine, "clears_away", False)]
+
+
+@mutant
+def a_guardian_always_has_an_earlier_instant() -> list[Patch]:
+    """While one hierarchy waits for its first grants, a new guardian is told nothing of the others."""
+    come_back = departure.come_back
+    return [(departure, "come_back", lambda parts, found: come_back(parts, replace(found, is_counting=True)))]

@@ -9,10 +9,12 @@ from agent.core.ids import HierarchyId, Tag
 from agent.core.messages import BringInService
 from agent.core.model import Hierarchy, Resource
 from tests.simulated.script import HANGS
+from tests.simulated.violation import Violation
 from tests.simulation.directed import (
     CANDIDATE,
     CLUSTER,
     GRANT_MS,
+    INTERVAL_MS,
     OWNER,
     SERVICE,
     SOON_MS,
@@ -64,6 +66,24 @@ def one_of_two_is_never_granted_again(*, noted: bool) -> Scene:
 def an_agent_hangs_beside_what_isnt_granted() -> Scene:
     """The one before it noted nothing at its goodbye, as an older version does."""
     scene = one_of_two_is_never_granted_again(noted=False)
+    if scene.in_service(SERVICE) != [OWNER]:
+        raise Violation("a healthy owner was reset")
+    scene.pause(OWNER, 10 * GRANT_MS)
+    scene.wait_for(CANDIDATE, 4 * GRANT_MS)
+    scene.run(SOON_MS)
+    return scene
+
+
+def a_new_guardian_begins_beside_what_isnt_granted() -> Scene:
+    """Agent and guardian were killed. The next agent gets grants for one of two hierarchies, and hangs."""
+    scene = Scene(cluster=TWO)
+    scene.crash(OWNER)
+    scene.machines[OWNER].bites_at = None
+    for node in (CANDIDATE, VOTER):
+        scene.edit(node, CLUSTER)
+    scene.start(OWNER)
+    scene.wait_for(OWNER, GRANT_MS)
+    scene.run(INTERVAL_MS)
     scene.pause(OWNER, 10 * GRANT_MS)
     scene.wait_for(CANDIDATE, 4 * GRANT_MS)
     scene.run(SOON_MS)
@@ -101,6 +121,7 @@ def what_no_check_finds_cant_be_removed() -> Scene:
 SCHEDULES: dict[str, Schedule] = {
     "a_service_begins_on_any_grant": a_winner_is_slow_to_begin,
     "what_was_left_running_waits_for_grants": an_agent_hangs_beside_what_isnt_granted,
+    "a_guardian_always_has_an_earlier_instant": a_new_guardian_begins_beside_what_isnt_granted,
     "whatever_was_left_running_was_agreed": an_owner_is_restarted_unheard,
     "a_remove_that_began_is_as_good_as_done": what_no_check_finds_cant_be_removed,
 }

@@ -7,15 +7,16 @@ from dataclasses import replace
 import pytest
 
 from agent.core.authority.state import Stage
-from agent.core.enums import Fencing
+from agent.core.enums import Action, Fault, Fencing, OnAuthorityLost, Outcome
 from agent.core.ids import FOREVER, HierarchyId
-from agent.core.messages import BringInService, TakeOutOfService
+from agent.core.messages import BringInService, Maintain, Maintenance, TakeOutOfService
+from tests.simulated.script import Turn
 from tests.simulation.directed import CANDIDATE, CLUSTER, GRANT_MS, OWNER, SERVICE, SOON_MS, VOTER, Scene
-from tests.simulation.directed_lifeline import OTHER, one_of_two_is_never_granted_again
+from tests.simulation.directed_lifeline import OTHER, TWO, one_of_two_is_never_granted_again
 
 
-def the_owners_agent_starts_first() -> Scene:
-    scene = Scene(guarded=False)
+def the_owners_agent_starts_first(scene: Scene | None = None) -> Scene:
+    scene = scene or Scene(guarded=False)
     for node in (OWNER, CANDIDATE, VOTER):
         scene.stop(node)
         scene.run(GRANT_MS)
@@ -94,13 +95,15 @@ def test_it_is_over_when_that_agent_has_looked_after_the_service(crashes: bool) 
     assert scene.in_service(SERVICE) == [CANDIDATE]
 
 
-def test_what_a_stopped_agent_had_won_and_not_begun_is_taken_by_another() -> None:
+@pytest.mark.parametrize("persist_ms", [1, 500])
+def test_what_a_stopped_agent_had_won_and_not_begun_is_taken_by_another(persist_ms: int) -> None:
     everywhere = replace(CLUSTER.hierarchies[0], nodes=CLUSTER.nodes)
     scene = Scene(cluster=replace(CLUSTER, witnesses=(), fencing=Fencing.REQUIRED, hierarchies=(everywhere,)))
     scene.script.fence_works = False
     scene.power_off(OWNER)
     scene.run(6 * GRANT_MS)
     assert scene.holders(SERVICE) == [CANDIDATE]
+    scene.machines[CANDIDATE].persist_ms = persist_ms
     scene.stop(CANDIDATE)
     scene.run(GRANT_MS)
     assert scene.counts["goodbyes"] == 1
@@ -139,3 +142,57 @@ def test_an_agent_whose_release_waits_for_the_disk_isnt_taken_for_lost() -> None
     scene.stop(OWNER)
     scene.run(12 * GRANT_MS)
     assert scene.shots == scene.in_service(SERVICE) == []
+
+
+def one_never_starts() -> Scene:
+    scene, missing = Scene(), Turn(Outcome.FAILED, detail="no such script", fault=Fault.MISSING)
+    scene.script.always(OWNER, OTHER.resources[0].tag, Action.RESTORE, missing)
+    scene.reload(replace(CLUSTER, hierarchies=(*CLUSTER.hierarchies, replace(OTHER, nodes=(OWNER,)))))
+    scene.run(3 * GRANT_MS)
+    assert scene.holders(OTHER.name) == [OWNER]
+    return scene
+
+
+def test_a_hierarchy_that_never_started_costs_no_reset_however_slow_its_remove_is() -> None:
+    scene = one_never_starts()
+    scene.script.always(OWNER, OTHER.resources[0].tag, Action.REMOVE, Turn(takes_ms=GRANT_MS))
+    the_owners_agent_starts_first(scene).run(3 * GRANT_MS)
+    assert scene.in_service(SERVICE) == [OWNER]
+
+
+def test_nor_the_goodbye_of_an_agent_whose_disk_is_full() -> None:
+    scene = one_never_starts()
+    scene.command(OWNER, BringInService(hierarchy=SERVICE, node=CANDIDATE))
+    scene.run(4 * GRANT_MS)
+    scene.machines[OWNER].disk_full = True
+    scene.stop(OWNER)
+    scene.run(GRANT_MS // 2)
+    assert scene.counts["goodbyes"] == 1
+
+
+def test_a_new_guardian_leaves_an_orderly_stop_all_its_time_when_one_of_two_loses_its_grants() -> None:
+    orderly = replace(TWO, on_authority_lost=OnAuthorityLost.STOP, stop_within_ms=8 * GRANT_MS)
+    scene = Scene(cluster=orderly)
+    scene.script.always(OWNER, OTHER.resources[0].tag, Action.REMOVE, Turn(takes_ms=4 * GRANT_MS))
+    scene.stop(OWNER)
+    scene.run(GRANT_MS)
+    scene.start(OWNER)
+    scene.run(6 * GRANT_MS)
+    for node in (CANDIDATE, VOTER):
+        scene.edit(node, replace(orderly, hierarchies=CLUSTER.hierarchies))
+    scene.run(10 * GRANT_MS)
+    assert (scene.in_service(SERVICE), scene.in_service(OTHER.name)) == ([OWNER], [])
+
+
+def test_what_was_stopped_by_hand_in_maintenance_isnt_touched_by_an_agent_that_starts_first() -> None:
+    scene, (resource,) = Scene(), CLUSTER.hierarchies[0].resources
+    scene.command(OWNER, Maintain(word=Maintenance(hierarchy=SERVICE, until_ms=10**9)))
+    scene.run(GRANT_MS)
+    scene.breaks(OWNER, resource.tag)
+    scene.run(GRANT_MS)
+    since = scene.now
+    the_owners_agent_starts_first(scene).run(GRANT_MS // 2)
+    scene.start()
+    scene.run(4 * GRANT_MS)
+    assert scene.holders(SERVICE) == [OWNER]
+    assert {started.action for at, _, started in scene.actions if at > since} == {Action.CHECK}
