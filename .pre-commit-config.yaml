@@ -1,4 +1,4 @@
-# Runs the project's own ruff and mypy (`make setup` first): no network, the versions of requirements/dev.lock.
+# Runs the project's own ruff and mypy (`make lint` first): no network, the versions of requirements/dev.lock.
 repos:
   - repo: local
     hooks:

@@ -47,7 +47,7 @@ EMULATED := $(addprefix $(call lab-tests,lab)::test_, \
 # `make test-long`: what takes hours (LONG); the lab and a mirror's parts, which whole mirrors show (PARTS); what
 # tests/packaging and tests/cluster show without a virtual machine (OTHERWISE); and clusters whose agents restart twice,
 # one after the other, or that have 16 of them (PATIENT).
-LONG := $(call lab-tests,postgresql replacing gray three trio behind_trio fileserver left_alone lvm nights) $(call terraform-tests,bare_roots existing_vpc second_interface)
+LONG := $(call lab-tests,postgresql replacing gray three trio behind_trio fileserver left_alone lvm nights watchdog) $(call terraform-tests,bare_roots existing_vpc second_interface)
 PARTS := $(call lab-tests,lab array nbd)
 OTHERWISE := $(addprefix $(call lab-tests,quickstart)::test_, \
 	an_upgrade_restarts_the_agent_and_leaves_its_service_running \
@@ -92,7 +92,7 @@ else
 		$(filter-out $(FIRST) $(LONG) $(PARTS),$(wildcard tests/lab/test_*.py tests/terraform/test_*.py))
 endif
 
-test-long: lab setup-test+slow ## Four to five hours, before a release: 50 power cuts, PostgreSQL's page typed to the letter and 50 more, a machine replaced under load, 20 killed targets, bad disks, three nodes, a file server, an upgrade, who goes on alone, power cuts in a full copy, every edit met by every restart, 50 changes amid failures, six kinds of servers, ten minutes of any requests, each state of the console in each width, first boots of bare systems, both comm paths by each network daemon, a cluster in an existing VPC
+test-long: lab setup-test+slow ## Four to five hours, before a release: 50 power cuts, PostgreSQL's page typed to the letter and 50 more, a machine replaced under load, nodes added, another arbiter, md and nbd alone, LVM, a real watchdog, 20 killed targets, bad disks, three nodes, a file server, an upgrade, who goes on alone, power cuts in a full copy, every edit met by every restart, 50 changes amid failures, six kinds of servers, ten minutes of any requests, each state of the console in each width, first boots of bare systems, both comm paths by each network daemon, a cluster in an existing VPC
 	$(PYTHON) -m tests.lab.debian database
 	$(PYTHON) -m tests.cluster.servers
 	KAGE_EDITS=all KAGE_CHANGES=50 KAGE_SERVERS=all $(PYTEST) $(PATIENT) \
@@ -103,7 +103,7 @@ test-long: lab setup-test+slow ## Four to five hours, before a release: 50 power
 	KAGE_GUESTS=emulated KAGE_KILLS=50 KAGE_TARGET_KILLS=20 $(PYTEST) -s $(PARTS) $(LONG) \
 		$(call lab-tests,mirror mirror_disks encrypted behind nfs quickstart replicated)
 
-test-fresh: setup-fresh ## The README's commands on a bare Debian of its own, with their times (as root; ARGS="--suite trixie demo test")
+test-fresh: setup-fresh ## The README's commands on a bare Debian of its own, with their times (as root; ARGS="--suite trixie demo": another Debian, and the demo alone)
 	$(PYTHON) -m tests.setup.fresh $(ARGS)
 
 lab: setup-lab ## What virtual machines of the tests boot, under build/lab (as root; Debian)

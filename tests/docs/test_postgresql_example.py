@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.lab.page import steps
 from tests.machines.machine import PROJECT
 
 EXAMPLE = PROJECT / "examples/postgresql"
@@ -75,3 +76,8 @@ def test_a_new_database_is_made_and_one_moves_in_with_every_row() -> None:
     assert done.returncode == 0, done.stdout
     assert done.stdout.partition("switch\n")[2].partition("\nswitched")[0].endswith("t"), done.stdout
     assert done.stdout.endswith("\nkept 3\n")
+
+
+def test_every_block_of_the_page_says_where_to_type_it() -> None:
+    page = (EXAMPLE / "README.md").read_text()
+    assert page.count("```sh") == len(steps(page)) > 0

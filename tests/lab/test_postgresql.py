@@ -66,10 +66,6 @@ def shop(way: str, request: pytest.FixtureRequest) -> Iterator[Shop]:
         yield shop
 
 
-def test_every_block_of_the_page_says_where_to_type_it() -> None:
-    assert PAGE.count("```sh") == len(steps(PAGE)) > 0
-
-
 def test_the_page_leads_from_nothing_to_a_database_that_moves(shop: Shop, way: str) -> None:
     shop.type(*section("1. Install"), *section("2. A place for the data"))
     if way == NEW:

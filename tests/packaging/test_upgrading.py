@@ -127,6 +127,7 @@ def test_an_upgrade_leaves_running_what_runs_and_so_does_one_that_fails_and_is_r
     node.sh("cp /opt/cluster.toml /etc/kagemusha; dpkg --configure kagemusha")
     node.wait_in_service()
     assert node.sh("kage --version") == f"kage {version_of(built.wheel)}\n"
+    node.sh("kage check")
 
     # The same version once more.
     agent = node.agent()

@@ -71,8 +71,8 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument(
         "targets",
         nargs="*",
-        default=["demo"],
-        help="of the Makefile, in this order, each with its variables (demo)",
+        default=["demo", "test"],
+        help="of the Makefile, in this order, each with its variables (demo test)",
     )
     options = parser.parse_args(argv)
     if os.geteuid() != 0:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.terraform import tool
 
-# Its environment is large: `make terraform` asks for it, `make test` does without.
+# Its environment is large: CI and `make terraform` ask for it, `make test-lab` alone does without.
 collect_ignore = [] if os.environ.get("KAGE_CHECKOV") else ["test_checkov.py"]
 
 

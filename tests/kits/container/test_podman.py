@@ -71,7 +71,7 @@ class Podman:
 def podman(tmp_path: Path) -> Iterator[Podman]:
     """Podman with one image; no container outlives the test."""
     if os.geteuid() != 0 or shutil.which("podman") is None:
-        pytest.skip("needs root, and Debian's package podman: run requirements/bootstrap.sh test")
+        pytest.skip("needs root, and Debian's package podman: run requirements/bootstrap.sh slow")
     root = tmp_path / "image"
     for program in ("/bin/sh", "/bin/sleep"):
         linked = subprocess.run(

@@ -93,7 +93,7 @@ def members() -> Iterator[tuple[Member, Member]]:
 def site() -> Iterator[Site]:
     """A folder for sockets."""
     if os.geteuid() != 0 or shutil.which("haproxy") is None:
-        pytest.skip("needs root, and Debian's package haproxy: run requirements/bootstrap.sh test")
+        pytest.skip("needs root, and Debian's package haproxy: run requirements/bootstrap.sh slow")
     with tempfile.TemporaryDirectory(prefix="kage-lb-") as folder:
         yield Site(cluster="garoon", state_dir=Path(folder), runtime_dir=Path(folder))
 
