@@ -66,6 +66,13 @@ def test_an_instance_s_groups_and_checks_are_those_of_its_first_interface(
     assert told() == ([three], [three], [two], False)
 
 
+def test_new_interfaces_get_each_address_once_and_none_that_aws_keeps(ec2: EC2Client, subnet: str) -> None:
+    (found,) = ec2.describe_subnets(SubnetIds=[subnet])["Subnets"]
+    small = ec2.create_subnet(VpcId=found["VpcId"], CidrBlock="10.0.2.0/28")["Subnet"]["SubnetId"]
+    made = [ec2.create_network_interface(SubnetId=small)["NetworkInterface"] for _ in range(11)]
+    assert {each["PrivateIpAddress"] for each in made} == {f"10.0.2.{last}" for last in range(4, 15)}
+
+
 def test_what_was_made_with_an_instance_goes_with_it_and_nothing_else(ec2: EC2Client, subnet: str) -> None:
     instance = run(ec2, {"SubnetId": subnet, "Groups": [group_of(ec2, subnet, "one")]})
     second = ec2.create_network_interface(SubnetId=subnet)["NetworkInterface"]["NetworkInterfaceId"]

@@ -1,5 +1,6 @@
 """How AWS moves secondary private addresses and Elastic IPs, where moto doesn't: it leaves an address on both
-ENIs, finds ENIs by their primary address only, and leads Elastic IPs to the primary address only.
+ENIs, finds ENIs by their primary address only, and leads Elastic IPs to the primary address only. And which
+address a new ENI gets: moto draws one, which may be taken or reserved.
 
 Patches moto's classes for the whole process; written against moto 5.2.
 """
@@ -18,15 +19,34 @@ from moto.ec2.responses.elastic_network_interfaces import ElasticNetworkInterfac
 BY_ADDRESS = "addresses.private-ip-address"
 _moto_assign = ElasticNetworkInterfaces.assign_private_ip_addresses
 _moto_associate = ElasticIPAddresses.associate_address
+_moto_create = NetworkInterfaceBackend.create_network_interface
 _moto_enis = NetworkInterfaceBackend.get_all_network_interfaces
 
 
 def patches() -> Iterator[tuple[type, str, Callable[..., Any] | property]]:
     """Class, name, and what belongs there."""
     yield ElasticNetworkInterfaces, "assign_private_ip_addresses", _assign
+    yield NetworkInterfaceBackend, "create_network_interface", _create
     yield NetworkInterfaceBackend, "get_all_network_interfaces", _enis
     yield ElasticIPAddresses, "associate_address", _associate
     yield ElasticAddress, "private_ip_address", property(_private_address)
+
+
+def _create(
+    backend: Any,
+    subnet: Any,
+    private_ip_address: Any,
+    private_ip_addresses: Any = None,
+    *more: Any,
+    **named: Any,
+) -> Any:
+    """With the highest free address, where none is asked for: moto gives instances the lowest."""
+    if not private_ip_address and not private_ip_addresses:
+        network = IPv4Network((backend.get_subnet(subnet) if isinstance(subnet, str) else subnet).cidr_block)
+        taken = {_ip(each) for eni in backend.enis.values() for each in eni.private_ip_addresses}
+        usable = (str(network[index]) for index in range(network.num_addresses - 2, 3, -1))
+        private_ip_address = next(each for each in usable if each not in taken)
+    return _moto_create(backend, subnet, private_ip_address, private_ip_addresses, *more, **named)
 
 
 def _assign(response: Any) -> Any:
