@@ -84,7 +84,7 @@ test-slow: setup-test+slow ## The tests of packages, of the console in a browser
 	wait $$! || status=1; cat build/$@.log; \
 	exit $$status
 
-test-lab: lab setup-terraform ## The tests in virtual machines (as root; Debian), and those of Terraform's modules; 9 minutes
+test-lab: lab setup-terraform ## The tests in virtual machines (as root; Debian), and those of Terraform's modules; 7 minutes
 ifdef ONLY
 	$(PYTEST) $(ONLY)
 else
