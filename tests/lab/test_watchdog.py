@@ -1,4 +1,4 @@
-"""Whole agents with the kernel's own watchdog, softdog: it resets the guests that it must, and no others."""
+"""Whole agents with the kernel's own watchdog, softdog: it fires where it must, and nowhere else."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def leave_the_owner_alone(cluster: VmCluster) -> None:
     cluster.power_off(STANDBY)
 
 
-def test_a_node_whose_agent_and_guardian_hang_is_reset_before_another_starts(watched: VmCluster) -> None:
+def test_it_fires_where_agent_and_guardian_hang_before_another_node_starts(watched: VmCluster) -> None:
     watched.machines[OWNER].run("pkill", "-STOP", "--exact", NAME)
     watched.agents[OWNER].signal(signal.SIGSTOP)
     watched.wait_until(lambda: watched.hierarchy(STANDBY).owner == STANDBY, WITHIN_S, "it is taken over")
@@ -78,8 +78,12 @@ def test_nor_one_whose_next_agent_finds_no_majority(watched: VmCluster) -> None:
     watched.wait_in_service(OWNER, WITHIN_S)
 
 
-def test_but_after_an_agent_of_the_first_release_which_notes_no_consent(watched: VmCluster) -> None:
+def test_it_fires_where_the_next_agent_finds_neither_a_majority_nor_a_note_of_consent(
+    watched: VmCluster,
+) -> None:
+    """As after an agent of the first release, which writes none."""
     leave_the_owner_alone(watched)
     watched.machines[OWNER].run("rm", f"{RUNTIME}/left-running.json")
+    assert not has_fired(watched, OWNER)
     watched.agents[OWNER].start()
     watched.wait_until(lambda: has_fired(watched, OWNER), WITHIN_S, "the watchdog fires")
