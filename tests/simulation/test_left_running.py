@@ -14,6 +14,8 @@ from tests.simulated.script import Turn
 from tests.simulation.directed import CANDIDATE, CLUSTER, GRANT_MS, OWNER, SERVICE, SOON_MS, VOTER, Scene
 from tests.simulation.directed_lifeline import OTHER, TWO, one_of_two_is_never_granted_again
 
+NO_SCRIPT = Turn(Outcome.FAILED, detail="no such script", fault=Fault.MISSING)
+
 
 def the_owners_agent_starts_first(scene: Scene | None = None) -> Scene:
     scene = scene or Scene(guarded=False)
@@ -145,8 +147,8 @@ def test_an_agent_whose_release_waits_for_the_disk_isnt_taken_for_lost() -> None
 
 
 def one_never_starts() -> Scene:
-    scene, missing = Scene(), Turn(Outcome.FAILED, detail="no such script", fault=Fault.MISSING)
-    scene.script.always(OWNER, OTHER.resources[0].tag, Action.RESTORE, missing)
+    scene = Scene()
+    scene.script.always(OWNER, OTHER.resources[0].tag, Action.RESTORE, NO_SCRIPT)
     scene.reload(replace(CLUSTER, hierarchies=(*CLUSTER.hierarchies, replace(OTHER, nodes=(OWNER,)))))
     scene.run(3 * GRANT_MS)
     assert scene.holders(OTHER.name) == [OWNER]
@@ -168,6 +170,27 @@ def test_nor_the_goodbye_of_an_agent_whose_disk_is_full() -> None:
     scene.stop(OWNER)
     scene.run(GRANT_MS // 2)
     assert scene.counts["goodbyes"] == 1
+
+
+def test_a_standby_that_boots_later_leaves_to_a_stopped_agent_what_failed_to_start_there() -> None:
+    scene, (resource,) = Scene(), CLUSTER.hierarchies[0].resources
+    scene.command(OWNER, TakeOutOfService(hierarchy=SERVICE))
+    scene.power_off(CANDIDATE)
+    scene.run(3 * GRANT_MS)
+    scene.script.always(OWNER, resource.tag, Action.RESTORE, NO_SCRIPT)
+    scene.command(OWNER, BringInService(hierarchy=SERVICE, node=OWNER))
+    scene.run(3 * GRANT_MS)
+    assert scene.holders(SERVICE) == [OWNER]
+    assert scene.node(OWNER).parts.machines[SERVICE].is_down
+    scene.stop(OWNER)
+    scene.run(GRANT_MS)
+    scene.boot(CANDIDATE)
+    scene.run(12 * GRANT_MS)
+    assert scene.holders(SERVICE) == []
+    scene.script.always(OWNER, resource.tag, Action.RESTORE, Turn())
+    scene.start(OWNER)
+    scene.run(4 * GRANT_MS)
+    assert scene.in_service(SERVICE) == [OWNER]
 
 
 def test_a_new_guardian_leaves_an_orderly_stop_all_its_time_when_one_of_two_loses_its_grants() -> None:
