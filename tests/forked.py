@@ -156,7 +156,7 @@ def _serve() -> tuple[dict[str, Any], socket.socket]:
 
 def _enter(beside: int) -> None:
     """As nsenter: the process numbers are those of its children."""
-    kinds = ("user",) * (os.geteuid() != 0) + ("net", "uts", "pid", "mnt")
+    kinds = ("user",) * (os.geteuid() != 0) + ("net", "uts", "ipc", "pid", "mnt")
     libc = ctypes.CDLL(None, use_errno=True)
     for file in [os.open(f"/proc/{beside}/ns/{kind}", os.O_RDONLY) for kind in kinds]:
         if libc.setns(file, 0) != 0:

@@ -38,6 +38,7 @@ for each in etc usr var; do
     mkdir -p "$above/upper" "$above/work"
     mount -t overlay -o "lowerdir=$below,upperdir=$above/upper,workdir=$above/work" layer "/$each"
 done
+mount -t tmpfs tmpfs /dev/shm # a PostgreSQL that is killed leaves files there
 """
 
 

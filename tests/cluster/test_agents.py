@@ -78,6 +78,6 @@ def test_what_an_operator_holds_out_of_service_stays_so_when_all_agents_start_an
 
 def test_a_tests_agent_has_nothing_but_its_own_machine_though_it_was_forked_outside(cluster: Cluster) -> None:
     machine, pid = cluster.machines["db-01"], cluster.agents["db-01"].pid()
-    for kind in ("mnt", "net", "pid", "user", "uts"):
+    for kind in ("ipc", "mnt", "net", "pid", "user", "uts"):
         inits, agents = machine.run("readlink", f"/proc/1/ns/{kind}", f"/proc/{pid}/ns/{kind}").split()
         assert agents == inits

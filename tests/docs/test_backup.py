@@ -17,7 +17,7 @@ import pytest
 from tests.machines.machine import PROJECT
 
 EXAMPLE = PROJECT / "examples/postgresql/cluster.toml"
-ALONE = ("unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
+ALONE = ("unshare", "--mount", "--net", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc")
 # A disk of a mirror, with a filesystem behind md's superblock; no md is needed for what is tried here.
 SET_UP = """
 exec 2>&1
@@ -26,6 +26,7 @@ for each in /var/log/postgresql /run/postgresql; do
     mount -t tmpfs -o mode=755,uid=$(id -u postgres),gid=$(id -g postgres) tmpfs $each
 done
 mount -t tmpfs tmpfs /mnt
+mount -t tmpfs tmpfs /dev/shm
 ip link set lo up
 mdadm() { echo "    Data Offset : 2048 sectors"; }
 kit() { "$PYTHON" -m agent.cli.main kit try "$EXAMPLE" db "$1"; }

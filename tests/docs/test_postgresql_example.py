@@ -18,7 +18,7 @@ from tests.lab.page import steps
 from tests.machines.machine import PROJECT
 
 EXAMPLE = PROJECT / "examples/postgresql"
-ALONE = ("unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
+ALONE = ("unshare", "--mount", "--net", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc")
 SET_UP = """
 exec 2>&1
 mount --make-rprivate /
@@ -26,6 +26,7 @@ for each in /etc/postgresql /var/lib/postgresql /var/log/postgresql /run/postgre
     mount -t tmpfs -o mode=755,uid=$(id -u postgres),gid=$(id -g postgres) tmpfs $each
 done
 mount -t tmpfs tmpfs /mnt
+mount -t tmpfs tmpfs /dev/shm
 ip link set lo up
 ask() { runuser -u postgres -- psql -XAtc "$1"; }
 put() { install --directory --owner postgres --group postgres --mode 700 /mnt/data/postgresql; }

@@ -1,4 +1,4 @@
-"""A machine: its own network, mounts, process numbers and hostname, under an init process.
+"""A machine: its own network, mounts, process numbers, System V memory and hostname, under an init process.
 
 Invariants:
 - killing init is a power cut: the kernel ends every process of the machine, and its mounts and
@@ -33,6 +33,7 @@ syscall({_REBOOT}, 0xfee1dead, 0x28121969, 0x01234567, 0);
 """
 CUT_MY_POWER = ("/usr/bin/perl", "-e", _CUT)
 END_S = 60.0  # for what takes a moment on a machine that isn't busy
+_NAMESPACES = ("--net", "--uts", "--ipc", "--mount", "--pid")
 _SHARED = ("/run", "/mnt")  # where each machine has a file system of its own
 
 # $1: hostname; $2: the directory that outlives a power cut, "" for none.
@@ -140,7 +141,7 @@ class Machine:
         self.logs.mkdir(parents=True, exist_ok=True)
         if self.disk:
             self.disk.mkdir(parents=True, exist_ok=True)
-        unshare = ["unshare", "--net", "--uts", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
+        unshare = ["unshare", *_NAMESPACES, "--fork", "--kill-child", "--mount-proc"]
         if self.inside is None and os.geteuid() != 0:
             unshare += ["--user", "--map-root-user"]
         argv = [*unshare, "sh", "-c", _INIT, "init", self.name, str(self.disk or "")]
@@ -188,7 +189,7 @@ class Machine:
         """The start of a command line that runs the rest on this machine."""
         user = ["--user", "--preserve-credentials"] if os.geteuid() != 0 else []
         target = ["--target", str(self._init_pid)]
-        return ["nsenter", *target, *user, "--net", "--uts", "--mount", "--pid", f"--wdns={PROJECT}", "--"]
+        return ["nsenter", *target, *user, *_NAMESPACES, f"--wdns={PROJECT}", "--"]
 
     def pid_in_outer(self) -> int:
         """Init's process number as the machine around this one counts."""
