@@ -116,7 +116,11 @@ def _awaits_release(parts: Parts, name: HierarchyId) -> bool:
 
 
 def _has_waited(parts: Parts) -> bool:
-    return parts.deadlines.passed(later(parts.state.stopped_at, RELEASE_MS), parts.state.stepped_at)
+    """For RELEASE_MS, or until just before the grants for what runs here end and the guardian acts."""
+    state, cluster = parts.state, parts.state.cluster
+    before_ms = cluster.margin_ms + cluster.heartbeat.interval_ms // 2
+    ends = [later(end, -before_ms) for end in parts.grants_end()]
+    return parts.deadlines.passed(min([later(state.stopped_at, RELEASE_MS), *ends]), state.stepped_at)
 
 
 def _runs_here(parts: Parts, name: HierarchyId) -> bool:

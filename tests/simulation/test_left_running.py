@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from agent.core import departure
 from agent.core.authority.state import Stage
 from agent.core.enums import Action, Fault, Fencing, OnAuthorityLost, Outcome
 from agent.core.ids import FOREVER, HierarchyId
@@ -170,6 +171,22 @@ def test_nor_the_goodbye_of_an_agent_whose_disk_is_full() -> None:
     scene.stop(OWNER)
     scene.run(GRANT_MS // 2)
     assert scene.counts["goodbyes"] == 1
+
+
+def test_it_costs_no_reset_when_grants_are_short_and_the_peers_stop_before_they_agree(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(departure, "RELEASE_MS", 3 * GRANT_MS)  # as with the preset `fast`
+    scene = one_never_starts()
+    scene.machines[OWNER].persist_ms = 500
+    scene.stop(OWNER)
+    authority = scene.node(OWNER).parts.authority
+    scene.run(750)
+    assert (authority.agreed(SERVICE), authority.agreed(OTHER.name)) == (True, False)
+    for node in (CANDIDATE, VOTER):
+        scene.stop(node)
+    scene.run(4 * GRANT_MS)
+    assert scene.in_service(SERVICE) == [OWNER]
 
 
 def test_a_standby_that_boots_later_leaves_to_a_stopped_agent_what_failed_to_start_there() -> None:
