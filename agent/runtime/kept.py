@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from agent.config.model import Config
+from agent.core.ids import HierarchyId
 from agent.files import replace_file
 
 NAME = "accepted.json"
@@ -27,6 +28,7 @@ class KeptConfig(msgspec.Struct, frozen=True, kw_only=True):
     text: str
     source: str
     accepted_time: float
+    hierarchies: frozenset[HierarchyId] = frozenset()  # of this text and of all that were accepted before
 
 
 class KeptDamaged(Exception):
@@ -46,7 +48,13 @@ def read_kept(state_dir: Path) -> KeptConfig | None:
 
 def keep(state_dir: Path, config: Config, accepted_time: float) -> None:
     """Put this one in the place of the one before; raises OSError, and then the one before stays."""
-    kept = KeptConfig(text=config.text, source=str(config.source), accepted_time=accepted_time)
+    names = frozenset(each.name for each in config.cluster.hierarchies)
+    with suppress(KeptDamaged):
+        if (before := read_kept(state_dir)) is not None:
+            names |= before.hierarchies
+    kept = KeptConfig(
+        text=config.text, source=str(config.source), accepted_time=accepted_time, hierarchies=names
+    )
     replace_file(state_dir / NAME, msgspec.json.encode(kept))
 
 

@@ -60,11 +60,9 @@ def begin_with(path: Path, state_dir: Path, version: str, seen: Seen = lambda co
     known = _known(state_dir, version)
     if known.by_the_first_release:  # which ran the file: what was accepted before that is out of date
         forget(state_dir)
-    before = _accepted(path, state_dir, seen)
+    before = _accepted(path, state_dir, known, seen)
     if before is None:
         return Beginning(_first(path, known, seen))
-    if (newer := _run_since(before, path, known, seen)) is not None:
-        return Beginning(newer)
     try:
         new = seen(load(path, kits(), before.borne))
     except ConfigError as error:
@@ -154,11 +152,17 @@ def _here(config: Config) -> set[NodeId]:
     return {node for path in config.paths for node, address in path.addresses.items() if is_local(address)}
 
 
-def _accepted(path: Path, state_dir: Path, seen: Seen) -> Config | None:
-    """What was accepted last; None where there is nothing that this agent can use."""
+def _accepted(path: Path, state_dir: Path, known: Loaded, seen: Seen) -> Config | None:
+    """What was accepted last; None where there is nothing that this agent can use.
+
+    It is out of date if somebody owns a hierarchy that was never accepted: an agent that kept nothing ran it.
+    One that was deleted while it was down may still name an owner.
+    """
     try:
-        kept = read_kept(state_dir)
-        return seen(parse(kept.text, path, kits(), None)) if kept is not None else None
+        if (kept := read_kept(state_dir)) is not None:
+            config = seen(parse(kept.text, path, kits(), None))
+            if all(each.hierarchy in kept.hierarchies for each in _lacking(config, known)):
+                return config
     except KeptDamaged as error:
         _log.warning("%s: starting with %s", error, path)
     except ConfigError as error:  # of a version or a kit that isn't here any more
@@ -177,18 +181,6 @@ def _first(path: Path, known: Loaded, seen: Seen) -> Config:
     if is_new and (open_to_all := exposed_by(config, None)):
         raise ConfigError(path, [Problem(0, "fencing", each) for each in open_to_all])
     return config
-
-
-def _run_since(before: Config, path: Path, known: Loaded, seen: Seen) -> Config | None:
-    """The file, where an agent that kept nothing has run a hierarchy of it that `before` lacks."""
-    if not (lacking := {each.hierarchy for each in _lacking(before, known)}):
-        return None
-    try:
-        return _first(path, known, seen)
-    except (Contradiction, ConfigError):
-        if lacking.isdisjoint(known.durable.unfinished):
-            return None  # it was deleted while it was down, and its register still names an owner
-        raise
 
 
 def _lacking(config: Config, known: Loaded) -> list[Register]:

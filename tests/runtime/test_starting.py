@@ -42,13 +42,13 @@ def loopback_stands_for_the_network(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(comm_paths, "loopbacks", lambda _drafts: ())
 
 
-def remember(state: Path, *registers: Register, unfinished: tuple[HierarchyId, ...] = ()) -> None:
+def remember(state: Path, *registers: Register) -> None:
     """What an earlier life of the agent left."""
 
     async def save() -> None:
         store = Store(state / "state.db", VERSION)
         await store.load()
-        await store.save(Durable(registers=registers, unfinished=unfinished), "a boot")
+        await store.save(Durable(registers=registers), "a boot")
         await store.close()
 
     state.mkdir(exist_ok=True)
@@ -261,12 +261,23 @@ def test_a_hierarchy_that_was_deleted_with_an_owner_keeps_no_agent_from_starting
     tmp_path: Path, mistake: str
 ) -> None:
     """It never started there, or this node missed that it was taken out of service."""
-    path, gone = accepted(tmp_path), Register(hierarchy=HierarchyId("shop"), term=1, owner=ME)
+    path = accepted(tmp_path)
+    remember(tmp_path / "state", Register(hierarchy=HierarchyId("app"), term=1, owner=ME))
+    for names in (("hierarchy.app", "hierarchy.shop"), ("hierarchy.shop", "hierarchy.store")):
+        rewrite(tmp_path, names)
+        keep(tmp_path / "state", read_config(path), 2.0)
     text = path.read_text()
     path.write_text(text + mistake)
-    remember(tmp_path / "state", gone)
     assert begin_with(path, tmp_path / "state", VERSION).config.text == text
-    remember(tmp_path / "state", gone, unfinished=(gone.hierarchy,))
+
+
+@pytest.mark.parametrize("mistake", ["", "nam = 1"])
+def test_no_agent_starts_without_a_hierarchy_that_ran_and_was_never_kept(
+    tmp_path: Path, mistake: str
+) -> None:
+    path = accepted(tmp_path)
+    path.write_text(path.read_text() + mistake)
+    remember(tmp_path / "state", Register(hierarchy=HierarchyId("shop"), term=1, owner=ME))
     with pytest.raises(ConfigError if mistake else Contradiction):
         begin_with(path, tmp_path / "state", VERSION)
 
