@@ -160,12 +160,16 @@ def _bears_a_loss(world: World) -> None:
 
 
 def _arbiter_is_held(world: World) -> bool:
-    """Does an owner still wait for its vote, which one has had that was alone, or that was removed since?"""
+    """Does an owner still wait for its vote?
+
+    One has had it that was alone, or that was removed since; or two arbiters gave theirs to different nodes.
+    """
     nodes = world.cluster.nodes
     seats = (seat for node in nodes for seat in world.node(node).state.quorum.seats.values())
     records = (seat.arbiter.record for seat in seats if seat.claim is not None)
     return world.cluster.arbiter and any(
-        record is not None and (record.long or record.candidate not in (None, *nodes)) for record in records
+        record is not None and (record.long or not record.is_whole or record.candidate not in (None, *nodes))
+        for record in records
     )
 
 
