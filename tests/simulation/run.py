@@ -162,7 +162,7 @@ def _bears_a_loss(world: World) -> None:
 def _arbiter_is_held(world: World) -> bool:
     """Does an owner still wait for its vote?
 
-    One has had it that was alone, or that was removed since; or two arbiters gave theirs to different nodes.
+    One has had it that was alone, or that was removed since; or the records of two arbiters differ.
     """
     nodes = world.cluster.nodes
     seats = (seat for node in nodes for seat in world.node(node).state.quorum.seats.values())
