@@ -346,7 +346,7 @@ class Reloader:
             kept = read_kept(directory)
         except KeptDamaged:
             kept = None
-        if kept is None or kept.text != config.text:
+        if kept is None or kept.text != config.text or not kept.hierarchies:
             keep(directory, config, self.loaded_time)
         try:
             same = keys.load(directory / KEYS).ids == ring.ids

@@ -2,7 +2,8 @@
 
 Each agent ends in its turn, and systemd starts it again; applications go on. Keeps:
 - one agent after the other, whoever owns something last; the next waits until the one before is back;
-- what is refused for the sake of a running service is refused beside a restart, too;
+- what is refused for the sake of a running service is refused beside a restart, too; a service that is
+  started after that keeps the restart waiting;
 - who votes changes by the core's word alone, which is asked once more when the agent has ended: from then on
   it promises nothing. An agent that is killed until then starts with the one before, and waits once more.
 """
@@ -27,8 +28,10 @@ from agent.runtime.clock import boottime_ms
 from agent.runtime.judging import NeedsRestart
 from agent.runtime.kept import keep
 from agent.runtime.reloaded import Reloaded
+from agent.runtime.starting import harm_of_a_restart
 from agent.runtime.succession import why_unfit
 from agent.runtime.versions import VersionBook, await_restart, awaited, forget_restart
+from agent.runtime.whereabouts import in_service
 
 RESTARTS = "its agent restarts for it, one node after the other; applications keep running"
 LOOK_S = 0.2
@@ -130,7 +133,8 @@ class Renewal:
         """Once the agent has ended: have its next life begin with it, if the disk takes it."""
         if (config := self.next) is None or (node := self._agent.node) is None:
             return
-        if why := node.parts.authority.why_no_change(config.cluster, node.state.stepped_at):
+        voters = node.parts.authority.why_no_change(config.cluster, node.state.stepped_at)
+        if why := voters or self._harm(node, config):
             _log.warning("the previous configuration stays in force: %s", why)
             return
         now = time.time()
@@ -163,7 +167,23 @@ class Renewal:
                 and known[name].config_digest != config.digest
             ):
                 return say("restarts-first", node=name)
-        return self._why_not(config, node.state.stepped_at)
+        return self._why_not(config, node.state.stepped_at) or self._harm(node, config)
+
+    def _harm(self, node: Node, config: Config) -> str:
+        """To what runs by the configuration in force, here or on a node that is heard."""
+        me, now = self._agent.me, self._agent.config
+        alike = {
+            name
+            for name, each in self._agent.comm.peer_info().items()
+            if each.config_digest in {now.digest, now.text_digest}
+        }
+        running = {
+            name: each
+            for name, each in in_service(node).items()
+            if each.node == me
+            or (each.node in alike and node.parts.standing_of(each.node) is PeerStanding.ALIVE)
+        }
+        return "\n".join(harm_of_a_restart(now, config, running, {me}))
 
     @staticmethod
     def _rank(node: Node, name: NodeId) -> tuple[bool, int]:

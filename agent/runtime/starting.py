@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -73,9 +73,9 @@ def begin_with(path: Path, state_dir: Path, version: str, seen: Seen = lambda co
     if not (alone.restarts or alone.stops) or awaited(state_dir, new.text):
         return Beginning(before)  # the running agent takes it up, or ends for it when its turn comes
     running = _owned(known.durable.registers, before)
-    reasons = [*_against(before, new, running), *_voted_out(before, new, state_dir)]
+    reasons = [*harm_of_a_restart(before, new, running, _here(before)), *_voted_out(before, new, state_dir)]
     if running:
-        reasons += _unheard(before, new, state_dir)
+        reasons = [*alone.stops, *reasons, *_unheard(before, new, state_dir)]
     mistakes = [*cut_off_by(before, new), *exposed_by(new, before)]
     owners = {each.node for each in running.values()}
     if reasons and owners and not mistakes and _go_by(owners, new, state_dir):
@@ -223,12 +223,11 @@ def _owned(registers: tuple[Register, ...], config: Config) -> dict[HierarchyId,
     }
 
 
-def _against(before: Config, new: Config, running: dict[HierarchyId, InService]) -> Iterator[str]:
-    found = plan(before, new, running)
-    if running:
-        yield from found.stops
-    yield from found.refusals
-    here = _here(before)
+def harm_of_a_restart(
+    before: Config, new: Config, running: Mapping[HierarchyId, InService], here: Collection[NodeId]
+) -> Iterator[str]:
+    """What it would do to what is in service, if this machine's agent began with `new`."""
+    yield from plan(before, new, running).refusals
     ours = {name: each for name, each in running.items() if each.node in here}
     found, old = plan(before, new, ours), before.resources
     added = [

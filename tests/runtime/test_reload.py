@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import threading
@@ -332,6 +333,40 @@ async def test_the_next_life_begins_with_what_waited_for_it_unless_the_disk_is_f
         assert kept is not None
         assert kept.text == text
         reloader.renewal.finish()
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [
+        (("hierarchy.app", "hierarchy.shop"), "app is in service on a, and the new configuration calls it"),
+        (('id = "x"', 'id = "z"'), "db would change while in service"),
+    ],
+    ids=["renamed", "another resource"],
+)
+@on_loop
+async def test_a_restart_waits_while_it_would_harm_what_was_started_after_the_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: tuple[str, str], why: str
+) -> None:
+    monkeypatch.setattr("agent.runtime.renewal.TELL_AFTER_S", 0.0)
+    agent = make_agent(tmp_path)
+    before, reloader = agent.config.text, Reloader(agent)
+    async with running(agent):
+        await reloader.keep()
+        await until(lambda: told(agent, "in-service"))
+        await agent.command(TakeOutOfService(hierarchy=NAME))
+        await until(lambda: not reloader.judge.active())
+        changed = before.replace(*change).replace('"50ms"', '"60ms"')
+        assert (await reloader.apply(changed)).text == module.RESTARTS
+        await agent.command(BringInService(hierarchy=NAME, node=ME))
+        await until(lambda: len(told(agent, "in-service")) == 2)
+        waiting = asyncio.create_task(reloader.renewal.run())
+        await until(lambda: told(agent, "config-refused") or waiting.done())
+        assert waiting.cancel()
+        assert why in told(agent, "config-refused")[0].notice.text
+    reloader.renewal.finish()  # somebody else has stopped it
+    kept = read_kept(agent.state_dir)
+    assert kept is not None
+    assert kept.text == before
 
 
 @on_loop

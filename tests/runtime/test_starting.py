@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import socket
 import sqlite3
 import stat
@@ -81,6 +82,16 @@ async def test_what_is_in_force_is_kept_for_its_eyes_alone(tmp_path: Path) -> No
         kept = read_kept(tmp_path / "state")
         assert kept is not None
         assert WEB in kept.text
+
+
+@on_loop
+async def test_a_copy_without_the_names_of_its_hierarchies_gets_them(tmp_path: Path) -> None:
+    agent = make_agent(tmp_path)
+    async with running(agent):
+        copy = {"text": agent.config.text, "source": str(agent.config.source), "accepted_time": 1.0}
+        (agent.state_dir / NAME).write_text(json.dumps(copy))
+        await Reloader(agent).keep()
+    assert read_kept(agent.state_dir).hierarchies == {"app"}
 
 
 def test_an_edited_file_is_not_begun_with(tmp_path: Path) -> None:
