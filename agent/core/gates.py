@@ -68,8 +68,8 @@ def work_on(parts: Parts, name: HierarchyId, reason: Reason, at: Instant) -> lis
             return []
 
 
-def clear_suspects(parts: Parts, name: HierarchyId, at: Instant) -> tuple[Reason | None, list[Effect]]:
-    """What keeps an owner from starting what it took from a lost one; evidence goes into the register."""
+def clear_suspects(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]:
+    """An owner fences the lost ones that it took over from; evidence goes into the register."""
     rule, authority, effects = parts.state.cluster.fencing, parts.authority, list[Effect]()
     is_shot = rule is not Fencing.NONE and parts.state.cluster.quorum is Quorum.MAJORITY
     for node in authority.register(name).suspects:
@@ -77,8 +77,12 @@ def clear_suspects(parts: Parts, name: HierarchyId, at: Instant) -> tuple[Reason
             effects += authority.amend(cleared(authority.register(name), node))
         else:
             effects += _fence(parts, name, (node,), at)
-    waits = rule is Fencing.REQUIRED and authority.register(name).suspects
-    return Reason.FENCING if waits else None, effects
+    return effects
+
+
+def lacks_evidence(parts: Parts, name: HierarchyId) -> bool:
+    """Must an owner wait for a fence before it starts what it took?"""
+    return parts.state.cluster.fencing is Fencing.REQUIRED and bool(parts.authority.register(name).suspects)
 
 
 def pass_time(parts: Parts, at: Instant) -> list[Effect]:

@@ -20,6 +20,7 @@ from agent.core.enums import (
     OnShutdown,
     Phase,
     Quorum,
+    Reason,
     Switchback,
 )
 from agent.core.fitness import candidates, next_node, others, why_not_in_sync
@@ -193,17 +194,7 @@ def _as_owner(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effe
     life.harmless_by, life.candidacy = None, Candidacy(vouched_off=life.candidacy.vouched_off)
     if parts.was_left_running(name):
         return parts.authority.amend(replace(parts.authority.register(name), unattended=False))
-    waits_for, effects = gates.clear_suspects(parts, name, at)
-    if (
-        waits_for is not None
-        and life.goal is not Goal.UP
-        and life.leaving is None
-        and not machine.some_active
-        and not parts.state.departing
-    ):
-        life.candidacy.waits_for = waits_for
-        return effects
-    return effects + _run(parts, machine, at)
+    return gates.clear_suspects(parts, name, at) + _run(parts, machine, at)
 
 
 def _run(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
@@ -229,8 +220,11 @@ def _run(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
 
 
 def _begin_here(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    """Start what this node owns, or go on with what it finds."""
+    """Start what this node owns, or go on with what it finds; every start begins here."""
     life, name = machine.life, machine.spec.name
+    if gates.lacks_evidence(parts, name) and not machine.all_active:
+        life.candidacy.waits_for = Reason.FENCING
+        return []
     if life.goal is Goal.PROBE and not machine.all_active and not life.settled:
         return []  # a restarted agent looks around first: a peer may have taken it over meanwhile
     if not parts.state.addressed and not machine.some_active:
@@ -274,7 +268,7 @@ def _leave(parts: Parts, machine: HierarchyMachine, leaving: Leaving, at: Instan
     fit = {each.node for each in candidates(parts, name, at) if each.can_take}
     stays = parts.state.departing and machine.spec.on_shutdown is OnShutdown.STOP
     if successor == parts.state.me and successor in fit:
-        return effects + _take_up(machine, at)  # it was to begin anew
+        return effects + _begin_here(parts, machine, at)  # it was to begin anew
     if successor not in fit:
         successor = None if leaving.held or stays else _heir(parts, machine, at)
     if parts.state.departing and successor is None and not leaving.held:
@@ -283,7 +277,7 @@ def _leave(parts: Parts, machine: HierarchyMachine, leaving: Leaving, at: Instan
         yielded = [each for each in parts.state.failures if each.hierarchy == name and each.yielded]
         effects += forget_failures(parts, name, at, say("trying-here-again"))
         parts.state.failures += yielded  # else it would be given away at once when another one can
-        return effects + _take_up(machine, at)
+        return effects + _begin_here(parts, machine, at)
     return effects + parts.authority.release(name, at, successor=successor, held=leaving.held)
 
 

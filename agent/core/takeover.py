@@ -7,7 +7,7 @@ One sequence of questions, in this order. The first that isn't answered with yes
     votes, promised                  who must agree (`authority`)
 
 An operator who asks for it here needs no turn, no outside and no confirmation. Once it is won, a lost owner
-that must be fenced first still holds up its start (`gates.clear_suspects`).
+that must be fenced first still holds up its start (`gates.lacks_evidence`).
 """
 
 from __future__ import annotations

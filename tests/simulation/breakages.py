@@ -350,12 +350,7 @@ def nothing_outlives_the_agent() -> list[Patch]:
 @mutant
 def required_fencing_is_not_waited_for() -> list[Patch]:
     """It is begun, and the hierarchy started beside it."""
-    before = gates.clear_suspects
-
-    def beside(parts: parts.Parts, name: HierarchyId, at: Instant) -> Any:
-        return None, before(parts, name, at)[1]
-
-    return [(gates, "clear_suspects", beside)]
+    return [(gates, "lacks_evidence", lambda parts, name: False)]
 
 
 @mutant

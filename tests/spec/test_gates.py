@@ -7,12 +7,14 @@ from dataclasses import replace
 import pytest
 
 from agent.core.effects import Kind, Notice, Severity
-from agent.core.enums import Action, Fencing, Quorum, Reason
+from agent.core.enums import Action, Fencing, Outcome, Quorum, Reason
 from agent.core.ids import NodeId
 from agent.core.messages import BringInService, Confirm
 from agent.core.model import Confirmation
+from tests.simulated.script import UNANSWERED, Turn
 from tests.simulated.world import OUTSIDE, World
-from tests.spec.reference import FS, GROUPWARE, A, B, C, cluster, groupware, running
+from tests.spec.reference import FS, GROUPWARE, A, B, C, bring, cluster, groupware, running
+from tests.spec.seen import starts
 
 DEAD_AFTER_MS, MINUTE_MS = 2_000, 60_000
 
@@ -130,6 +132,40 @@ def test_with_a_majority_an_operators_word_reaches_the_winner_from_any_node(aske
     world.run(2_000)
     assert world.answers[request].accepted
     assert world.in_service(GROUPWARE) == [B]
+
+
+def restarted_winner(first_check: Turn) -> World:
+    """db-01 can't be fenced; db-02 has won, and its next agent got that answer about one resource."""
+    world = running(quorum=Quorum.MAJORITY, nodes=(A, B, C), fencing=Fencing.REQUIRED)
+    world.script.fence_works = False
+    world.power_off(A)
+    world.run(10_000)
+    world.script.once(B, FS, Action.CHECK, first_check)
+    world.crash(B)
+    world.start(B)
+    world.run(2 * MINUTE_MS)
+    return world
+
+
+def assert_it_waits_and_starts_with_evidence(world: World) -> None:
+    assert starts(world, Action.RESTORE, B) == []
+    assert waits_for(world, B) is Reason.FENCING
+    world.script.fence_works = True
+    assert world.run_until(lambda: bool(starts(world, Action.RESTORE, B)), within_ms=15_000)
+
+
+def test_a_winner_whose_move_finds_no_node_still_waits_for_evidence() -> None:
+    world = restarted_winner(UNANSWERED)
+    world.script.once(B, FS, Action.REMOVE, Turn(takes_ms=1_000))
+    request = world.command(B, bring(C))
+    world.depart(C)
+    world.run(5_000)
+    assert world.answers[request].accepted
+    assert_it_waits_and_starts_with_evidence(world)
+
+
+def test_a_winner_that_finds_one_resource_running_starts_no_other_without_evidence() -> None:
+    assert_it_waits_and_starts_with_evidence(restarted_winner(Turn(Outcome.OK)))
 
 
 def test_a_node_that_gets_no_majority_fences_nobody() -> None:

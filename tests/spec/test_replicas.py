@@ -276,3 +276,17 @@ def test_an_owner_that_ran_on_without_its_own_copy_gives_it_up_once_it_is_down()
     world.power_off(B)
     world.run(60_000)
     assert world.in_service(GROUPWARE) == []
+
+
+def test_an_owner_without_its_own_copy_does_not_start_it_again_when_a_move_finds_no_node() -> None:
+    world = begun()
+    say(world, A, B)
+    restored = starts(world, Action.RESTORE, A)
+    world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=1_000))
+    request = world.command(A, bring(B))
+    world.shut_down(B)
+    world.run(10_000)
+    assert world.answers[request].accepted
+    assert starts(world, Action.RESTORE, A) == restored
+    world.boot(B)
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=10_000)
