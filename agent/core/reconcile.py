@@ -122,6 +122,8 @@ def why_no_restart(parts: Parts, name: HierarchyId, at: Instant) -> str:
         return f"an operator stopped {', '.join(stopped)}"
     if life.goal is not Goal.UP or not life.arrived or life.trouble is not None or life.leaving is not None:
         return "it isn't in service here, or about to stop"
+    if gates.lacks_evidence(parts, name):
+        return "it couldn't start again before the node that it was taken from is fenced"
     return "" if parts.authority.standing(name, at) is Standing.HELD else "this node may be about to lose it"
 
 
@@ -220,21 +222,13 @@ def _run(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
 
 
 def _begin_here(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    """Start what this node owns, or go on with what it finds; every start begins here."""
-    life, name = machine.life, machine.spec.name
-    if gates.lacks_evidence(parts, name) and not machine.all_active:
-        life.candidacy.waits_for = Reason.FENCING
-        return []
+    """Start what this node owns, or go on with what it finds."""
+    life = machine.life
     if life.goal is Goal.PROBE and not machine.all_active and not life.settled:
         return []  # a restarted agent looks around first: a peer may have taken it over meanwhile
     if not parts.state.addressed and not machine.some_active:
         return []  # a copy of the owner owns it by its register, too
-    if machine.is_down and why_not_in_sync(parts, name):  # it ran on without its own copy
-        return parts.authority.release(name, at, successor=next_node(parts, name, at), held=False)
-    if life.goal is Goal.PROBE and life.hands_off and not machine.all_active:
-        maintenance.adopt(machine, at)
-        return machine.advance(at)
-    return _take_up(machine, at)
+    return _take_up(parts, machine, at)
 
 
 def _empty(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect] | None:
@@ -247,10 +241,19 @@ def _empty(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]
     return begin_move(parts, name, at, say("in-maintenance", node=state.me), to=to)
 
 
-def _take_up(machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    effects = list[Effect]()
+def _take_up(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+    """Every start begins here."""
+    name, effects = machine.spec.name, list[Effect]()
+    if gates.lacks_evidence(parts, name) and not machine.all_active:
+        machine.life.candidacy.waits_for = Reason.FENCING
+        return []
+    if machine.is_down and why_not_in_sync(parts, name):  # it ran on without its own copy
+        return parts.authority.release(name, at, successor=next_node(parts, name, at), held=False)
     if machine.all_active:
-        effects.append(notify(at, Kind.ADOPTED, Severity.INFO, say("adopted"), hierarchy=machine.spec.name))
+        effects.append(notify(at, Kind.ADOPTED, Severity.INFO, say("adopted"), hierarchy=name))
+    elif machine.life.goal is Goal.PROBE and machine.life.hands_off:
+        maintenance.adopt(machine, at)
+        return machine.advance(at)
     for spec, life in machine.each():
         life.failed_why = ""
         life.check_at = later(at, spec.check_interval_ms)
@@ -268,7 +271,7 @@ def _leave(parts: Parts, machine: HierarchyMachine, leaving: Leaving, at: Instan
     fit = {each.node for each in candidates(parts, name, at) if each.can_take}
     stays = parts.state.departing and machine.spec.on_shutdown is OnShutdown.STOP
     if successor == parts.state.me and successor in fit:
-        return effects + _begin_here(parts, machine, at)  # it was to begin anew
+        return effects + _take_up(parts, machine, at)  # it was to begin anew
     if successor not in fit:
         successor = None if leaving.held or stays else _heir(parts, machine, at)
     if parts.state.departing and successor is None and not leaving.held:
@@ -277,7 +280,7 @@ def _leave(parts: Parts, machine: HierarchyMachine, leaving: Leaving, at: Instan
         yielded = [each for each in parts.state.failures if each.hierarchy == name and each.yielded]
         effects += forget_failures(parts, name, at, say("trying-here-again"))
         parts.state.failures += yielded  # else it would be given away at once when another one can
-        return effects + _begin_here(parts, machine, at)
+        return effects + _take_up(parts, machine, at)
     return effects + parts.authority.release(name, at, successor=successor, held=leaving.held)
 
 

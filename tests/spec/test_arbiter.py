@@ -8,11 +8,13 @@ import pytest
 
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Action, Quorum
+from agent.core.events import Addressed
 from agent.core.ids import FOREVER
 from agent.core.messages import ArbiterRecord, Register
 from agent.core.model import Heartbeat
+from tests.simulated.script import Turn
 from tests.simulated.world import World
-from tests.spec.reference import GROUPWARE, A, B, bring, cluster, groupware, running, take_out
+from tests.spec.reference import FS, GROUPWARE, A, B, bring, cluster, groupware, running, take_out
 from tests.spec.seen import starts
 
 
@@ -238,3 +240,13 @@ def test_a_long_vote_is_over_though_its_holder_handed_over_while_the_arbiter_was
     assert record is not None
     assert not record.long
     assert world.in_service(GROUPWARE) == [B]
+
+
+def test_an_owner_that_loses_its_addresses_during_a_move_starts_it_again(world: World) -> None:
+    owner = world.machines[A]
+    world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=5_000))
+    world.command(A, bring(B))
+    world.network.part(A, B)
+    world.step(owner, owner.agent, Addressed(owner.clock(world.now), own=False))
+    assert world.run_until(lambda: not world.in_service(GROUPWARE), within_ms=1_000)
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=20_000)

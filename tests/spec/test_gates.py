@@ -8,6 +8,7 @@ import pytest
 
 from agent.core.effects import Kind, Notice, Severity
 from agent.core.enums import Action, Fencing, Outcome, Quorum, Reason
+from agent.core.events import BeginningAnew
 from agent.core.ids import NodeId
 from agent.core.messages import BringInService, Confirm
 from agent.core.model import Confirmation
@@ -166,6 +167,24 @@ def test_a_winner_whose_move_finds_no_node_still_waits_for_evidence() -> None:
 
 def test_a_winner_that_finds_one_resource_running_starts_no_other_without_evidence() -> None:
     assert_it_waits_and_starts_with_evidence(restarted_winner(Turn(Outcome.OK)))
+
+
+def test_what_runs_when_fencing_becomes_required_is_not_stopped_for_a_restart() -> None:
+    world = running(quorum=Quorum.MAJORITY, nodes=(A, B, C), fencing=Fencing.BESIDE)
+    world.script.fence_works = False
+    world.power_off(A)
+    world.run(10_000)
+    for node in (C, B):
+        world.stop(node)
+        world.run(1_000)
+        world.machines[node].cluster = replace(world.cluster, fencing=Fencing.REQUIRED)
+        world.start(node)
+        world.run(40_000)
+    owner, removed = world.machines[B], starts(world, Action.REMOVE, B)
+    world.step(owner, owner.agent, BeginningAnew(owner.clock(world.now), GROUPWARE, "it is slow"))
+    world.run(MINUTE_MS)
+    assert world.in_service(GROUPWARE) == [B]
+    assert starts(world, Action.REMOVE, B) == removed
 
 
 def test_a_node_that_gets_no_majority_fences_nobody() -> None:
