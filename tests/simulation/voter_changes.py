@@ -159,11 +159,11 @@ class VoterChanges:
             self._scrap(key)
         if step is not None and begun and step.gone:
             self._confirm_off(step, step.gone[0].name)
-        if world.counts["voters: disks lost"]:
+        if world.counts["voters: disks lost"] or world.counts["voters: terms won by one that goes"]:
             self._confirm_removed()
 
     def _confirm_removed(self) -> None:
-        """The same where a removal went on all the same: the node that objected has lost its disk."""
+        """The same where a removal went on all the same: no node that stayed knew, or remembered, of that term."""
         world = self._world
         for key, machine in world.machines.items():
             registers = machine.agent.node.state.ownership.registers if machine.agent is not None else {}
