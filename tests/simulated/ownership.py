@@ -11,7 +11,8 @@ With a majority:
     in force when it is on the owner's disk, that one isn't any more when a majority of the voters' disks
     hold it while their votes are the owner's; and
 (4) on none that lacks an acknowledged write;
-(5) a vote or claim that is told, on a heartbeat, in a message or to the arbiter, is on disk by then.
+(5) a vote or claim that is told, on a heartbeat, in a message or to the arbiter, is on disk by then;
+(6) only an owner writes an older register over a newer one at the arbiter (somebody edited that).
 Without: (2); and (2b) where living nodes always hear each other, unless both claimed it in the same moment,
 before either could hear the other: this mode settles that only afterwards.
 """
@@ -23,6 +24,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from agent.core.authority.contract import Standing
 from agent.core.authority.registers import after_reboot
+from agent.core.authority.state import Stage
 from agent.core.effects import AskArbiter, Effect, Publish, Send, StartAction
 from agent.core.enums import Action, Fencing, Quorum
 from agent.core.events import Event
@@ -54,6 +56,8 @@ class Ownership(Rule):
                     self._starts(machine, agent, effect)
             elif self._majority:
                 self._says(machine, effect)
+                if isinstance(effect, AskArbiter) and effect.write is not None:
+                    self._overwrites(machine, agent, effect.write.register)
 
     def _is_owned_once(self, machine: Machine, agent: Agent) -> None:
         for name, seat in agent.node.state.quorum.seats.items():
@@ -77,6 +81,14 @@ class Ownership(Rule):
             ):
                 own = VoteRecord(hierarchy=name, term=record.term, candidate=me)
                 self._is_on_disk(machine, own, "asked for at the arbiter")
+
+    def _overwrites(self, machine: Machine, agent: Agent, new: Register) -> None:
+        seat = agent.node.state.quorum.seats[new.hierarchy]
+        if seat.arbiter.record is None or (seat.claim is not None and seat.claim.stage is Stage.OWNING):
+            return
+        old = seat.arbiter.record.register
+        if (new.term, new.revision) < (old.term, old.revision):
+            self._broken(machine, f"(6) {new} is written over {old}")
 
     def _reports(self, machine: Machine, told: HierarchyReport) -> None:
         if (stance := told.stance) is None:

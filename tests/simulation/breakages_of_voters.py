@@ -6,6 +6,7 @@ from agent.core import first_state
 from agent.core.authority import arbiters, arbitration, learning, quorum, voter_change
 from agent.core.authority.seat import Seat
 from agent.core.ids import Instant
+from agent.core.messages import Register
 from agent.core.model import Cluster
 from tests.simulation.breakages import Patch, mutant
 
@@ -14,6 +15,16 @@ from tests.simulation.breakages import Patch, mutant
 def an_outdated_node_writes_at_the_arbiter() -> list[Patch]:
     """A machine that was replaced takes that vote as ever."""
     return [(arbitration, "is_outdated", lambda mine, other: False)]
+
+
+@mutant
+def an_older_register_is_told_to_the_arbiter() -> list[Patch]:
+    """By a node that has read the newer one there, and hasn't got it on disk yet."""
+
+    def lacks(self: arbitration.Arbitration, register: Register) -> bool:
+        return self.record is None or (self.record.candidate is None and self.record.register != register)
+
+    return [(arbitration.Arbitration, "lacks", lacks)]
 
 
 @mutant

@@ -8,7 +8,7 @@ import pytest
 
 from agent.core import replicas
 from agent.core.effects import Kind, Severity
-from agent.core.enums import Action
+from agent.core.enums import Action, Quorum
 from agent.core.messages import BringInService
 from agent.core.state import Goal
 from tests.simulated.script import Turn
@@ -290,3 +290,27 @@ def test_an_owner_without_its_own_copy_does_not_start_it_again_when_a_move_finds
     assert starts(world, Action.RESTORE, A) == restored
     world.boot(B)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=10_000)
+
+
+def test_a_node_whose_disk_hangs_leaves_at_the_arbiter_that_its_copy_was_dropped() -> None:
+    world = World(cluster(replicated(), quorum=Quorum.MAJORITY, arbiter=True))
+    world.start()
+    world.run(40_000)
+    assert trust(world, A, first=True).accepted
+    world.run(5_000)
+    say(world, A, A, B)
+    world.run(2_000)
+    world.power_off(A)
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=10_000)
+    say(world, B, B)
+    world.run(2_000)
+    world.shut_down(B)
+    world.machines[A].persist_ms = 60_000
+    world.boot(A)
+    world.run(10_000)
+    world.power_off(A)
+    world.machines[A].persist_ms = 1
+    world.boot(A)
+    world.run(120_000)
+    assert world.in_service(GROUPWARE) == []
+    assert why_not(world, A) == "its copy lacks writes that db-02 may have"

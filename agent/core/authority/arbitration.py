@@ -8,6 +8,7 @@ Keeps:
 - its term only goes up, and of one term it has one candidate;
 - every write is conditional on the version this node read, so a write that comes late changes
   nothing that somebody else has changed since; and only the newest list of voters writes (`voter_list`);
+- a node that isn't the owner never writes an older register over a newer one (`lacks`, and `campaign`);
 - one request at a time; it isn't written at all while nobody wants its vote.
 """
 
@@ -161,12 +162,16 @@ class Arbitration:
         return self._ask(at, record, for_ms)
 
     def lacks(self, register: Register) -> bool:
-        """Would it take this register, and hasn't it got it? It gave its vote to nobody else."""
+        """Would it take this register, and hasn't it got it? It gave its vote to nobody else.
+
+        A newer one stays: this node has read that, and would forget it if it died before its disk has it.
+        """
         record = self._life.record
         if record is None or not self._life.read:
             return True
         is_known = record.is_whole and record.register == register
-        return record.candidate in {None, self._me} and not is_known
+        has_newer = (record.register.term, record.register.revision) > (register.term, register.revision)
+        return record.candidate in {None, self._me} and not is_known and not has_newer
 
     def tell(self, register: Register, at: Instant) -> list[AskArbiter]:
         """Let it know a register that nobody claims; its vote is free after that."""

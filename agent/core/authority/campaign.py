@@ -144,6 +144,8 @@ def _ask_arbiter(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
         seat.withdraw(at)
         seat.pause(at, table.ask_every_ms)
         return []
+    if not seat.register_is_durable:  # it would write the one before over what it has just read there
+        return []
     return seat.want_arbiter(claim.lease.term, at, table.grant_ms)
 
 
