@@ -24,6 +24,7 @@ class Replicas(Protocol):
         Returns once nobody who may own the hierarchy later will use any other: only then a write may be
         acknowledged without the others. A node that is new among them is listed soon after. Waits as long as
         a majority doesn't answer; raises NotAgreed when this node may not act for the hierarchy any more.
+        An owner may have gone on without its own copy: a kit never starts from one that `in_sync` leaves out.
         """
 
     def found(self, holds: Holds, as_of_s: int = 0) -> None:

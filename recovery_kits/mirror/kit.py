@@ -240,7 +240,13 @@ class MirrorKit(Kit[MirrorParameters]):
         return await validation.findings(self._place, self.tools, self._look)
 
     async def _promote(self) -> None:
-        """Read-only at first: md writes nothing then, so what fails before it is agreed has cost nothing."""
+        """Read-only at first: md writes nothing then, so what fails before it is agreed has cost nothing.
+
+        An owner may have gone on without its own disk. That copy must not become the only one that counts.
+        """
+        if (counted := self.tools.replicas.in_sync()) and self.tools.node not in counted:
+            why = f"{self._place.disk} lacks writes that {', '.join(counted)} may have"
+            raise self.error("restore", f"{why}: another node's copy must take over")
         state = await self._array.state()
         if state is None or not state.is_started:
             found = await self._look()

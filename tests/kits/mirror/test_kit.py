@@ -70,6 +70,7 @@ class World:
         self.done: list[str] = []
         self.running: ArrayState | None = None
         self.users: list[str] = []
+        self.in_sync: tuple[str, ...] = ("db-01", "db-02")
         self.found = FoundDisk(DiskContent.LEG)
         self.fails: dict[str, Exception] = {}
         self.hangs_until = asyncio.Event()
@@ -127,7 +128,7 @@ class Voice:
         self._world = world
 
     def in_sync(self) -> tuple[str, ...]:
-        return ("db-01", "db-02")
+        return self._world.in_sync
 
     async def agree(self, nodes: Collection[str]) -> None:
         self._world.do(f"agreed on {', '.join(sorted(nodes))}")
@@ -184,6 +185,15 @@ async def test_what_is_no_copy_is_not_promoted(world: World, found: FoundDisk, w
     with pytest.raises(KitError, match=why):
         await world.kit.restore()
     assert "assembled read-only" not in world.done
+
+
+@pytest.mark.parametrize("action", ["restore", "recover"])
+@on_loop
+async def test_a_copy_that_was_dropped_is_not_promoted(world: World, action: str) -> None:
+    world.in_sync = ("db-02",)
+    with pytest.raises(KitError, match="lacks writes that db-02 may have"):
+        await getattr(world.kit, action)()
+    assert not set(world.done) & set(PROMOTED[2:])
 
 
 @on_loop
