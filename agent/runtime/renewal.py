@@ -34,6 +34,9 @@ from agent.runtime.versions import VersionBook, await_restart, awaited, forget_r
 from agent.runtime.whereabouts import in_service
 
 RESTARTS = "its agent restarts for it, one node after the other; applications keep running"
+WAY_OUT = (
+    "take that hierarchy out of service to continue, or apply the configuration in force again to cancel"
+)
 LOOK_S = 0.2
 TELL_AFTER_S = 60.0  # that it waits, and for what
 REST_GRANTS = 2  # times dead_after, for a peer that is back to have its arbiter and its peers
@@ -67,7 +70,9 @@ class Renewal:
         if not (why := self.why_not(needs) or await why_unfit(self._agent.config, needs.config)):
             return Reloaded(accepted=True, text=RESTARTS)
         if self.next is not None:
-            again = "try again when `kage nodes` shows it for all nodes"
+            node = self._agent.node
+            harm = self._harm(node, self.next) if node is not None else ""
+            again = harm or "try again when `kage nodes` shows it for all nodes"
             text = f"this agent restarts with configuration {self.next.digest} first: {again}"
             return Reloaded(accepted=False, text=text)
         if needs.harm:  # which says the way out, and isn't done by hand either
@@ -111,11 +116,12 @@ class Renewal:
 
     async def run(self) -> None:
         """Until cancelled."""
-        waits_since, told = time.monotonic(), False
+        quiet_since = time.monotonic()
+        told: Words = ""
         while True:
             if self.next is None:
                 await self._begun.wait()
-                waits_since, told = time.monotonic(), False
+                quiet_since, told = time.monotonic(), ""
             self._begun.clear()
             await asyncio.sleep(LOOK_S)
             if self.next is None:
@@ -124,8 +130,8 @@ class Renewal:
                 self._agent.tell(Kind.CONFIG_LOADED, Severity.INFO, say("restarts", digest=self.next.digest))
                 self._agent.stop()
                 return
-            if not told and time.monotonic() - waits_since > TELL_AFTER_S:
-                told = True
+            if why != told and time.monotonic() - quiet_since > TELL_AFTER_S:
+                quiet_since, told = time.monotonic(), why
                 text = say("restart-waits", digest=self.next.digest, why=why)
                 self._agent.tell(Kind.CONFIG_REFUSED, Severity.WARNING, text)
 
@@ -170,20 +176,19 @@ class Renewal:
         return self._why_not(config, node.state.stepped_at) or self._harm(node, config)
 
     def _harm(self, node: Node, config: Config) -> str:
-        """To what runs by the configuration in force, here or on a node that is heard."""
+        """To what runs by the configuration in force, here or on a node that stays and was heard."""
         me, now = self._agent.me, self._agent.config
         alike = {
             name
             for name, each in self._agent.comm.peer_info().items()
             if each.config_digest in {now.digest, now.text_digest}
+            and (name in self._others or node.parts.standing_of(name) is PeerStanding.ALIVE)
         }
         running = {
-            name: each
-            for name, each in in_service(node).items()
-            if each.node == me
-            or (each.node in alike and node.parts.standing_of(each.node) is PeerStanding.ALIVE)
+            name: each for name, each in in_service(node).items() if each.node == me or each.node in alike
         }
-        return "\n".join(harm_of_a_restart(now, config, running, {me}))
+        harm = list(harm_of_a_restart(now, config, running, {me}))
+        return "\n".join([*harm, WAY_OUT]) if harm else ""
 
     @staticmethod
     def _rank(node: Node, name: NodeId) -> tuple[bool, int]:

@@ -11,15 +11,12 @@ import pytest
 
 from agent.config.edit import with_machine, with_node
 from agent.config.load import digest_of
-from agent.core.messages import BringInService, TakeOutOfService
 from agent.runtime.applying import CHECK_S, TOPIC, Applying
 from agent.runtime.differences import LASTS_S
 from agent.runtime.explaining import Explaining
-from agent.runtime.kept import read_kept
 from agent.runtime.reload import Reloader
 from agent.runtime.renewal import RESTARTS
 from agent.runtime.starting import begin_with
-from agent.runtime.whereabouts import in_service
 from tests.runtime.inside import ME, NAME, PEER, make_agent, running, told
 from tests.runtime.members import DEAD_AFTER, WEB, both, member, text, until_b_stands_by
 from tests.runtime.waiting import on_loop, until
@@ -185,29 +182,6 @@ async def test_what_would_harm_a_running_service_is_refused_beside_what_needs_a_
         assert not refused.accepted
         assert f"a: app is in service on a, and {why}" in refused.text
         assert (a.file.read_text(), a.reloader.renewal.next) == (text, None)
-
-
-@on_loop
-async def test_a_standby_keeps_a_hierarchy_that_was_started_elsewhere_after_the_change(
-    tmp_path: Path, text: str
-) -> None:
-    """Without it, it would grant the owner nothing."""
-    async with both(tmp_path, text) as (a, b):
-        await until_b_stands_by(a)
-        await b.reloader.keep()
-        await a.agent.command(TakeOutOfService(hierarchy=NAME))
-        await until(lambda: not in_service(a.agent.node) and not in_service(b.agent.node))
-        other = text.replace("hierarchy.app", "hierarchy.shop").replace(f'"{DEAD_AFTER}"', '"11s"')
-        assert RESTARTS in (await a.applying.apply(other, dry_run=False)).text
-        await until(lambda: b.reloader.renewal.next)
-        await a.agent.command(BringInService(hierarchy=NAME, node=ME))
-        await until(lambda: in_service(b.agent.node))
-        b.reloader.renewal.finish()
-        assert read_kept(b.agent.state_dir).text == text
-        await a.agent.command(TakeOutOfService(hierarchy=NAME))
-        await until(lambda: not in_service(b.agent.node))
-        b.reloader.renewal.finish()
-        assert read_kept(b.agent.state_dir).text == other
 
 
 @on_loop

@@ -163,7 +163,7 @@ class VoterChanges:
             self._confirm_removed()
 
     def _confirm_removed(self) -> None:
-        """The same where a removal went on all the same: no node that stayed knew, or remembered, of that term."""
+        """The same where a removal went on all the same: no node that stayed knew of that term."""
         world = self._world
         for key, machine in world.machines.items():
             registers = machine.agent.node.state.ownership.registers if machine.agent is not None else {}
