@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import sys
+from dataclasses import replace
+
 from agent.core import first_state
 from agent.core.authority import arbiters, arbitration, learning, quorum, voter_change
 from agent.core.authority.seat import Seat
@@ -21,10 +24,13 @@ def an_outdated_node_writes_at_the_arbiter() -> list[Patch]:
 def an_older_register_is_told_to_the_arbiter() -> list[Patch]:
     """By a node that has read the newer one there, and hasn't got it on disk yet."""
 
-    def lacks(self: arbitration.Arbitration, register: Register) -> bool:
-        return self.record is None or (self.record.candidate is None and self.record.register != register)
+    lacks = arbitration.Arbitration.lacks
 
-    return [(arbitration.Arbitration, "lacks", lacks)]
+    def whatever_it_has(self: arbitration.Arbitration, register: Register) -> bool:
+        is_other = self.record is not None and self.record.register != register
+        return lacks(self, replace(register, term=sys.maxsize) if is_other else register)
+
+    return [(arbitration.Arbitration, "lacks", whatever_it_has)]
 
 
 @mutant
