@@ -242,7 +242,7 @@ def _empty(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]
 
 
 def _take_up(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    """Every start begins here."""
+    """The only way to the goal UP; repairs of what is up don't come by here."""
     name, effects = machine.spec.name, list[Effect]()
     if gates.lacks_evidence(parts, name) and not machine.all_active:
         machine.life.candidacy.waits_for = Reason.FENCING

@@ -63,6 +63,7 @@ def votes(scene: Staffed, node: NodeId) -> bool:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_change_of_the_voters_breaks_no_promise(seed: int) -> None:
+    """The rules raise a Violation after the step that breaks one."""
     live(seed, scale=100)
 
 

@@ -250,3 +250,19 @@ def test_an_owner_that_loses_its_addresses_during_a_move_starts_it_again(world: 
     world.step(owner, owner.agent, Addressed(owner.clock(world.now), own=False))
     assert world.run_until(lambda: not world.in_service(GROUPWARE), within_ms=1_000)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=20_000)
+
+
+def test_a_candidate_leaves_there_a_register_that_came_while_it_asked(world: World) -> None:
+    """A late write of the former owner's; the candidate's disk takes long to hold it."""
+    known = world.node(B).parts.authority.register(GROUPWARE)
+    newer = replace(known, revision=known.revision + 1, owner=None, previous=A)
+    seat = world.node(B).state.quorum.seats[GROUPWARE]
+    world.power_off(A)
+    world.arbiter.least_ms = 50
+    assert world.run_until(lambda: seat.arbiter.asked_term, within_ms=10_000)
+    world.arbiter.held[GROUPWARE] = ArbiterRecord(register=newer, term=newer.term, candidate=None), "late"
+    world.machines[B].persist_ms = 5_000
+    world.run(2_000)
+    assert world.arbiter.held[GROUPWARE][0].register == newer
+    world.machines[B].persist_ms = 1
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=30_000)
