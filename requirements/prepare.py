@@ -251,6 +251,11 @@ def make_venv(venv: Path) -> None:
         and (done := run((sys.executable, "-m", "venv", str(venv)))).returncode
     ):
         raise CannotPrepare(f"{sys.executable} couldn't make {venv}: {last_words(done)}")
+    if places := [name for name in ("target", "prefix", "root") if pip_settings(venv).get(name)]:
+        raise CannotPrepare(
+            f"pip is set to install outside {venv}: unset {', '.join(f'PIP_{p.upper()}' for p in places)}, "
+            f"or take {', '.join(places)} out of pip's files (`pip config debug` lists them)"
+        )
     pip = (str(venv / "bin/python"), "-m", "pip", "--disable-pip-version-check", "--quiet", "--retries", "2")
     how = ("--no-deps", "--require-hashes", "--only-binary", ":all:")
     here = {**os.environ, "PIP_USER": "0"}  # counts more than pip's files

@@ -159,6 +159,16 @@ def test_without_a_network_it_says_so_and_the_next_run_begins_again(
     assert prepare.unfit(checkout.folder / ".venv", record, {}) == "its setup was cut short"
 
 
+def test_a_pip_that_would_install_elsewhere_is_refused_with_what_to_do(new: Path, tmp_path: Path) -> None:
+    shutil.copytree(new, tmp_path, dirs_exist_ok=True)
+    with (tmp_path / "pip.conf").open("a") as settings:
+        settings.write(f"target = {tmp_path / 'elsewhere'}\n")
+    done = Checkout(tmp_path / "checkout").run("demo")
+    assert done.returncode == 1
+    assert "unset PIP_TARGET, or take target out of pip's files" in done.stderr
+    assert not (tmp_path / "elsewhere").exists()
+
+
 def test_an_environment_is_made_anew_when_it_was_moved_its_python_is_gone_or_a_lock_has_changed(
     ready: Checkout, tmp_path: Path
 ) -> None:
