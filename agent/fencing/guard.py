@@ -138,7 +138,8 @@ class Guard:
         try:
             if disarm:
                 link.retire()
-                await asyncio.wait_for(self.died(), END_LIMIT_S)
+                async with asyncio.timeout(END_LIMIT_S):
+                    await self.died()
                 link.remove()
         except TimeoutError as error:
             raise GuardFailed(f"the old guardian of {link.path} doesn't end", "kill it") from error

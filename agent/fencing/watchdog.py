@@ -212,7 +212,8 @@ def _remedy(error: OSError) -> str:
 
 async def _within_limit(call: Future[T]) -> T:
     """What the device's thread returns; raises TimeoutError while it goes on."""
-    return await asyncio.wait_for(asyncio.shield(asyncio.wrap_future(call)), DEVICE_LIMIT_S)
+    async with asyncio.timeout(DEVICE_LIMIT_S):
+        return await asyncio.shield(asyncio.wrap_future(call))
 
 
 def _drop(late: Future[_Armed], *, disarm: bool) -> None:

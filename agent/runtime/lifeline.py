@@ -74,7 +74,8 @@ class Lifeline:
         while True:
             if self._guard is not None and self._guard.alive:
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self._guard.died(), AGAIN_S)
+                    async with asyncio.timeout(AGAIN_S):
+                        await self._guard.died()
                     self._report("guardian", "it has ended")
             else:
                 await asyncio.sleep(AGAIN_S)

@@ -61,7 +61,8 @@ class Agreements:
                 if self._is_agreed(hierarchy, nodes):
                     return
                 try:
-                    await asyncio.wait_for(stepped.wait(), left_ms / 1_000)
+                    async with asyncio.timeout(left_ms / 1_000):
+                        await stepped.wait()
                 except TimeoutError:
                     break
                 stepped = self._step_to_come()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
-from contextlib import suppress
 
 from recovery_kits.contract import NotAgreed, Replicas
 from recovery_kits.mirror.legs import Usable
@@ -49,15 +48,10 @@ class AgreedCopies:
         while True:
             await self._changed.wait()
             self._changed.clear()
-            agree = asyncio.ensure_future(self._agree())
-            changed = asyncio.ensure_future(self._changed.wait())
-            try:
-                await asyncio.wait({agree, changed}, return_when=asyncio.FIRST_COMPLETED)
-            finally:
-                for each in (agree, changed):
-                    each.cancel()
-                    with suppress(asyncio.CancelledError):
-                        await each
+            async with asyncio.TaskGroup() as group:
+                agree = group.create_task(self._agree())
+                await self._changed.wait()
+                agree.cancel()
 
     async def _agree(self) -> None:
         """Ends when it is agreed: writes may go on without the others."""

@@ -7,15 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from agent.core.ids import NodeId
+from agent.core.ids import NodeId, Tag
 from agent.core.messages import TakeOutOfService
 from agent.core.model import Resource
 from agent.runtime.agent import Agent
+from agent.runtime.replicas import Agreements
 from agent.runtime.store import StoreError
 from recovery_kits.contract import NotAgreed
 from recovery_kits.generic import GenericKit
 from tests.runtime.inside import ME, NAME, PEER, make_agent, running, told
-from tests.runtime.waiting import on_loop, until
+from tests.runtime.waiting import ends_when_cancelled, on_loop, until
+from tests.simulation.directed import OWNER, SERVICE, Scene
 
 
 @pytest.fixture(autouse=True)
@@ -79,3 +81,18 @@ async def test_a_node_that_does_not_own_it_hears_so(tmp_path: Path) -> None:
         await until(lambda: told(agent, "out-of-service"))
         with pytest.raises(NotAgreed, match=f"this node doesn't own {NAME}"):
             await copies.agree({ME, NodeId("elsewhere")})
+
+
+@pytest.mark.parametrize("turns", range(6))
+@on_loop
+async def test_a_kit_that_takes_its_word_back_at_a_step_of_the_core_is_let_go(turns: int) -> None:
+    """It has a newer set, which would wait for this one."""
+    scene = Scene()
+    parts = scene.node(OWNER).parts
+    agreements = Agreements(lambda _: None, lambda: scene.machines[OWNER].clock(scene.now))
+    agreements.stepped(parts)
+    asked = asyncio.create_task(agreements.agree(SERVICE, Tag("data"), (NodeId("elsewhere"),)))
+    await asyncio.sleep(0.01)
+    assert not asked.done()
+    agreements.stepped(parts)
+    assert await ends_when_cancelled(asked, after_turns=turns)

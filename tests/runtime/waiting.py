@@ -40,3 +40,13 @@ async def until(condition: Callable[[], object], within_s: float = LIMIT_S) -> N
     async with asyncio.timeout(within_s):
         while not condition():  # noqa: ASYNC110 (what it waits for sets no event)
             await asyncio.sleep(0.005)
+
+
+async def ends_when_cancelled(task: asyncio.Task[None], *, after_turns: int) -> bool:
+    """Whether one cancellation is enough that comes after so many turns of the loop."""
+    for _ in range(after_turns):
+        await asyncio.sleep(0)
+    task.cancel()
+    for _ in range(100):
+        await asyncio.sleep(0)
+    return task.done()

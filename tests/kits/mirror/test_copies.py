@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from recovery_kits.mirror.copies import AgreedCopies
 from recovery_kits.mirror.legs import Usable
 from tests.kits.mirror.voters import Voters, telling
-from tests.runtime.waiting import until
+from tests.runtime.waiting import ends_when_cancelled, on_loop, until
 
 
 def quiet() -> None:
@@ -100,3 +102,14 @@ async def _of_none() -> None:
 
 def test_that_no_copy_is_whole_is_never_said() -> None:
     asyncio.run(_of_none())
+
+
+@pytest.mark.parametrize("turns", range(12))
+@on_loop
+async def test_it_ends_whenever_it_is_cancelled(turns: int) -> None:
+    """A mirror's stop waits for that. The turns of the loop cover an agreement from begin to end."""
+    voters = Voters()
+    voters.open.set()
+    copies = AgreedCopies(voters, print, quiet)
+    copies.whole({"a"})
+    assert await ends_when_cancelled(asyncio.create_task(copies.tell()), after_turns=turns)
