@@ -176,16 +176,22 @@ class Renewal:
         return self._why_not(config, node.state.stepped_at) or self._harm(node, config)
 
     def _harm(self, node: Node, config: Config) -> str:
-        """To what runs by the configuration in force, here or on a node that stays and was heard."""
-        me, now = self._agent.me, self._agent.config
+        """To what runs by the configuration in force, here or on a node that stays.
+
+        A node that this agent has never heard counts if it left the hierarchy running.
+        """
+        me, now, heard = self._agent.me, self._agent.config, self._agent.comm.peer_info()
         alike = {
             name
-            for name, each in self._agent.comm.peer_info().items()
+            for name, each in heard.items()
             if each.config_digest in {now.digest, now.text_digest}
             and (name in self._others or node.parts.standing_of(name) is PeerStanding.ALIVE)
         }
         running = {
-            name: each for name, each in in_service(node).items() if each.node == me or each.node in alike
+            name: each
+            for name, each in in_service(node).items()
+            if each.node in {me, *alike}
+            or (each.node not in heard and node.parts.authority.register(name).unattended)
         }
         harm = list(harm_of_a_restart(now, config, running, {me}))
         return "\n".join([*harm, WAY_OUT]) if harm else ""

@@ -12,8 +12,8 @@ from agent.core.messages import BringInService, TakeOutOfService
 from agent.runtime import renewal
 from agent.runtime.kept import read_kept
 from agent.runtime.whereabouts import in_service
-from tests.runtime.inside import ME, NAME, told
-from tests.runtime.members import DEAD_AFTER, Member, both, text, until_b_stands_by
+from tests.runtime.inside import ME, NAME, PEER, told
+from tests.runtime.members import DEAD_AFTER, Member, both, member, text, until_b_stands_by
 from tests.runtime.waiting import on_loop, until
 
 __all__ = ["text"]
@@ -61,6 +61,20 @@ async def test_it_keeps_it_when_the_owners_agent_was_stopped_first(tmp_path: Pat
         await until(lambda: b.parts.standing_of(ME) is PeerStanding.LEFT)
         b.reloader.renewal.finish()
         assert read_kept(b.agent.state_dir).text == text
+
+
+@on_loop
+async def test_its_next_agent_waits_too_which_has_never_heard_that_owner(tmp_path: Path, text: str) -> None:
+    async with both(tmp_path, text) as (a, b):
+        await apply_while_it_is_down(a, b, text)
+        await start_on_a(a, b)
+        a.agent.stop()
+        await until(lambda: b.parts.standing_of(ME) is PeerStanding.LEFT)
+        waiting = b.reloader.renewal.next
+    b.file.write_text(text)
+    async with member(tmp_path / "b", PEER, text) as b:
+        b.reloader.renewal.begin(waiting)
+        assert renewal.WAY_OUT in (await b.applying.apply(waiting.text, dry_run=True)).text
 
 
 @on_loop
