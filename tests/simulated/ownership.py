@@ -87,7 +87,7 @@ class Ownership(Rule):
         if seat.arbiter.record is None or (seat.claim is not None and seat.claim.stage is Stage.OWNING):
             return
         old = seat.arbiter.record.register
-        if (new.term, new.revision) < (old.term, old.revision):
+        if (new.term, new.revision, new.held) < (old.term, old.revision, old.held):
             self._broken(machine, f"(6) {new} is written over {old}")
 
     def _reports(self, machine: Machine, told: HierarchyReport) -> None:

@@ -266,3 +266,21 @@ def test_a_candidate_leaves_there_a_register_that_came_while_it_asked(world: Wor
     assert world.arbiter.held[GROUPWARE][0].register == newer
     world.machines[B].persist_ms = 1
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=30_000)
+
+
+def test_a_hold_stays_there_that_the_owners_full_disk_did_not_take(world: World) -> None:
+    """After a reboot the owner's own register has the same term and revision, without the hold."""
+    world.power_off(B)
+    world.run(10_000)
+    world.machines[A].disk_full = True
+    world.command(A, take_out())
+    world.run(20_000)
+    assert world.arbiter.held[GROUPWARE][0].register.held
+    for persist_ms in (60_000, 1):
+        world.power_off(A)
+        world.machines[A].disk_full, world.machines[A].persist_ms = False, persist_ms
+        world.boot(A)
+        world.run(20_000)
+    world.run(120_000)
+    assert world.arbiter.held[GROUPWARE][0].register.held
+    assert world.in_service(GROUPWARE) == []

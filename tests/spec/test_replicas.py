@@ -292,7 +292,8 @@ def test_an_owner_without_its_own_copy_does_not_start_it_again_when_a_move_finds
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=10_000)
 
 
-def test_a_node_whose_disk_hangs_leaves_at_the_arbiter_that_its_copy_was_dropped() -> None:
+def with_an_arbiter() -> World:
+    """db-01 runs it, and both copies are in sync."""
     world = World(cluster(replicated(), quorum=Quorum.MAJORITY, arbiter=True))
     world.start()
     world.run(40_000)
@@ -300,6 +301,24 @@ def test_a_node_whose_disk_hangs_leaves_at_the_arbiter_that_its_copy_was_dropped
     world.run(5_000)
     say(world, A, A, B)
     world.run(2_000)
+    return world
+
+
+def test_a_release_does_not_list_the_owners_dropped_copy_though_its_disk_still_does() -> None:
+    world = with_an_arbiter()
+    restored = starts(world, Action.RESTORE, A)
+    world.machines[A].persist_ms = 5_000
+    say(world, A, B)
+    world.script.once(A, FS, Action.REMOVE, Turn(takes_ms=1_000))
+    world.command(A, bring(B))
+    world.depart(B)
+    world.run(120_000)
+    assert in_sync(world, A) == (B,)
+    assert starts(world, Action.RESTORE, A) == restored
+
+
+def test_a_node_whose_disk_hangs_leaves_at_the_arbiter_that_its_copy_was_dropped() -> None:
+    world = with_an_arbiter()
     world.power_off(A)
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=10_000)
     say(world, B, B)

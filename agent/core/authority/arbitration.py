@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from agent.core.authority.registers import is_newer
 from agent.core.authority.state import ArbitrationLife
 from agent.core.authority.voter import binds_ms
 from agent.core.authority.voter_list import is_outdated
@@ -170,7 +171,7 @@ class Arbitration:
         if record is None or not self._life.read:
             return True
         is_known = record.is_whole and record.register == register
-        has_newer = (record.register.term, record.register.revision) > (register.term, register.revision)
+        has_newer = is_newer(record.register, register, self._cluster.hierarchy(self._hierarchy))
         return record.candidate in {None, self._me} and not is_known and not has_newer
 
     def tell(self, register: Register, at: Instant) -> list[AskArbiter]:

@@ -162,7 +162,9 @@ class QuorumBased(AuthorityMode):
         if seat.register.owner is None:  # nobody's: that an operator holds it is no new term's business
             return [seat.change(held_back(seat.register))] if held else []
         agreed = seat.register
-        if self._life.learning is None:  # else others told it, and what is on disk here is less
+        # Writes go on without the owner's own copy at once, agreed or not: that drop is never taken back.
+        is_dropped = bool(agreed.in_sync) and self._me not in agreed.in_sync
+        if self._life.learning is None and not is_dropped:  # else what is on disk here says less
             agreed = replace(agreed, in_sync=seat.life.kept.in_sync)  # not what only this node may know of
         persist = seat.change(released(agreed, successor=successor, held=held))
         text = say("released-held") if held else say("released", to=successor or say("any-node"))
