@@ -44,7 +44,7 @@ def finish(machine: HierarchyMachine, tag: Tag, end: ActionFinished) -> list[Eff
         machine.look_again(tag, end.at)
         return effects
     match ended.action:
-        case Action.CHECK if not life.probed:
+        case Action.CHECK if not life.probed or machine.life.goal is Goal.PROBE:
             _probed(life, end)
             return effects
         case Action.CHECK | Action.REASSERT:

@@ -24,7 +24,7 @@ from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId, later
 from agent.core.parts import Parts
 from agent.core.phrases import Phrase, say
 from agent.core.placement import why_it_stands
-from agent.core.state import Confirming, FenceLife
+from agent.core.state import Confirming, FenceLife, Goal
 from agent.core.wait import Wait
 
 SILENT = (PeerStanding.LOST, PeerStanding.NEVER_HEARD)  # it may run something all the same
@@ -83,6 +83,11 @@ def clear_suspects(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]
 def lacks_evidence(parts: Parts, name: HierarchyId) -> bool:
     """Must an owner wait for a fence before it starts what it took?"""
     return parts.state.cluster.fencing is Fencing.REQUIRED and bool(parts.authority.register(name).suspects)
+
+
+def keeps_running(parts: Parts, name: HierarchyId) -> bool:
+    """Does it run here without that fence? Then a move or a restart would only stop it."""
+    return lacks_evidence(parts, name) and parts.machines[name].life.goal is Goal.UP
 
 
 def pass_time(parts: Parts, at: Instant) -> list[Effect]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from agent.core import departure, gates, maintenance, reach, remedies, takeover
+from agent.core import adoption, departure, gates, maintenance, reach, remedies, switchback, takeover
 from agent.core.action_results import why_it_stays
 from agent.core.authority.contract import Standing
 from agent.core.effects import CancelAction, Effect, Failure, FenceMyself, Kind, Severity, notify
@@ -21,12 +21,10 @@ from agent.core.enums import (
     Phase,
     Quorum,
     Reason,
-    Switchback,
 )
 from agent.core.fitness import candidates, next_node, others, why_not_in_sync
 from agent.core.hierarchy import HierarchyMachine
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
-from agent.core.model import Hierarchy
 from agent.core.parts import Parts
 from agent.core.phrases import Phrase, Words, say
 from agent.core.placement import why_nobody
@@ -122,7 +120,7 @@ def why_no_restart(parts: Parts, name: HierarchyId, at: Instant) -> str:
         return f"an operator stopped {', '.join(stopped)}"
     if life.goal is not Goal.UP or not life.arrived or life.trouble is not None or life.leaving is not None:
         return "it isn't in service here, or about to stop"
-    if gates.lacks_evidence(parts, name):
+    if gates.keeps_running(parts, name):
         return "it couldn't start again before the node that it was taken from is fenced"
     return "" if parts.authority.standing(name, at) is Standing.HELD else "this node may be about to lose it"
 
@@ -181,15 +179,6 @@ def ask_anew(machine: HierarchyMachine, tags: Collection[Tag], at: Instant) -> l
     return [CancelAction(each.id) for each in running if each.action is Action.CHECK]
 
 
-def preferred(parts: Parts, spec: Hierarchy, at: Instant) -> NodeId | None:
-    """A fit node of higher priority than this one, if switchback is automatic; `spec` may be a new one."""
-    if spec.switchback is not Switchback.AUTOMATIC or parts.state.me not in spec.nodes:
-        return None
-    before = spec.nodes[: spec.rank(parts.state.me)]
-    fit = [each.node for each in candidates(parts, spec.name, at) if each.can_take]
-    return next((node for node in before if node in fit and reach.may_return(parts, spec.name, node)), None)
-
-
 def _as_owner(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     life, name = machine.life, machine.spec.name
     # The register of this term says the rest; a word on those it was taken from holds until they are heard.
@@ -213,10 +202,12 @@ def _run(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
         return machine.advance(at)
     if life.trouble is not None:
         return fail_over(parts, machine, life.trouble, at)
+    if gates.keeps_running(parts, name):
+        return machine.advance(at)
     if life.arrived and (better := reach.better(parts, name, at)) is not None:
         why = reach.difference(parts, name, better)
         return _give(parts, machine, reach.yielding(parts, name, why, at), at, to=better, why=why)
-    if (better := _switchback_to(parts, machine, at)) is not None:
+    if (better := switchback.due_to(parts, machine, at)) is not None:
         return begin_move(parts, name, at, say("switchback", node=better), to=better)
     return machine.advance(at)
 
@@ -236,7 +227,9 @@ def _empty(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]
     name, state = machine.spec.name, parts.state
     if maintenance.stops(state, name):
         return begin_move(parts, name, at, say("stopped-for-maintenance"), to=None)
-    if not maintenance.moves_away(state, name) or (to := next_node(parts, name, at)) is None:
+    if not maintenance.moves_away(state, name) or gates.keeps_running(parts, name):
+        return None
+    if (to := next_node(parts, name, at)) is None:
         return None
     return begin_move(parts, name, at, say("in-maintenance", node=state.me), to=to)
 
@@ -244,9 +237,11 @@ def _empty(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]
 def _take_up(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """The only way to the goal UP; repairs of what is up don't come by here."""
     name, effects = machine.spec.name, list[Effect]()
-    if gates.lacks_evidence(parts, name) and not machine.all_active:
+    if gates.lacks_evidence(parts, name) and not adoption.needs_no_start(machine):
         machine.life.candidacy.waits_for = Reason.FENCING
-        return []
+        return adoption.probe_again(parts, machine, at)
+    if machine.life.goal is Goal.PROBE and machine.acting:
+        return []  # a check is still to say whether it needs a start
     if machine.is_down and why_not_in_sync(parts, name):  # it ran on without its own copy
         return parts.authority.release(name, at, successor=next_node(parts, name, at), held=False)
     if machine.all_active:
@@ -257,8 +252,8 @@ def _take_up(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effec
     for spec, life in machine.each():
         life.failed_why = ""
         life.check_at = later(at, spec.check_interval_ms)
-        if life.activity is Activity.UNKNOWN and spec.check_interval_ms == 0 and machine.some_active:
-            life.activity = Activity.ACTIVE  # nothing can tell; the rest of it runs here
+        if adoption.is_taken_to_run(machine, spec):
+            life.activity = Activity.ACTIVE
     return effects + machine.begin(Goal.UP, at)
 
 
@@ -378,20 +373,3 @@ def _stay(
     text = say("stays-here", why=trouble.why, because=because, seconds=wait_ms // 1000)
     told = machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=trouble.tag)
     return [told, *machine.advance(at)]
-
-
-def _switchback_to(parts: Parts, machine: HierarchyMachine, at: Instant) -> NodeId | None:
-    """The node of higher priority to give it back to, once it has been fit for long enough."""
-    life, better = machine.life, _better(parts, machine, at)
-    if better is None:
-        life.better_since = None
-        return None
-    if life.better_since is None:
-        life.better_since = at
-    is_time = parts.deadlines.passed(later(life.better_since, machine.spec.switchback_after_ms), at)
-    return better if is_time else None
-
-
-def _better(parts: Parts, machine: HierarchyMachine, at: Instant) -> NodeId | None:
-    """Who would get it back now."""
-    return preferred(parts, machine.spec, at) if machine.life.arrived else None

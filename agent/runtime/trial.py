@@ -18,8 +18,8 @@ from agent.core.hierarchy import limit_ms
 from agent.core.ids import Tag
 from agent.core.model import Cluster, Resource
 from agent.core.node import Node
-from agent.core.reconcile import preferred
 from agent.core.state import Activity, Goal
+from agent.core.switchback import preferred
 from agent.runtime.whereabouts import in_service
 from recovery_kits.contract import Check, Kit, KitError, Unanswered
 from recovery_kits.shortage import is_shortage
