@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.core.effects import Effect
+from agent.core.effects import CancelAction, Effect
 from agent.core.enums import Action
 from agent.core.hierarchy import HierarchyMachine
 from agent.core.ids import Instant, later
@@ -19,6 +19,8 @@ def is_taken_to_run(machine: HierarchyMachine, spec: Resource) -> bool:
 
 def needs_no_start(machine: HierarchyMachine) -> bool:
     """Everything runs or is taken to, but for what an operator stopped."""
+    if machine.life.goal is not Goal.PROBE:
+        return machine.all_active  # what is unknown is being removed
     return all(
         life.activity is Activity.ACTIVE or life.stopped or is_taken_to_run(machine, spec)
         for spec, life in machine.each()
@@ -32,7 +34,16 @@ def probe_again(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Ef
         return effects
     for spec, life in machine.each():
         is_open = life.activity is Activity.UNKNOWN and life.unknown_why and spec.check_interval_ms
-        if is_open and life.running is None and parts.deadlines.passed(life.check_at, at):
+        is_idle = life.running is None and not life.stopped
+        if is_open and is_idle and parts.deadlines.passed(life.check_at, at):
             life.check_at = later(at, spec.check_interval_ms)
             effects.append(machine.start(spec, Action.CHECK, at))
     return effects
+
+
+def end_probes(machine: HierarchyMachine) -> list[Effect]:
+    """It may be started: that waits for no answer."""
+    running = [life.running for _, life in machine.each() if life.running and not life.running.cancelled]
+    for each in running:
+        each.cancelled = True
+    return [CancelAction(each.id) for each in running]

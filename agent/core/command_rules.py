@@ -171,7 +171,7 @@ def _move_to(parts: Parts, name: HierarchyId, node: NodeId, at: Instant) -> Deci
         recover = f"; after you fix that: kage recover {failed}" if failed else ""
         return _refuse(f"{node} can't take it: {why}{recover}")
     if gates.keeps_running(parts, name):
-        lost = parts.authority.register(name).suspects[0]
+        lost = gates.to_be_fenced(parts, name)[0]
         word = f"if {lost} is off: kage in-service {name} --owner-is-off {lost}"
         return _refuse(f"{node} couldn't start it before {lost} is fenced; {word}")
     text, effects = f"moving {name} from {parts.state.me} to {node}", list[Effect]()

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from agent.core import maintenance
+from agent.core import adoption, maintenance
 from agent.core.authority.registers import cleared
 from agent.core.effects import Effect, Fence, Kind, ProbeOutside, Severity, notify
 from agent.core.enums import Fencing, PeerStanding, Quorum, Reason
@@ -87,7 +87,10 @@ def lacks_evidence(parts: Parts, name: HierarchyId) -> bool:
 
 def keeps_running(parts: Parts, name: HierarchyId) -> bool:
     """Does it run here without that fence? Then a move or a restart would only stop it."""
-    return lacks_evidence(parts, name) and parts.machines[name].life.goal is Goal.UP
+    if not lacks_evidence(parts, name) or not to_be_fenced(parts, name):
+        return False
+    machine = parts.machines[name]
+    return machine.life.goal is Goal.UP or adoption.needs_no_start(machine)
 
 
 def pass_time(parts: Parts, at: Instant) -> list[Effect]:

@@ -241,7 +241,7 @@ def _take_up(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effec
         machine.life.candidacy.waits_for = Reason.FENCING
         return adoption.probe_again(parts, machine, at)
     if machine.life.goal is Goal.PROBE and machine.acting:
-        return []  # a check is still to say whether it needs a start
+        return adoption.end_probes(machine)
     if machine.is_down and why_not_in_sync(parts, name):  # it ran on without its own copy
         return parts.authority.release(name, at, successor=next_node(parts, name, at), held=False)
     if machine.all_active:

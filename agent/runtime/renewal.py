@@ -18,9 +18,10 @@ import msgspec
 
 from agent.config.model import Config
 from agent.config.voters import why_not_one_by_one
+from agent.core import gates
 from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding
-from agent.core.ids import FOREVER, Instant, NodeId, later
+from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId, later
 from agent.core.node import Node
 from agent.core.phrases import Words, say
 from agent.runtime.agent import Agent
@@ -178,7 +179,7 @@ class Renewal:
     def _harm(self, node: Node, config: Config) -> str:
         """To what runs by the configuration in force, here or on a node that stays.
 
-        A node that this agent has never heard counts if it left the hierarchy running.
+        A node that this agent has never heard counts if it left the hierarchy running, unless it is off.
         """
         me, now, heard = self._agent.me, self._agent.config, self._agent.comm.peer_info()
         alike = {
@@ -190,8 +191,7 @@ class Renewal:
         running = {
             name: each
             for name, each in in_service(node).items()
-            if each.node in {me, *alike}
-            or (each.node not in heard and node.parts.authority.register(name).unattended)
+            if each.node in {me, *alike} or (each.node not in heard and _was_left_running(node, name))
         }
         harm = list(harm_of_a_restart(now, config, running, {me}))
         return "\n".join([*harm, WAY_OUT]) if harm else ""
@@ -200,3 +200,10 @@ class Renewal:
     def _rank(node: Node, name: NodeId) -> tuple[bool, int]:
         owners = {each.owner for each in node.state.ownership.registers.values()}
         return name in owners, node.state.cluster.nodes.index(name)
+
+
+def _was_left_running(node: Node, name: HierarchyId) -> bool:
+    """By an owner of which no operator has said that it is off."""
+    register = node.parts.authority.register(name)
+    is_off = register.owner in node.state.quorum.confirmed_off
+    return register.unattended and not is_off and gates.may_still_run(node.parts, name) is not None

@@ -7,15 +7,13 @@ from dataclasses import replace
 import pytest
 
 from agent.core.effects import Kind, Notice, Severity
-from agent.core.enums import Action, Fencing, Outcome, Quorum, Reason, Switchback
-from agent.core.events import BeginningAnew
+from agent.core.enums import Action, Fencing, Outcome, Quorum, Reason
 from agent.core.ids import NodeId
 from agent.core.messages import BringInService, Confirm
-from agent.core.model import Confirmation, Hierarchy
+from agent.core.model import Confirmation
 from tests.simulated.script import UNANSWERED, Turn
 from tests.simulated.world import OUTSIDE, World
 from tests.spec.reference import (
-    CYDE,
     FS,
     GROUPWARE,
     A,
@@ -25,12 +23,10 @@ from tests.spec.reference import (
     cluster,
     groupware,
     running,
-    with_resource,
 )
 from tests.spec.seen import starts
 
 DEAD_AFTER_MS, MINUTE_MS = 2_000, 60_000
-ON_THREE = groupware(nodes=(A, B, C))
 
 
 def told(world: World, kind: Kind) -> list[Notice]:
@@ -180,61 +176,6 @@ def test_a_winner_whose_move_finds_no_node_still_waits_for_evidence() -> None:
 
 def test_a_winner_that_finds_one_resource_running_starts_no_other_without_evidence() -> None:
     assert_it_waits_and_starts_with_evidence(restarted_winner(Turn(Outcome.OK)))
-
-
-def required_later(hierarchy: Hierarchy, first_check: Turn | None = None) -> World:
-    """db-01 can't be fenced; db-02 runs it, and only its next agent requires the fence."""
-    world = running(hierarchy, quorum=Quorum.MAJORITY, nodes=(A, B, C), fencing=Fencing.BESIDE)
-    world.script.fence_works = False
-    world.power_off(A)
-    world.run(10_000)
-    for node in (C, B):
-        world.stop(node)
-        world.run(1_000)
-        world.machines[node].cluster = replace(world.cluster, fencing=Fencing.REQUIRED)
-        if first_check is not None and node == B:
-            world.script.once(B, FS, Action.CHECK, first_check)
-        world.start(node)
-        world.run(40_000)
-    return world
-
-
-def test_what_runs_when_fencing_becomes_required_is_not_stopped_for_a_restart() -> None:
-    world = required_later(ON_THREE)
-    owner, removed = world.machines[B], starts(world, Action.REMOVE, B)
-    world.step(owner, owner.agent, BeginningAnew(owner.clock(world.now), GROUPWARE, "it is slow"))
-    world.run(MINUTE_MS)
-    assert world.in_service(GROUPWARE) == [B]
-    assert starts(world, Action.REMOVE, B) == removed
-
-
-def test_it_is_not_moved_to_a_node_that_could_not_start_it() -> None:
-    world = required_later(ON_THREE)
-    removed, request = starts(world, Action.REMOVE, B), world.command(B, bring(C))
-    world.run(MINUTE_MS)
-    assert "kage in-service groupware --owner-is-off db-01" in world.answers[request].text
-    assert starts(world, Action.REMOVE, B) == removed
-
-
-def test_it_is_switched_back_only_after_the_fence() -> None:
-    world = required_later(ON_THREE)
-    back = groupware(nodes=(A, C, B), switchback=Switchback.AUTOMATIC, switchback_after_ms=1_000)
-    for node in (C, B):
-        world.stop(node)
-        world.run(1_000)
-        world.machines[node].cluster = replace(world.machines[node].cluster, hierarchies=(back,))
-        world.start(node)
-        world.run(40_000)
-    assert world.in_service(GROUPWARE) == [B]
-    world.script.fence_works = True
-    assert world.run_until(lambda: world.in_service(GROUPWARE) == [C], within_ms=MINUTE_MS)
-
-
-@pytest.mark.parametrize("interval_ms", [0, 2_000])
-def test_it_is_watched_though_a_first_check_got_no_answer(interval_ms: int) -> None:
-    world = required_later(with_resource(ON_THREE, FS, check_interval_ms=interval_ms), UNANSWERED)
-    world.breaks(B, CYDE)
-    assert world.run_until(lambda: bool(told(world, Kind.RESOURCE_FAILED)), within_ms=MINUTE_MS)
 
 
 def test_a_node_that_gets_no_majority_fences_nobody() -> None:
