@@ -48,6 +48,14 @@ def guest(built: None, tmp_path: Path, request: pytest.FixtureRequest) -> Iterat
         yield guest
 
 
+@pytest.fixture
+def inside(guest: UmlGuest) -> Iterator[Path]:
+    """Its PID namespace, held open: the number of one that is gone goes to the next that anybody makes."""
+    link = Path(f"/proc/{guest.kernel}/ns/pid")
+    with link.open("rb"):
+        yield link.readlink()
+
+
 def rights(pid: int) -> tuple[set[str], set[str]]:
     """Whom a process of this machine runs as, and all capabilities that it has or could get."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
@@ -55,8 +63,7 @@ def rights(pid: int) -> tuple[set[str], set[str]]:
     return words["Uid"] | words["Gid"], words["CapPrm"] | words["CapEff"] | words["CapBnd"]
 
 
-def test_nothing_of_a_guest_has_rights_here_or_outlives_its_kernel(guest: UmlGuest) -> None:
-    inside = Path(f"/proc/{guest.kernel}/ns/pid").readlink()
+def test_nothing_of_a_guest_has_rights_here_or_outlives_its_kernel(guest: UmlGuest, inside: Path) -> None:
     guest.freeze()
     status = Path(f"/proc/{guest.kernel}/status")
     wait_until(lambda: "(stopped)" in status.read_text(), 20, "it stands still: no program of it ends")
@@ -70,8 +77,9 @@ def test_nothing_of_a_guest_has_rights_here_or_outlives_its_kernel(guest: UmlGue
 
 
 @pytest.mark.parametrize("guest", [", reboot: Power down"], indirect=True)
-def test_a_kernel_that_says_that_it_has_ended_and_goes_on_loses_its_power(guest: UmlGuest) -> None:
-    inside = Path(f"/proc/{guest.kernel}/ns/pid").readlink()
+def test_a_kernel_that_says_that_it_has_ended_and_goes_on_loses_its_power(
+    guest: UmlGuest, inside: Path
+) -> None:
     wait_until(lambda: not guest.on, 20, "it is off")
     assert processes(inside) == []
 
