@@ -23,7 +23,8 @@ def test_nothing_is_known_of_a_copy_before_the_voters_were_told() -> None:
     assert copies.counted("b") is Usable.UNKNOWN
 
 
-async def _dropped_and_back() -> None:
+@on_loop
+async def test_a_copy_stops_counting_only_when_that_is_agreed() -> None:
     voters = Voters()
     copies = AgreedCopies(voters, print, quiet)
     async with telling(copies):
@@ -41,11 +42,8 @@ async def _dropped_and_back() -> None:
         assert copies.counted("b") is Usable.UNKNOWN
 
 
-def test_a_copy_stops_counting_only_when_that_is_agreed() -> None:
-    asyncio.run(_dropped_and_back())
-
-
-async def _superseded() -> None:
+@on_loop
+async def test_a_newer_set_replaces_one_that_is_not_agreed_yet() -> None:
     voters = Voters()
     copies = AgreedCopies(voters, print, quiet)
     async with telling(copies):
@@ -64,11 +62,8 @@ async def _superseded() -> None:
         assert voters.agreed == [{"a"}, {"a"}]
 
 
-def test_a_newer_set_replaces_one_that_is_not_agreed_yet() -> None:
-    asyncio.run(_superseded())
-
-
-async def _refused() -> None:
+@on_loop
+async def test_a_refusal_is_said_once_and_asked_again() -> None:
     voters, said = Voters(), list[str]()
     copies = AgreedCopies(voters, said.append, quiet)
     voters.refusals = 1_000_000
@@ -84,11 +79,8 @@ async def _refused() -> None:
     assert copies.why == ""
 
 
-def test_a_refusal_is_said_once_and_asked_again() -> None:
-    asyncio.run(_refused())
-
-
-async def _of_none() -> None:
+@on_loop
+async def test_that_no_copy_is_whole_is_never_said() -> None:
     voters = Voters()
     copies = AgreedCopies(voters, print, quiet)
     voters.open.set()
@@ -98,10 +90,6 @@ async def _of_none() -> None:
         copies.whole(())
         assert copies.counted("a") is Usable.YES
     assert voters.asked == [{"a"}]
-
-
-def test_that_no_copy_is_whole_is_never_said() -> None:
-    asyncio.run(_of_none())
 
 
 @pytest.mark.parametrize("turns", range(12))
