@@ -90,7 +90,8 @@ def keeps_running(parts: Parts, name: HierarchyId) -> bool:
     if not lacks_evidence(parts, name) or not to_be_fenced(parts, name):
         return False
     machine = parts.machines[name]
-    return machine.life.goal is Goal.UP or adoption.needs_no_start(machine)
+    was_found = machine.life.goal is Goal.PROBE and machine.some_active
+    return machine.life.goal is Goal.UP or was_found or adoption.needs_no_start(machine)
 
 
 def pass_time(parts: Parts, at: Instant) -> list[Effect]:

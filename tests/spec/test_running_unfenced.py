@@ -112,6 +112,16 @@ def restart_owner(world: World) -> None:
     world.run(40_000)
 
 
+def test_it_is_not_moved_while_one_check_gets_no_answer() -> None:
+    world = required_later(ON_THREE)
+    world.script.always(B, FS, Action.CHECK, UNANSWERED)
+    restart_owner(world)
+    request = world.command(B, bring(C))
+    world.run(MINUTE_MS)
+    assert "--owner-is-off db-01" in world.answers[request].text
+    assert world.in_service(GROUPWARE) == [B]
+
+
 def test_what_an_operator_stopped_is_not_asked_about_again() -> None:
     world = required_later(ON_THREE)
     world.command(B, AskKit(hierarchy=GROUPWARE, tag=IP, node=B, verb="stop"))
