@@ -91,10 +91,10 @@ def replied(parts: Parts, message: Reply) -> list[Effect]:
 
 def expire(parts: Parts, at: Instant) -> list[Effect]:
     """Answer for peers that didn't."""
-    forwarded = parts.state.forwarded.items()
-    late = [(request, each.to) for request, each in forwarded if parts.deadlines.passed(each.until, at)]
+    forwarded, deadlines = parts.state.forwarded, parts.deadlines
+    late = [(request, each.to) for request, each in forwarded.items() if deadlines.passed(each.until, at)]
     for request, _ in late:
-        del parts.state.forwarded[request]
+        del forwarded[request]
     return [
         Answer(request, accepted=False, text=f"{to} didn't answer; see `kage status`, then try again")
         for request, to in late

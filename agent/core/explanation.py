@@ -25,7 +25,8 @@ def explain(parts: Parts, name: HierarchyId, at: Instant) -> NodeAnswer:
     """The hierarchy must be in its configuration; changes nothing."""
     if parts.authority.register(name).owner == parts.state.me:
         return _as_owner(parts, name)
-    reason, wait, _ = takeover.look(parts, name, at)
+    outlook = takeover.look(parts, name, at)
+    reason, wait = outlook.reason, outlook.wait
     if wait is None:
         return NodeAnswer(owns=False, reason=reason, text=f"it takes it now: {REASONS[reason]}")
     if wait.reason is Reason.NOT_FIRST and parts.machines[name].life.hands_off:  # nor does the first take it

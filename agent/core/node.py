@@ -34,6 +34,7 @@ from agent.core.events import ActionFinished, Event, HeartbeatHeard, Tick
 from agent.core.first_state import new_state
 from agent.core.ids import HierarchyId, Instant, NodeId, later
 from agent.core.intake import take_in
+from agent.core.messages import Report
 from agent.core.model import Cluster
 from agent.core.parts import Parts
 from agent.core.phrases import say
@@ -52,6 +53,8 @@ class Node:
         """Go on from a state, e.g. one that a journal begins with."""
         self.state = state  # all that it knows; for reports and journals, not for changing
         self._parts = Parts(state)
+        self._known: Report | None = None  # the last one that had nothing new for the peers …
+        self._known_in = NEWEST  # … in this vocabulary
 
     @classmethod
     def starting(
@@ -102,7 +105,7 @@ class Node:
             effects.append(SayGoodbye())
         if decided or self.state.stopping:
             deadlines.unsettle()
-        return in_order(self._say(effects))
+        return in_order(self._say(effects)) if effects else effects
 
     def next_deadline(self) -> Instant:
         """Step with a `Tick` no later than this, even if nothing happens.
@@ -118,8 +121,8 @@ class Node:
         match event:
             case Tick():
                 return True
-            case HeartbeatHeard(peer=peer, incarnation=incarnation):
-                return self.state.peers[peer].incarnation == incarnation
+            case HeartbeatHeard():
+                return self.state.peers[event.peer].incarnation == event.incarnation
             case ActionFinished(action=action, outcome=Outcome.OK, fault=Fault.HERE):
                 return any(machine.expects_good(action) for machine in self._parts.machines.values())
             case _:
@@ -178,8 +181,8 @@ class Node:
         return [notify(at, Kind.PAUSED, Severity.WARNING, say("paused", ms=gap_ms))]
 
     def _expire_failures(self, at: Instant) -> list[Effect]:
-        passed = self._parts.deadlines.passed
-        over = [each.hierarchy for each in self.state.failures if passed(each.until, at)]
+        deadlines = self._parts.deadlines
+        over = [each.hierarchy for each in self.state.failures if deadlines.passed(each.until, at)]
         return [
             effect
             for name in over
@@ -189,8 +192,12 @@ class Node:
 
     def _publish(self, at: Instant) -> list[Effect]:
         """Say what changed, once it has; or what its peers understand of it has."""
-        said = said_in(self._parts.vocabulary, report(self._parts, at))
+        vocabulary, whole = self._parts.vocabulary, report(self._parts, at)
+        if vocabulary == self._known_in and whole == self._known:
+            return []
+        said = said_in(vocabulary, whole)
         if said == self.state.published:
+            self._known, self._known_in = whole, vocabulary
             return []
         self.state.published = replace(said, revision=said.revision + 1)
         return [Publish(self.state.published)]

@@ -191,7 +191,7 @@ class Parts:
     @property
     def vocabulary(self) -> int:
         """What may be said and relied on: every node of the cluster knows it, also one that is down."""
-        return common(self.state.speaks, (peer.vocabulary for peer in self.state.peers.values()))
+        return common(self.state.speaks, [peer.vocabulary for peer in self.state.peers.values()])
 
     def hear_vocabulary(self, event: HeartbeatHeard) -> list[Effect]:
         """A peer that was upgraded, or put back to an older version, speaks another one from now on."""

@@ -12,7 +12,7 @@ that must be fenced first still holds up its start (`gates.lacks_evidence`).
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from agent.core import gates, maintenance
 from agent.core.effects import Effect, Kind, Severity, notify
@@ -33,7 +33,8 @@ WAITS = (
 )
 
 
-class Outlook(NamedTuple):
+@dataclass(frozen=True)
+class Outlook:
     """What there is to say about this node and a hierarchy."""
 
     reason: Reason  # why it would take it
@@ -64,9 +65,8 @@ def go_on(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
         machine.life.candidacy = Candidacy()
         return []  # what `look` would find; asked here because it is so almost always
     effects = gates.answer_in_time(parts, name, at)
-    reason, wait, free_since = look(parts, name, at)
-    candidacy = machine.life.candidacy
-    candidacy.free_since = free_since
+    outlook, candidacy = look(parts, name, at), machine.life.candidacy
+    reason, wait, candidacy.free_since = outlook.reason, outlook.wait, outlook.free_since
     waits_for = wait.reason if wait is not None and wait.reason in WAITS else None
     is_news = waits_for is Reason.MAINTENANCE is not candidacy.waits_for
     if is_news and not maintenance.stops(parts.state, name):
@@ -96,7 +96,7 @@ def _view(parts: Parts, name: HierarchyId, at: Instant) -> PlacementView:
     owner, free_since = register.owner, life.candidacy.free_since
     cluster, settled_at = parts.state.cluster, life.settled_at if life.settled_at is not None else at
     # The longest, so that nodes whose files differ count their turns from the same moment.
-    runs_ms = max([cluster.runs_ms, *(peer.runs_ms for peer in parts.state.peers.values())])
+    runs_ms = max([cluster.runs_ms, *[peer.runs_ms for peer in parts.state.peers.values()]])
     return PlacementView(
         me=parts.state.me,
         at=at,

@@ -15,7 +15,7 @@ a release. `tests/released/test_vocabulary.py` fails for what isn't entered.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import Field, dataclass, fields, is_dataclass, replace
 from enum import Enum
 from functools import cache
@@ -90,9 +90,9 @@ HEARD: Mapping[str, tuple[type[Enum], Enum | None]] = {
 }
 
 
-def common(speaks: int, others: Iterable[int]) -> int:
+def common(speaks: int, others: list[int]) -> int:
     """What every node of a cluster knows, of which these were last heard to speak so."""
-    return min((speaks, *others))
+    return min([speaks, *others])
 
 
 def said_in(vocabulary: int, value: _T) -> _T:

@@ -9,7 +9,7 @@ What the steps of an owner (`tenure`), of a candidate (`campaign`) and of a vote
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from agent.core.authority.arbitration import Arbitration
@@ -26,7 +26,7 @@ from agent.core.model import Cluster
 from agent.core.phrases import Phrase
 from agent.core.state import OwnershipLife, PeerLife
 
-Sayings = Mapping[HierarchyId, tuple[Register, Stance]]
+Sayings = dict[HierarchyId, tuple[Register, Stance]]
 ARBITER = NodeId("(arbiter)")  # the name of its vote; no node can be called so
 
 

@@ -31,7 +31,6 @@ they don't is in docs/safety.md, under "What isn't promised".
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection
 
 from agent.core.authority.seat import Seat, Table
@@ -177,9 +176,7 @@ def _too_much(before: Cluster, after: Cluster, gone: set[NodeId]) -> str:
             f"add {', '.join(lacking)} to cluster.replaced, and keep the other entries: this takes the vote "
             "from the old machine, in case it comes back"
         )
-    if strange := set(Counter(after.replaced) - Counter(before.replaced)).difference(
-        before.nodes, after.nodes
-    ):
+    if strange := _more_often(after.replaced, before.replaced).difference(before.nodes, after.nodes):
         return (
             f"cluster.replaced has {', '.join(sorted(strange))}, "
             "but no machine of that name is removed or replaced: correct it"
@@ -214,8 +211,13 @@ def _parts_arbiters(before: Cluster, after: Cluster) -> bool:
 
 def _forgotten(before: Cluster, after: Cluster) -> list[NodeId]:
     """Nodes whose machines went, and of which the list after that doesn't say so."""
-    went = Counter(before.replaced) + Counter(set(before.nodes).difference(after.nodes))
-    return sorted(went - Counter(after.replaced))
+    removed = tuple(node for node in before.nodes if node not in after.nodes)
+    return sorted(_more_often(before.replaced + removed, after.replaced))
+
+
+def _more_often(these: tuple[NodeId, ...], those: tuple[NodeId, ...]) -> set[NodeId]:
+    """The nodes that the first list names more often than the second."""
+    return {node for node in these if these.count(node) > those.count(node)}
 
 
 def _overlap(before: Cluster, after: Cluster, *, staying_nodes: int) -> bool:
