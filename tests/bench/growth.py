@@ -197,12 +197,12 @@ def _simulated(count: int) -> Iterator[Figure]:
     assert world.run_until(lambda: world.in_service(app) == [nodes[0]], 60_000)
     world.run(world.grant_ms)
     yield Figure(f"{name}: CPU of a node at the start", "s", ((time.process_time() - begun_s) / count,))
-    begun_s, heartbeats = time.process_time(), world.counts["heartbeats"]
+    begun_s, heartbeats = time.process_time(), world.network.heartbeats
     world.run(1_000 * INTERVAL_S)
     each = count * INTERVAL_S
     yield Figure(f"{name}: CPU of a node", "% of a core", (100 * (time.process_time() - begun_s) / each,))
     yield Figure(
-        f"{name}: heartbeats of a node", "a second", ((world.counts["heartbeats"] - heartbeats) / each,)
+        f"{name}: heartbeats of a node", "a second", ((world.network.heartbeats - heartbeats) / each,)
     )
     report = world.node(nodes[0]).state.published
     assert report is not None

@@ -6,7 +6,7 @@ remove has ended well or the power is gone, and `working` between a good restore
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -19,9 +19,11 @@ from agent.core.node import Node
 from agent.core.vocabulary import NEWEST
 
 FIRST_MS: Final = 1_000  # a machine's clock when it boots
+MOST_HEARD: Final = 6  # of a peer's paths and lives
+FAR_MS: Final = 1 << 60  # no world lasts so long
 
 
-@dataclass(eq=False)
+@dataclass(frozen=True)
 class Stamp:
     """Which heartbeat: of whose life, and when it was sent by that clock."""
 
@@ -31,15 +33,35 @@ class Stamp:
 
 
 @dataclass(eq=False)
+class Heard:
+    """The newest heartbeat of one life on one path."""
+
+    path: PathId
+    stamp: Stamp
+    at: Instant
+
+
+@dataclass(eq=False)
 class Session:
     """What one agent knows of a peer's lives, as `agent.comm.paths` does."""
 
-    newest: dict[tuple[PathId, int], tuple[Stamp, Instant]] = field(default_factory=dict)  # and heard when
+    newest: list[Heard] = field(default_factory=list)
     incarnation: int | None = None  # of the present life
     left: bool = False
     answered: Instant = NEVER
     counted: dict[PathId, Instant] = field(default_factory=dict)
     known: tuple[int, int] = (0, 0)  # incarnation and revision of the newest report
+
+    def take(self, path: PathId, stamp: Stamp, at: Instant) -> bool:
+        """Note a heartbeat; False if it, or a newer one, was heard before."""
+        for each in self.newest:
+            if each.stamp.incarnation == stamp.incarnation and each.path == path:
+                if each.stamp.counter >= stamp.counter:
+                    return False
+                each.stamp, each.at = stamp, at
+                return True
+        self.newest = [*self.newest, Heard(path, stamp, at)][-MOST_HEARD:]
+        return True
 
 
 @dataclass(eq=False)
@@ -52,13 +74,14 @@ class Agent:
     sessions: dict[NodeId, Session]
     life: list[tuple[Event, list[Effect]]] = field(default_factory=list)  # where `at_the_end` keeps it
     report: Report | None = None
+    stays_ms: int = 0  # see `World.stop`
     leaving: bool = False
     counter: int = 0
     actions: dict[ActionId, StartAction] = field(default_factory=dict)
     to_persist: Persist | None = None
     writing: bool = False
     deadline: Instant = NEVER  # by its own clock
-    tick_due: int = 1 << 62  # when the next tick is on the agenda, in the world's time
+    tick_due: int = FAR_MS  # when the next tick is on the agenda, in the world's time
     stopped_until: int = 0  # SIGSTOP: the machine goes on
 
 
@@ -76,7 +99,7 @@ class Machine:
     powered: bool = True
     scrapped: bool = False  # switched off for good
     asleep_until: int = 0  # suspended: nothing runs, the clock goes on
-    woke_at: int = -(1 << 62)
+    woke_at: int = -FAR_MS
     unaware: bool = False  # it was suspended, and the agent that lived then hasn't run since
     slept: Agent | None = None  # that agent
     agent: Agent | None = None
@@ -92,7 +115,7 @@ class Machine:
     watched: bool = False  # somebody looks whether that is due
     slow: int = 1  # kits take so many times longer
     # Whom its configuration means by each node, where machines of one name follow each other.
-    knows: Mapping[NodeId, Machine] | None = None
+    knows: dict[NodeId, Machine] | None = None
 
     def means(self, other: Machine) -> bool:
         """Does it speak to that machine, and hear it?"""
@@ -101,11 +124,12 @@ class Machine:
     def clock(self, now: int) -> Instant:
         """CLOCK_BOOTTIME here."""
         gone = now - self.booted_at
-        return Instant(FIRST_MS + gone + gone * self.drift // 10_000)
+        return Instant(FIRST_MS + gone * (10_000 + self.drift) // 10_000)
 
     def when(self, at: Instant) -> int:
         """The world's first millisecond in which this clock shows `at`."""
-        return self.booted_at - (FIRST_MS - at) * 10_000 // (10_000 + self.drift)
+        speed = 10_000 + self.drift
+        return self.booted_at + ((at - FIRST_MS) * 10_000 + speed - 1) // speed
 
     def is_run_by(self, agent: Agent) -> bool:
         """Does this agent still live? Ask anew after whatever may have ended it."""

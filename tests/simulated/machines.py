@@ -10,7 +10,7 @@ from agent.core.enums import Quorum
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Cluster
 from agent.core.node import Node
-from tests.simulated.agenda import Agenda
+from tests.simulated.agenda import Agenda, Call, Due
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.setting import Setting
 
@@ -45,31 +45,15 @@ class Machines(Agenda):
         """
         return max(self.wakes(machine, machine.agent) for machine in self.machines.values())
 
-    def deliver(self, machine: Machine, ms: int, what: Callable[..., None], *args: Any) -> None:
+    def deliver(self, machine: Machine, ms: int, what: Due) -> None:
         """Bring something to whatever agent lives there by then."""
-        self.at(self.now + ms, self._deliver, machine, machine.boots, None, what, args)
+        self.put(self.now + ms, Delivery(self, machine, None, what))
 
     def deliver_to(
         self, machine: Machine, agent: Agent, ms: int, what: Callable[..., None], *args: Any
     ) -> None:
         """Bring something to this agent alone."""
-        self.at(self.now + ms, self._deliver, machine, machine.boots, agent, what, args)
-
-    def _deliver(
-        self,
-        machine: Machine,
-        boots: int,
-        agent: Agent | None,
-        what: Callable[..., None],
-        args: tuple[Any, ...],
-    ) -> None:
-        living = machine.agent
-        if not machine.powered or machine.boots != boots or (agent is not None and living is not agent):
-            return
-        if (wakes := self.wakes(machine, living)) > self.now:
-            self.at(wakes, self._deliver, machine, boots, agent, what, args)
-        else:
-            what(*args)
+        self.put(self.now + ms, Delivery(self, machine, agent, Call(what, args)))
 
     # What is so
 
@@ -111,6 +95,25 @@ class Machines(Agenda):
     def _holds(self, machine: Machine, name: HierarchyId) -> bool:
         assert machine.agent is not None, machine
         return machine.agent.node.parts.authority.standing(name, machine.clock(self.now)) is Standing.HELD
+
+
+class Delivery(Due):
+    """To a machine in this boot, or to one agent there; it waits while that can do nothing."""
+
+    def __init__(self, world: Machines, machine: Machine, agent: Agent | None, what: Due) -> None:
+        self._world, self._machine, self._agent, self._what = world, machine, agent, what
+        self._boots = machine.boots
+
+    def happen(self) -> None:
+        """Now, later, or never."""
+        world, machine = self._world, self._machine
+        has_ended = self._agent is not None and machine.agent is not self._agent
+        if not machine.powered or machine.boots != self._boots or has_ended:
+            return
+        if (wakes := world.wakes(machine, machine.agent)) > world.now:
+            world.put(wakes, self)
+        else:
+            self._what.happen()
 
 
 def _claims(node: Node, name: HierarchyId) -> bool:

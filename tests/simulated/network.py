@@ -7,14 +7,14 @@ present one is that which answered the newer heartbeat; whatever may be echoed i
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from agent.core.events import HeartbeatHeard, MessageHeard, PeerLeft, ReportHeard
 from agent.core.ids import Instant, NodeId, PathId
 from agent.core.messages import Message, Report
+from tests.simulated.agenda import Call, Due
 from tests.simulated.machine import Agent, Machine, Session, Stamp
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class Weather:
 FAIR: Final = Weather()
 
 
-@dataclass(eq=False)
+@dataclass(frozen=True)
 class Beat:
     """One heartbeat."""
 
@@ -50,6 +50,17 @@ class Beat:
     runs_ms: int
 
 
+class Arrival(Due):
+    """Of a heartbeat."""
+
+    def __init__(self, network: Network, machine: Machine, beat: Beat) -> None:
+        self._network, self._machine, self._beat = network, machine, beat
+
+    def happen(self) -> None:
+        """It is heard there."""
+        self._network.hear(self._machine, self._beat)
+
+
 class Network:
     """Every link."""
 
@@ -59,6 +70,7 @@ class Network:
         self._paths = [path.name for path in world.cluster.paths]
         self.cuts: set[Link] = set()
         self.weather: dict[Link, Weather] = {}  # where it isn't fair
+        self.heartbeats = 0  # that were sent
 
     @property
     def links(self) -> list[Link]:
@@ -98,20 +110,19 @@ class Network:
     def speak(self, machine: Machine, agent: Agent) -> None:
         """A heartbeat to every peer on every path, with the newest report and the newest echoes."""
         world, sent, me = self._world, machine.clock(self._world.now), machine.name
-        report, leaving, first = agent.report, agent.leaving, agent.counter
+        report, leaving, since = agent.report, agent.leaving, sent - self._grant_ms
         speaks, runs_ms = agent.node.state.speaks, agent.node.state.cluster.runs_ms
         for peer in world.machines.values():
             if peer is machine or not peer.powered or not machine.means(peer):
                 continue
-            newest = agent.sessions[peer.name].newest.items()
-            recent = [(path, stamp) for (path, _), (stamp, heard) in newest if sent - heard < self._grant_ms]
+            newest = agent.sessions[peer.name].newest
             for path in self._paths:
                 agent.counter += 1
                 stamp = Stamp(agent.incarnation, sent, agent.counter)
-                echoes = [each for where, each in recent if where == path]
+                echoes = [each.stamp for each in newest if each.at > since and each.path == path]
                 beat = Beat(machine, path, stamp, echoes, report, leaving, speaks, runs_ms)
-                self._carry((path, me, peer.name), peer, self._hear, beat)
-        world.counts["heartbeats"] += agent.counter - first
+                self._carry((path, me, peer.name), peer, Arrival(self, peer, beat))
+                self.heartbeats += 1
 
     def send(self, machine: Machine, agent: Agent, to: NodeId, message: Message) -> None:
         """A message by the best path that this agent thinks is up; it arrives once, or not at all."""
@@ -119,42 +130,38 @@ class Network:
         peer, counted = (machine.knows or world.machines)[to], agent.sessions[to].counted
         up = [path for path in self._paths if at - counted.get(path, -self._grant_ms) < self._grant_ms]
         if up and peer.powered and (up[0], to, me) not in self.cuts:  # whose acknowledgements return
-            self._carry((up[0], me, to), peer, self._arrive, machine, message, once=True)
+            self._carry((up[0], me, to), peer, Call(self._arrive, (peer, machine, message)), once=True)
 
-    def _carry(
-        self, link: Link, to: Machine, what: Callable[..., None], *args: Any, once: bool = False
-    ) -> None:
+    def _carry(self, link: Link, to: Machine, what: Due, *, once: bool = False) -> None:
         """A datagram arrives late, twice, or never, as its link's weather is."""
-        world, weather, random = self._world, self.weather.get(link, FAIR), self._random
-        if link in self.cuts or (weather.loss and random.random() < weather.loss):
+        world, random = self._world, self._random
+        weather = self.weather.get(link, FAIR) if self.weather else FAIR
+        if (self.cuts and link in self.cuts) or (weather.loss and random.random() < weather.loss):
             world.counts["datagrams lost"] += 1
             return
         if weather is FAIR:
-            world.deliver(to, self._way_ms, what, to, *args)
+            world.deliver(to, self._way_ms, what)
             return
         times = 1 if once or not weather.doubled else 1 + (random.random() < weather.doubled)
         world.counts["datagrams doubled"] += times - 1
         for _ in range(times):
             late_ms = random.randrange(weather.late_ms) if weather.late_ms else 0
             world.counts["datagrams late"] += late_ms > 0
-            world.deliver(to, self._way_ms + late_ms, what, to, *args)
+            world.deliver(to, self._way_ms + late_ms, what)
 
     def _arrive(self, peer: Machine, sender: Machine, message: Message) -> None:
         if peer.agent is not None and peer.means(sender):
             event = MessageHeard(peer.clock(self._world.now), sender.name, message)
             self._world.step(peer, peer.agent, event)
 
-    def _hear(self, machine: Machine, beat: Beat) -> None:
+    def hear(self, machine: Machine, beat: Beat) -> None:
+        """Tell its agent what is new in a heartbeat."""
         if (agent := machine.agent) is None or not machine.means(beat.sender):
             return
         at, sender = machine.clock(self._world.now), beat.sender.name
         session, life = agent.sessions[sender], beat.stamp.incarnation
-        known = session.newest.get((beat.path, life))
-        if known is not None and known[0].counter >= beat.stamp.counter:
+        if not session.take(beat.path, beat.stamp, at):
             return
-        session.newest[beat.path, life] = beat.stamp, at
-        if len(session.newest) > 6:
-            del session.newest[next(iter(session.newest))]
         answers = self._answers(agent, session, beat, at)
         revision = beat.report.revision if beat.report is not None else None
         if not beat.leaving or answers is None:

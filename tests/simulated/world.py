@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -46,13 +46,14 @@ from agent.core.model import Cluster
 from agent.core.node import Node
 from agent.core.vocabulary import NEWEST
 from agent.words import texts
+from tests.simulated.agenda import Call
 from tests.simulated.arbiter import Arbiter
 from tests.simulated.at_the_end import AtTheEnd
 from tests.simulated.disks import Disks
 from tests.simulated.kits import Kits
 from tests.simulated.lifeline import Lifeline
-from tests.simulated.machine import Agent, Machine, Session
-from tests.simulated.machines import Machines
+from tests.simulated.machine import FAR_MS, Agent, Machine, Session
+from tests.simulated.machines import Delivery, Machines
 from tests.simulated.mirror import Mirror, all_in_sync
 from tests.simulated.network import Network
 from tests.simulated.order import Order
@@ -86,8 +87,9 @@ class World(Machines):
         self.disks = Disks(self)
         self.lifeline = Lifeline(self)
         self.mirrors = dict[HierarchyId, Mirror]()
-        self.counts = Counter[str]()  # what happened, to see what a run was worth
-        self.notices: list[tuple[int, NodeId, Notice]] = []
+        self.counts = defaultdict[str, int](int)  # what happened, to see what a run was worth
+        self.steps = 0
+        self.told: list[tuple[int, NodeId, Notice]] = []  # as the core made them: most have no text
         self.listeners: list[Callable[[Machine, Notice], None]] = []  # who acts at the moment of a notice
         self.actions: list[tuple[int, NodeId, StartAction]] = []
         self.asked: dict[RequestId, tuple[int, Agent]] = {}  # operators' commands, and whom
@@ -99,6 +101,14 @@ class World(Machines):
         self.struck_by = 0  # when the last fence that was ordered has struck
         self._lives = self._requests = 0
         self.rules = [each(self) for each in rules]
+
+    @property
+    def notices(self) -> list[tuple[int, NodeId, Notice]]:
+        """What was `told`, with the texts that people read."""
+        return [
+            (at, node, replace(each, text=texts().event(each.phrase, each.text)))
+            for at, node, each in self.told
+        ]
 
     def replicate(self) -> None:
         """Before anything starts: every copy is whole, and applications write."""
@@ -143,11 +153,15 @@ class World(Machines):
         if agent is not None and self.wakes(machine, agent) <= self.now:
             self.step(machine, agent, Departing(machine.clock(self.now)))
 
-    def stop(self, name: NodeId) -> None:
-        """The agent ends cleanly, or after a while without a goodbye; what runs goes on."""
+    def stop(self, name: NodeId, stays_ms: int = 0) -> None:
+        """The agent ends cleanly, or after a while without a goodbye; what runs goes on.
+
+        `stays_ms`: once it may say goodbye it votes so much longer, as for a peer that stops with it.
+        """
         machine, agent = self.machines[name], self.machines[name].agent
         if agent is None or self.wakes(machine, agent) > self.now:
             return
+        agent.stays_ms = stays_ms
         self.step(machine, agent, Stopping(machine.clock(self.now)))
         if machine.is_run_by(agent):
             self.deliver_to(machine, agent, LEAVES_WITHIN * self.grant_ms, self._end, machine, agent)
@@ -209,7 +223,7 @@ class World(Machines):
         machine, agent = self.machines[name], self.machines[name].agent
         machine.working.discard(tag)
         if killed and agent is not None:
-            self._deliver(machine, machine.boots, agent, self._suspect, (machine, agent, tag))
+            Delivery(self, machine, agent, Call(self._suspect, (machine, agent, tag))).happen()
 
     def _suspect(self, machine: Machine, agent: Agent, tag: Tag) -> None:
         self.step(machine, agent, Suspected(machine.clock(self.now), tag))
@@ -235,7 +249,7 @@ class World(Machines):
         machine, agent = self.machines[name], self.machines[name].agent
         machine.cluster = cluster
         if agent is not None:
-            self._deliver(machine, machine.boots, agent, self._load, (machine, agent, cluster, altered))
+            Delivery(self, machine, agent, Call(self._load, (machine, agent, cluster, altered))).happen()
 
     def _load(self, machine: Machine, agent: Agent, cluster: Cluster, altered: tuple[Tag, ...]) -> None:
         self.step(machine, agent, ConfigLoaded(machine.clock(self.now), cluster, altered=altered))
@@ -274,7 +288,7 @@ class World(Machines):
         """Give a node an event, carry its effects out, let the rules look."""
         if not machine.is_run_by(agent):
             return
-        self.counts["steps"] += 1
+        self.steps += 1
         if machine.unaware and machine.slept is agent:
             machine.unaware, machine.woke_at = False, self.now
         effects = agent.node.step(event)
@@ -302,7 +316,7 @@ class World(Machines):
             agent.tick_due = wakes
             self.at(wakes, self._tick, machine, agent)
             return
-        agent.tick_due, at = 1 << 62, machine.clock(self.now)
+        agent.tick_due, at = FAR_MS, machine.clock(self.now)
         if at >= agent.deadline:
             self.step(machine, agent, Tick(at))
         else:
@@ -313,15 +327,18 @@ class World(Machines):
         match effect:
             case Persist():
                 self.disks.persist(machine, agent, effect)
-            case Publish(report):
-                agent.report = report
+            case Publish():
+                agent.report = effect.report
                 self.network.speak(machine, agent)
-            case Send(to, message):
-                self.network.send(machine, agent, to, message)
+            case Send():
+                self.network.send(machine, agent, effect.to, effect.message)
             case AskArbiter():
                 self.arbiter.ask(machine, agent, effect)
             case SayGoodbye():
-                self._leave(machine, agent)
+                if agent.stays_ms:
+                    self.deliver_to(machine, agent, agent.stays_ms, self._leave, machine, agent)
+                else:
+                    self._leave(machine, agent)
             case ProbeOutside():
                 self.probes.append(machine.name)
                 reached = self.reached.get(machine.name, OUTSIDE) * self.arbiter.is_reached_by(machine)
@@ -343,8 +360,7 @@ class World(Machines):
                 self.answers[request] = effect
             case Notify(notice):
                 self.counts["takeovers"] += notice.kind is Kind.OWNERSHIP_TAKEN
-                text = texts().event(notice.phrase, notice.text)
-                self.notices.append((self.now, machine.name, replace(notice, text=text)))
+                self.told.append((self.now, machine.name, notice))
                 for listener in self.listeners:
                     listener(machine, notice)
 

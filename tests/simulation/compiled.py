@@ -1,6 +1,6 @@
 """`python -m tests.simulation.compiled …` is `python -m tests.simulation …`, core and world translated to C.
 
-mypyc keeps Python's meaning and takes a quarter of the time. What it translates is a copy under build/:
+mypyc keeps Python's meaning and takes a fraction of the time. What it translates is a copy under build/:
 everything else runs the core as it is written. The first seeds are lived both ways, and must come to the
 same.
 """
@@ -14,6 +14,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.simulation.rewritten import rewritten
 from tests.simulation.written_out import written_out
 
 ROOT = Path(__file__).parents[2]
@@ -36,12 +37,15 @@ from setuptools import setup
 core = sorted(map(str, Path("agent/core").rglob("*.py")))
 world = [str(path) for path in Path("tests/simulated").glob("*.py") if path.stem != "violation"]
 world += ["tests/simulation/dice.py"]  # a class that inherits from a translated one is translated, too
+world += ["tests/simulation/quick.py"]
 extensions = mypycify(
     [*core, *sorted(world), "--ignore-missing-imports"],
     opt_level="1",  # as quick when it runs as with more, and made in half of the time
     debug_level="0",
     multi_file=True,  # which gcc takes two thirds of the time for
 )
+for each in extensions:
+    each.extra_compile_args += ["-fvisibility=hidden", "-fno-plt"]  # calls go straight to their function
 setup(name="core", packages=[], ext_modules=extensions)
 """
 
@@ -49,13 +53,14 @@ setup(name="core", packages=[], ext_modules=extensions)
 def main() -> None:
     """Become the simulation."""
     if shutil.which("gcc") is None:
-        print("there is no gcc: it runs as it is written, which takes four times as long")
+        print("there is no gcc: it runs as it is written, which takes many times as long")
         os.execv(sys.executable, [sys.executable, "-m", "tests.simulation", *sys.argv[1:]])
     place = INTO / _digest()
     if not (place / "made").exists():
         _make(place)
-    if (written := _lived(ROOT)) != (compiled := _lived(place)):
-        sys.exit(f"what was translated lives other lives than what is written:\n{written}\n\n{compiled}")
+    for worlds in ("all", "voters"):
+        if (written := _lived(ROOT, worlds)) != (compiled := _lived(place, worlds)):
+            sys.exit(f"what was translated lives other lives than what is written:\n{written}\n\n{compiled}")
     os.execve(sys.executable, _command(*sys.argv[1:]), _environment(place))
 
 
@@ -79,7 +84,7 @@ def _make(place: Path) -> None:
             copy.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(source, copy)
             if source.suffix == ".py" and part in TRANSLATED:
-                copy.write_text(written_out(source.read_text()))
+                copy.write_text(rewritten(written_out(source.read_text())))
     (place / "setup.py").write_text(SETUP)
     print("translating core and world to C: a minute", flush=True)
     command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
@@ -89,10 +94,10 @@ def _make(place: Path) -> None:
     (place / "made").touch()
 
 
-def _lived(place: Path) -> list[str]:
+def _lived(place: Path, worlds: str) -> list[str]:
     """What the first seeds came to with the code of that place; without the time that it took."""
     lived = subprocess.run(
-        _command(*COMPARED),
+        _command(*COMPARED, "--worlds", worlds),
         env=_environment(place),
         capture_output=True,
         text=True,

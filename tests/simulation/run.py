@@ -51,7 +51,7 @@ class Figures:
         self.simulated_ms += world.now
         self.grants += world.now // world.grant_ms
         self.faults += sum(n for what, n in world.counts.items() if what.startswith("fault "))
-        self.counts += world.counts
+        self.counts += Counter(world.counts, steps=world.steps, heartbeats=world.network.heartbeats)
 
     def take_in(self, others: Figures) -> None:
         """More of the same."""
@@ -92,7 +92,7 @@ def lived(world: World, what: Faults, options: Options, faults: list[Fault]) -> 
         names = [each.name for each in world.cluster.hierarchies]
         for name in names:
             _becomes_well(world, name)
-        settled = len(world.notices)
+        settled = len(world.told)
         world.run(STAYS_FOR * options.grant_ms)
         for name in names:
             if not well(world, name) and not _was_moved(world, name, settled):
@@ -147,13 +147,13 @@ def _bears_a_loss(world: World) -> None:
     dead = world.random.choice(cluster.nodes)
     lasting = [spec.name for spec in cluster.hierarchies if _outlasts(world, spec, dead)]
     boots = {node: world.machines[node].boots for node in cluster.nodes if node != dead}
-    told = len(world.notices)
+    told = len(world.told)
     world.power_off(dead)
     world.machines[dead].scrapped = True
     world.run(AFTERMATH * world.grant_ms)
     if not world.run_until(lambda: all(map(world.in_service, lasting)), HEALED_WITHIN * world.grant_ms):
         raise Violation(f"(5) something runs nowhere after {dead} alone has died: {seen(world)}")
-    deposed = {node for _, node, each in world.notices[told:] if each.kind is Kind.OWNERSHIP_LOST}
+    deposed = {node for _, node, each in world.told[told:] if each.kind is Kind.OWNERSHIP_LOST}
     for node, count in boots.items():
         if node in deposed or not world.machines[node].powered or world.machines[node].boots != count:
             raise Violation(f"(5) {node} lost a term or was reset after {dead} alone had died")
@@ -181,9 +181,7 @@ def _outlasts(world: World, spec: Hierarchy, dead: NodeId) -> bool:
 
 def _was_moved(world: World, name: HierarchyId, since: int) -> bool:
     """In good order: a node whose failures timed out only now takes back what it has priority for."""
-    return any(
-        each.kind is Kind.MOVE_BEGUN and each.hierarchy == name for _, _, each in world.notices[since:]
-    )
+    return any(each.kind is Kind.MOVE_BEGUN and each.hierarchy == name for _, _, each in world.told[since:])
 
 
 def well(world: World, name: HierarchyId) -> bool:

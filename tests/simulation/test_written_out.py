@@ -10,6 +10,7 @@ from tests.simulation.written_out import written_out
 
 SOURCE = '''
 from dataclasses import dataclass, field
+from mypy_extensions import mypyc_attr
 
 @dataclass(frozen=True)
 class Point:

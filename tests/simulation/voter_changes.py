@@ -15,9 +15,10 @@ from agent.core.messages import BringInService
 from agent.core.model import Cluster
 from agent.core.node import Node
 from tests.simulated.machine import Agent, Machine
-from tests.simulated.world import World
+from tests.simulated.world import LEAVES_WITHIN, World
 
 AGAIN = 0.3  # times G, until an agent looks again whether it may
+ACCOMPANIED = 0.3  # share of the restarts
 PATIENCE = 8  # times G, until the operator looks at the status again
 OLD_ONES_RETURN = 8  # times G, until a machine that went comes back, if it is off
 
@@ -111,10 +112,21 @@ class VoterChanges:
             return
         if agent is not None and world.wakes(machine, agent) <= world.now and self._may(step, agent.node):
             world.counts["voters: restarts"] += 1
+            if self._random.random() < ACCOMPANIED:
+                self._stop_owners(step, machine)
             world.stop(name)
             self._await_end(step, name, machine, agent)
         else:
             world.at(world.now + self._span(AGAIN), self._look, step, name, machine)
+
+    def _stop_owners(self, step: Step, voter: Machine) -> None:
+        """Their agents restart with a voter's (`agent.runtime.company`); here in any order."""
+        world = self._world
+        for name, machine in step.knows.items():
+            if machine is not voter and machine.occupied:
+                world.counts["voters: owners that stop with a voter"] += 1
+                world.stop(name, stays_ms=self._span(1))
+                world.at(world.now + LEAVES_WITHIN * world.grant_ms + self._span(1), self._start, machine)
 
     def _await_end(self, step: Step, name: NodeId, machine: Machine, agent: Agent) -> None:
         world = self._world

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ast
 
 KNOWN = {"frozen", "kw_only", "eq"}  # a class with another option stays as it is
+VALUE = "@mypyc_attr(acyclic=True)\n"  # the garbage collector needn't know of it; `rewritten` imports it
 
 
 def written_out(source: str) -> str:
@@ -19,13 +20,14 @@ def written_out(source: str) -> str:
         if isinstance(each, ast.ClassDef) and (options := _options(each)) is not None:
             methods = _init(each, keywords=options.get("kw_only", False))
             options["init"] = False
-            if options.pop("frozen", False) and options.get("eq", True):
-                methods += _comparisons(each)
+            is_value = options.pop("frozen", False) and options.get("eq", True)
+            if is_value:
+                methods += _comparisons(each) + _copy(each)
                 options["eq"] = False
             end = each.end_lineno
             lines[end:end] = [f"    {line}" for line in methods]
             told = ", ".join(f"{name}={value}" for name, value in options.items())
-            lines[each.decorator_list[0].lineno - 1] = f"@dataclass({told})"
+            lines[each.decorator_list[0].lineno - 1] = f"{VALUE * is_value}@dataclass({told})"
     return "\n".join(lines) + "\n"
 
 
@@ -55,6 +57,11 @@ def _init(kind: ast.ClassDef, *, keywords: bool) -> list[str]:
         f"def __init__(self, {'*, ' * keywords}{', '.join(fields.values())}) -> None:",
         *(f"    self.{name} = {name}" for name in fields),
     ]
+
+
+def _copy(kind: ast.ClassDef) -> list[str]:
+    arguments = ", ".join(f"{name}=self.{name}" for name in _fields(kind))
+    return [f"def __copy__(self) -> '{kind.name}':", f"    return {kind.name}({arguments})"]
 
 
 def _comparisons(kind: ast.ClassDef) -> list[str]:
