@@ -10,6 +10,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import combinations
 
 from agent.config.arbiter import ArbiterParameters
 from agent.config.model import Config
@@ -57,14 +58,28 @@ def why_not_one_by_one(before: Config, after: Config) -> Iterator[str]:
                 "cluster.dead_after is too near the heartbeat_interval that others have meanwhile: apply "
                 "the shorter heartbeat_interval first, with the longer dead_after"
             )
-    replaced = Counter(new.replaced) - Counter(old.replaced)
-    for node in set(old.nodes).intersection(new.nodes):
+    yield from _why_unheard(before, after)
+
+
+def _why_unheard(before: Config, after: Config) -> Iterator[str]:
+    """Any two machines that stay need a comm path that is the same for both in both configurations."""
+    replaced = Counter(after.cluster.replaced) - Counter(before.cluster.replaced)
+    staying = [node for node in before.cluster.nodes if node in after.cluster.nodes and not replaced[node]]
+    kept = dict[str, set[str]]()  # the paths on which each node stays where it is
+    for node in staying:
         had, has = (
-            {(path.port, path.addresses[node]) for path in each.paths if node in path.addresses}
+            {path.name: (path.port, path.addresses[node]) for path in each.paths if node in path.addresses}
             for each in (before, after)
         )
-        if not replaced[node] and had.isdisjoint(has):
+        if set(had.values()).isdisjoint(has.values()):
             yield (
                 f"every address of {node} changes: if another machine takes its place, use kage node replace "
                 f"{node}; else change one comm path at a time"
             )
+        else:
+            kept[node] = {name for name in had if had[name] == has.get(name)}
+    if parted := next((pair for pair in combinations(kept, 2) if not kept[pair[0]] & kept[pair[1]]), None):
+        yield (
+            f"no comm path between {' and '.join(parted)} keeps its name and its addresses, so they wouldn't "
+            "hear each other during the change: change one comm path at a time"
+        )

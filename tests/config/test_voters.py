@@ -29,3 +29,17 @@ def test_every_address_of_a_node_changes_only_with_its_machine() -> None:
     new = parsed(*moved, ('name = "shop"', 'name = "shop"\nreplaced = ["db-02"]'))
     assert not [*why_not_one_by_one(parsed(), new)]
     assert new.cluster.voters_mark != parsed().cluster.voters_mark
+
+
+def test_one_comm_path_keeps_its_name() -> None:
+    renamed = [(f"[comm_path.{path.name}]", f"[comm_path.new-{path.name}]") for path in parsed().paths]
+    assert not [*why_not_one_by_one(parsed(), parsed(renamed[0]))]
+    (why,) = why_not_one_by_one(parsed(), parsed(*renamed))
+    assert "no comm path between db-01 and db-02" in why
+
+
+def test_two_nodes_keep_their_addresses_on_the_same_path() -> None:
+    crosswise = zip(parsed().paths, ("db-01", "db-02"), strict=True)
+    moved = [(f'"{path.addresses[node]}"', f'"{path.addresses[node]}0"') for path, node in crosswise]
+    (why,) = why_not_one_by_one(parsed(), parsed(*moved))
+    assert "change one comm path at a time" in why
