@@ -21,7 +21,7 @@ from agent.runtime.disk import Disk
 from agent.runtime.hostcheck import objections
 from agent.runtime.kitbox import KitBroken
 from agent.runtime.starting import Beginning, cut_off_by
-from agent.runtime.trial import altered, ended_by, hurt_by, moved_by
+from agent.runtime.trial import altered, ended_by, hurt_by, moved_by, stranded_by
 from agent.runtime.whereabouts import in_service
 from recovery_kits.contract import Kit
 from recovery_kits.registry import kits
@@ -83,6 +83,8 @@ class Judge:
     async def _examine(self, config: Config) -> tuple[Plan, Mapping[Tag, Kit[Any]]]:
         agent, before, beginning = self._agent, self._agent.config, self._beginning
         await self._refuse_open_secrets(config)
+        if agent.node is not None and (stranded := "\n".join(stranded_by(agent.node, config.cluster))):
+            raise Refusal(stranded)
         found = self.plan(config)
         if reasons := [*found.restarts, *found.stops]:
             try:

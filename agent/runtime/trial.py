@@ -89,6 +89,21 @@ def moved_by(node: Node, after: Cluster) -> list[str]:
     return found
 
 
+def stranded_by(node: Node, after: Cluster) -> Iterator[str]:
+    """The hierarchies that would lose every node whose copy is in sync."""
+    for spec in after.hierarchies:
+        if not spec.replicated or (machine := node.parts.machines.get(spec.name)) is None:
+            continue
+        whole = [
+            each for each in node.parts.authority.register(spec.name).in_sync if each in machine.spec.nodes
+        ]
+        if whole and set(whole).isdisjoint(spec.nodes):
+            yield (
+                f"{spec.name} would lose every copy that is in sync ({', '.join(whole)}): first let another "
+                "node get a copy. If that data is lost, kage mirror status says how to continue without it"
+            )
+
+
 def ended_by(before: Config, after: Config) -> list[str]:
     """Where a pool may have an instance, and would have none any more."""
     left = {each.name: each.nodes for each in after.pools}

@@ -16,11 +16,13 @@ from agent.core.state import Goal
 from agent.runtime import judging
 from agent.runtime import reload as module
 from agent.runtime.reload import Reloader
-from agent.runtime.trial import moved_by, works
+from agent.runtime.trial import moved_by, stranded_by, works
 from tests.runtime.inside import make_agent, read_config, running, told, write_config
 from tests.runtime.test_reload import WEB, rewrite
 from tests.runtime.waiting import on_loop, until
 from tests.spec.host import APP, CLUSTER, DB, ME, PEER, SPEC, Host
+from tests.spec.reference import A, B, C
+from tests.spec.replicated import begun, replicated
 from tests.spec.test_mistakes import standby
 
 CHECK = 'quick_check = "/bin/true"'
@@ -209,3 +211,10 @@ async def test_saving_a_file_stops_no_pools_instance(tmp_path: Path) -> None:
         assert "pool shop ends on w1, w2" in await refusal(reloader)
         assert "pool shop ends on w1, w2" in (await reloader.preview()).text
         assert (await reloader.reload()).accepted
+
+
+@pytest.mark.parametrize(("copies", "refused"), [((A,), True), ((A, C), False)])
+def test_the_last_copy_in_sync_stays_in_its_hierarchy(copies: tuple[str, ...], refused: bool) -> None:
+    world = begun(nodes=(A, B, C), copies=copies)
+    after = replace(world.cluster, hierarchies=(replicated(nodes=(B, C)),))
+    assert ("in sync (db-01)" in "".join(stranded_by(world.node(B), after))) is refused
