@@ -46,11 +46,13 @@ def _differs(agent: Agent, reloader: Reloader, peer: NodeId, digest: str) -> str
     """A peer goes by another configuration: why, as far as it is known here, and what to do."""
     refused, mine = reloader.refused, agent.config.digest
     text = f"{peer} runs with another configuration ({digest}, here {mine}): "
+    if reloader.renewal.next is not None and reloader.renewal.next.digest == digest:
+        return f"{text}this agent restarts for it in its turn; if that takes long, kage events says why"
     if refused is not None and refused.digest == digest:
         return f"{text}this node refused it; the first lines of kage status say what to do"
     return (
-        f"{text}if {peer} refused this one, kage status there says why. kage config diff {peer} shows "
-        "the difference; on the node that is right run: kage config apply"
+        f"{text}if {peer} refused this one or is still to restart for it, kage status there says so. "
+        f"kage config diff {peer} shows the difference; on the node that is right run: kage config apply"
     )
 
 

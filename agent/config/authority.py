@@ -80,9 +80,10 @@ def notes(cluster: Cluster, watchdog: WatchdogSetup | None) -> Iterator[str]:
         yield f'quorum = "none": when every comm path between two running nodes fails, {then}.'
         return
     if cluster.voters >= 4 and cluster.voters % 2 == 0:
+        more = "a witness" if cluster.arbiter else "[arbiter] or a witness"
         yield (
             f"with {cluster.voters} votes the cluster survives the loss of {(cluster.voters - 1) // 2}, "
-            f"the same as with {cluster.voters - 1}: add a vote ([arbiter] or a witness), or remove one."
+            f"the same as with {cluster.voters - 1}: add a vote ({more}), or remove one."
         )
     if cluster.fencing is not Fencing.REQUIRED:
         yield from _watchdog_notes(cluster, watchdog)

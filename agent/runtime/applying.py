@@ -132,7 +132,7 @@ class Applying:
             if dry_run or not accepted:
                 await self._everywhere(heard, _Asked("free", me), _nothing(), TELL_S)
                 unchanged = "" if accepted or dry_run else "\nnothing was changed"
-                text = f"{_lines(checks, refused_alone=not accepted)}{both}{unchanged}"
+                text = f"{_lines(checks, refused_alone=not accepted)}{both if accepted else ''}{unchanged}"
                 return Reloaded(accepted=accepted, text=text, warnings=warnings if accepted else ())
             before = self.versions.newest
             number = 0 if self._is_everywhere(text, checks) else self._next_number(checks)

@@ -1,0 +1,49 @@
+"""`kage node` names a mistake in the words of the command, before any node is asked."""
+
+import pytest
+from msgspec.structs import replace
+
+TEXT = """[cluster]
+[comm_path.eni-0]
+db-01 = "10.0.1.1"
+db-02 = "10.0.1.2"
+db-03 = "10.0.1.3"
+[hierarchy.groupware]
+nodes = ["db-01", "db-03"]
+"""
+
+
+@pytest.fixture
+def three(agent, monkeypatch):
+    """Seen from db-01."""
+    config, status = replace(agent.config(), text=TEXT), agent.status()
+    status = replace(status, node="db-01", nodes=[*status.nodes, replace(status.nodes[1], name="db-03")])
+    monkeypatch.setattr(agent, "config", lambda: config)
+    monkeypatch.setattr(agent, "status", lambda: status)
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("add eni-0=10.0.1.4 eni-1=10.0.2.4", "the node's name is missing"),
+        ("add DB-02 eni-0=10.0.1.4", "the cluster has a node db-02"),
+        ("add db-04 eni-0=10.0.1.4 eni-0=10.0.1.5", "eni-0 is given twice"),
+        ("remove db-01", "run this on another node"),
+    ],
+)
+def test_a_mistake_is_refused(three, kage, capsys, words, said):
+    assert kage("node", *words.split()) == 1
+    assert said in capsys.readouterr().err
+
+
+def test_two_nodes_stay(agent, kage, capsys, monkeypatch):
+    config = replace(agent.config(), text=TEXT)
+    monkeypatch.setattr(agent, "config", lambda: config)
+    assert kage("node", "remove", "db-02") == 1
+    assert "at least two nodes" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("node", "is_alone"), [("db-02", False), ("db-03", True)])
+def test_who_removes_the_only_standby_is_told(three, kage, capsys, node, is_alone):
+    assert kage("node", "remove", node) == 0
+    assert ("groupware has no standby" in capsys.readouterr().out) is is_alone
