@@ -78,7 +78,7 @@ def _run_to_the_end(agent: Agent, reloader: Reloader, socket_path: Path) -> int:
             except ExceptionGroup as group:
                 _say_why(agent, group)  # at once: the process may be ended while it waits for a thread
                 return 1
-        if reloader.renewal.next is not None:
+        if reloader.renewal.comes_back:
             say_back_soon(socket_path.parent)
             reloader.renewal.finish()  # within LET_GO_S: a disk that hangs keeps no agent from its next life
     finally:

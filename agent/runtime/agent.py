@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -133,6 +133,7 @@ class Agent:
         )
         self._tasks: asyncio.TaskGroup | None = None
         self._fencing: asyncio.Task[None] | None = None
+        self._before_goodbye: Callable[[], Awaitable[None]] | None = None
 
     def _make_comm(self) -> Comm:
         config = self.config
@@ -246,6 +247,11 @@ class Agent:
     def stop(self) -> None:
         """End cleanly; what runs goes on running."""
         self._stop.set()
+
+    def stop_with_others(self, before_goodbye: Callable[[], Awaitable[None]]) -> None:
+        """The same, and it votes until that is over. Its core doesn't hear the others leave after it."""
+        self._before_goodbye = before_goodbye
+        self.stop()
 
     @property
     def works(self) -> bool:
@@ -389,6 +395,9 @@ class Agent:
         except TimeoutError:
             self.tell(Kind.UNGUARDED, Severity.ALARM, say("stops-unagreed"))
         else:
+            if self._before_goodbye is not None:
+                await self._before_goodbye()
+                self._steps.end()
             if self._fencing is None:  # a reboot ends the agent: peers must see it die, not leave
                 await self.comm.goodbye()
         try:

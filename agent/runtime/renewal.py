@@ -2,6 +2,7 @@
 
 Each agent ends in its turn, and systemd starts it again; applications go on. Keeps:
 - one agent after the other, whoever owns something last; the next waits until the one before is back;
+- an owner keeps its majority meanwhile, or its agent ends too (`company`);
 - what is refused for the sake of a running service is refused beside a restart, too; a service that is
   started after that keeps the restart waiting;
 - who votes changes by the core's word alone, which is asked once more when the agent has ended: from then on
@@ -26,6 +27,7 @@ from agent.core.node import Node
 from agent.core.phrases import Words, say
 from agent.runtime.agent import Agent
 from agent.runtime.clock import boottime_ms
+from agent.runtime.company import Company
 from agent.runtime.judging import NeedsRestart
 from agent.runtime.kept import keep
 from agent.runtime.reloaded import Reloaded
@@ -54,6 +56,12 @@ class Renewal:
         self.book: VersionBook | None = None
         self._others = tuple[NodeId, ...]()
         self._begun = asyncio.Event()
+        self._company = Company(agent)
+
+    @property
+    def comes_back(self) -> bool:
+        """Is this agent's end a restart for a change, here or on a peer?"""
+        return self.next is not None or self._company.follows is not None
 
     def why_not(self, needs: NeedsRestart) -> str:
         """Why that can't be taken up while services run; empty if it can."""
@@ -68,8 +76,9 @@ class Renewal:
 
     async def foresee(self, needs: NeedsRestart) -> Reloaded:
         """What comes of applying it to all nodes."""
-        if not (why := self.why_not(needs) or await why_unfit(self._agent.config, needs.config)):
-            return Reloaded(accepted=True, text=RESTARTS)
+        if not (why := self.why_not(needs)):
+            unfit = await why_unfit(self._agent.config, needs.config)  # which nothing done by hand would mend
+            return Reloaded(accepted=not unfit, text=unfit or RESTARTS)
         if self.next is not None:
             node = self._agent.node
             harm = self._harm(node, self.next) if node is not None else ""
@@ -125,15 +134,14 @@ class Renewal:
                 quiet_since, told = time.monotonic(), ""
             self._begun.clear()
             await asyncio.sleep(LOOK_S)
-            if self.next is None:
+            if (config := self.next) is None or self._company.follows is not None:
                 continue
-            if not (why := self._why_wait(self.next)):
-                self._agent.tell(Kind.CONFIG_LOADED, Severity.INFO, say("restarts", digest=self.next.digest))
-                self._agent.stop()
+            if not (why := self._why_wait(config) or await self._company.stop()):
+                self._agent.tell(Kind.CONFIG_LOADED, Severity.INFO, say("restarts", digest=config.digest))
                 return
             if why != told and time.monotonic() - quiet_since > TELL_AFTER_S:
                 quiet_since, told = time.monotonic(), why
-                text = say("restart-waits", digest=self.next.digest, why=why)
+                text = say("restart-waits", digest=config.digest, why=why)
                 self._agent.tell(Kind.CONFIG_REFUSED, Severity.WARNING, text)
 
     def finish(self) -> None:
@@ -142,7 +150,8 @@ class Renewal:
             return
         voters = node.parts.authority.why_no_change(config.cluster, node.state.stepped_at)
         if why := voters or self._harm(node, config):
-            _log.warning("the previous configuration stays in force: %s", why)
+            if self._company.follows is None:  # else its own turn is still to come
+                _log.warning("the previous configuration stays in force: %s", why)
             return
         now = time.time()
         try:

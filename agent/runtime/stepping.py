@@ -58,6 +58,10 @@ class Steps:
         self._feeding = False
         self._set_timer(self._node)
 
+    def end(self) -> None:
+        """No more steps: the agent is about to end."""
+        self._node = None
+
     def close(self) -> None:
         """No more ticks."""
         if self._timer is not None:

@@ -117,7 +117,7 @@ def test_another_arbiter_takes_the_place_of_the_one_before_by_one_command(cluste
     since, touched = now_s(), cluster.calls("db-01", *TOUCHING)
     text = overlay(cluster.kage("db-01", "config", "show")["text"], {"arbiter.table": "another"})
     cluster.write_config(text, "db-01")
-    with pytest.raises(CommandFailed, match="the new arbiter"):  # there is no such table yet
+    with pytest.raises(CommandFailed, match=r"(?s)the new arbiter(?!.*by hand)"):  # no such table yet
         cluster.kage_text("db-01", "config", "apply", CONFIG, within_s=60)
     cluster.machines["db-01"].run(sys.executable, "-c", MAKE_TABLE, env=environment("db-01"), within_s=60)
     assert "votes, too" in cluster.kage_text("db-01", "config", "apply", CONFIG, within_s=60)

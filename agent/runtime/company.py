@@ -1,0 +1,126 @@
+"""An agent whose vote an owner needs doesn't restart alone: the owners' agents restart with it.
+
+A restart may take longer than a grant lasts, and an owner without a majority fences itself. But what an agent
+leaves running, with a majority's consent, needs no grants. Keeps:
+- the voter ends only after every owner has that consent;
+- an owner's agent votes until the voter has ended, which may need consent for services of its own; then it
+  ends at once, before the voter's next agent can count on it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
+
+from agent.core.effects import Kind, Severity
+from agent.core.enums import PeerStanding, Quorum
+from agent.core.ids import HierarchyId, NodeId
+from agent.core.parts import Parts
+from agent.core.phrases import Words, say
+from agent.core.reporting import arbiter_troubles
+from agent.runtime.agent import AGREE_LIMIT_S, Agent
+from agent.runtime.colleagues import Silent
+
+NEED, STOP = "need-vote", "stop-with"  # topics; a question is the voter's name
+RUNS_NOTHING, SPARES_IT, NEEDS_IT = b"runs nothing", b"spares it", b"needs it"
+ANSWER_S = AGREE_LIMIT_S + 1.0
+STAY_S = ANSWER_S + AGREE_LIMIT_S + 1.0  # for the voter to have all answers, and its own consent
+LOOK_S = 0.02
+
+
+class Company:
+    """Of one agent, as a voter and as an owner."""
+
+    def __init__(self, agent: Agent) -> None:
+        self._agent = agent
+        self.follows: NodeId | None = None  # the voter for which this agent restarts
+        self._has_consent = asyncio.Event()
+        agent.colleagues.answer(NEED, self._tell_need)
+        agent.colleagues.answer(STOP, self._follow)
+
+    async def stop(self) -> Words:
+        """End this agent, and those that must end with it; or say for what that waits."""
+        parts = self._parts
+        peers = _alive(parts) if parts.state.cluster.quorum is Quorum.MAJORITY else []
+        try:
+            needs = await self._ask(peers, NEED)
+            if NEEDS_IT not in needs.values():
+                self._agent.stop()
+                return ""
+            # Also those that spare one vote: more than one are away then.
+            await self._ask((peer for peer in peers if needs[peer] != RUNS_NOTHING), STOP)
+        except Silent as silent:
+            return say("may-need-vote", why=str(silent))
+        self._agent.stop_with_others(partial(asyncio.sleep, 0))
+        return ""
+
+    @property
+    def _parts(self) -> Parts:
+        assert self._agent.node is not None, "it runs"
+        return self._agent.node.parts
+
+    async def _ask(self, peers: Iterable[NodeId], topic: str) -> dict[NodeId, bytes]:
+        """All at once; raises Silent."""
+        answers, silent = dict[NodeId, bytes](), list[str]()
+
+        async def ask(peer: NodeId) -> None:
+            try:
+                answers[peer] = await self._agent.colleagues.ask(
+                    peer, topic, self._agent.me.encode(), ANSWER_S
+                )
+            except Silent as why:
+                silent.append(f"{peer}: {why}")
+
+        await asyncio.gather(*map(ask, peers))
+        if silent:
+            raise Silent("; ".join(sorted(silent)))
+        return answers
+
+    async def _tell_need(self, voter: bytes) -> bytes:
+        return need_of(self._parts, NodeId(voter.decode()))
+
+    async def _follow(self, name: bytes) -> bytes:
+        """Answers when it has the consent; an agent that gets none ends without an answer."""
+        voter = NodeId(name.decode())
+        if self.follows is None and voter in self._parts.state.peers:
+            self.follows = voter
+            self._agent.tell(Kind.CONFIG_LOADED, Severity.INFO, say("restarts-with", node=voter))
+            self._agent.stop_with_others(partial(self._stay_for, voter))
+        await self._has_consent.wait()
+        return b""
+
+    async def _stay_for(self, voter: NodeId) -> None:
+        self._has_consent.set()
+        peer = self._parts.state.peers[voter]
+        life = peer.incarnation
+        with suppress(TimeoutError):
+            async with asyncio.timeout(STAY_S):
+                while peer.standing is PeerStanding.ALIVE and peer.incarnation == life:  # noqa: ASYNC110 (the core's state)
+                    await asyncio.sleep(LOOK_S)
+
+
+def need_of(parts: Parts, voter: NodeId) -> bytes:
+    """Does all that this node owns keep a majority without that vote?"""
+    owned = [
+        name
+        for name, machine in parts.machines.items()
+        if machine.spec.resources and parts.authority.register(name).owner == parts.state.me
+    ]
+    if not owned:
+        return RUNS_NOTHING
+    fewest = min(_votes_without(parts, name, voter) for name in owned)
+    return SPARES_IT if 2 * fewest > parts.state.cluster.voters else NEEDS_IT
+
+
+def _votes_without(parts: Parts, name: HierarchyId, voter: NodeId) -> int:
+    state = parts.state
+    reports = (parts.reported(peer, name) for peer in _alive(parts) if peer != voter)
+    votes = (each.stance.vote for each in reports if each is not None and each.stance is not None)
+    of_peers = sum(each is not None and each.candidate == state.me for each in votes)
+    return 1 + of_peers + (state.cluster.arbiter and name not in arbiter_troubles(state))
+
+
+def _alive(parts: Parts) -> list[NodeId]:
+    return [name for name, peer in parts.state.peers.items() if peer.standing is PeerStanding.ALIVE]

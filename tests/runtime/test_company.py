@@ -1,0 +1,25 @@
+"""Whose vote an owner needs. What follows from it: tests/cluster/test_needed_votes.py."""
+
+import pytest
+
+from agent.core.enums import Quorum
+from agent.runtime.company import NEEDS_IT, RUNS_NOTHING, SPARES_IT, need_of
+from tests.spec.reference import A, B, C, running
+
+
+@pytest.mark.parametrize("arbiter", [False, True])
+def test_of_three_nodes_the_second_is_needed_once_the_third_is_dead(arbiter: bool) -> None:
+    world = running(quorum=Quorum.MAJORITY, nodes=(A, B, C), arbiter=arbiter)
+    assert need_of(world.node(A).parts, B) == SPARES_IT
+    world.power_off(C)
+    world.run(10_000)
+    assert need_of(world.node(A).parts, B) == NEEDS_IT
+    assert need_of(world.node(B).parts, A) == RUNS_NOTHING
+
+
+def test_of_two_nodes_the_second_is_needed_while_the_arbiter_is_away() -> None:
+    world = running(quorum=Quorum.MAJORITY, arbiter=True)
+    assert need_of(world.node(A).parts, B) == SPARES_IT
+    world.arbiter.away = True
+    world.run(60_000)
+    assert need_of(world.node(A).parts, B) == NEEDS_IT
