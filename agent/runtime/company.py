@@ -2,9 +2,10 @@
 
 A restart may take longer than a grant lasts, and an owner without a majority fences itself. But what an agent
 leaves running, with a majority's consent, needs no grants. Keeps:
-- the voter ends only after every owner has that consent;
-- an owner's agent votes until the voter has ended, which may need consent for services of its own; then it
-  ends at once, before the voter's next agent can count on it.
+- the voter gets that consent for its own services first, and votes until every owner has it, at most
+  for `ANSWER_S`;
+- an owner's agent votes until the voter has ended, for other owners; then it ends at once, before the voter's
+  next agent can count on it.
 """
 
 from __future__ import annotations
@@ -24,9 +25,9 @@ from agent.runtime.agent import AGREE_LIMIT_S, Agent
 from agent.runtime.colleagues import Silent
 
 NEED, STOP = "need-vote", "stop-with"  # topics; a question is the voter's name
-RUNS_NOTHING, SPARES_IT, NEEDS_IT = b"runs nothing", b"spares it", b"needs it"
+SPARES_IT, NEEDS_IT, CANT_STOP = b"spares it", b"needs it", b"needs it, and can't stop"
 ANSWER_S = AGREE_LIMIT_S + 1.0
-STAY_S = ANSWER_S + AGREE_LIMIT_S + 1.0  # for the voter to have all answers, and its own consent
+STAY_S = ANSWER_S + 1.0  # for the voter to have all answers
 LOOK_S = 0.02
 
 
@@ -36,6 +37,7 @@ class Company:
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
         self.follows: NodeId | None = None  # the voter for which this agent restarts
+        self.has_failed = False  # an owner that was to end with this agent didn't answer
         self._has_consent = asyncio.Event()
         agent.colleagues.answer(NEED, self._tell_need)
         agent.colleagues.answer(STOP, self._follow)
@@ -43,18 +45,26 @@ class Company:
     async def stop(self) -> Words:
         """End this agent, and those that must end with it; or say for what that waits."""
         parts = self._parts
-        peers = _alive(parts) if parts.state.cluster.quorum is Quorum.MAJORITY else []
+        is_voter = parts.state.cluster.quorum is Quorum.MAJORITY
+        owners = [peer for peer in _alive(parts) if is_voter and _owned(parts, peer)]
         try:
-            needs = await self._ask(peers, NEED)
-            if NEEDS_IT not in needs.values():
-                self._agent.stop()
-                return ""
-            # Also those that spare one vote: more than one are away then.
-            await self._ask((peer for peer in peers if needs[peer] != RUNS_NOTHING), STOP)
+            needs = await self._ask(owners, NEED)
         except Silent as silent:
             return say("may-need-vote", why=str(silent))
-        self._agent.stop_with_others(partial(asyncio.sleep, 0))
+        if unable := [peer for peer in owners if needs[peer] == CANT_STOP]:
+            return say("needs-vote", node=unable[0])
+        if NEEDS_IT in needs.values():  # all of them, for more than one vote is away then
+            self._agent.stop_with_others(partial(self._take_along, owners))
+        else:
+            self._agent.stop()
         return ""
+
+    async def _take_along(self, owners: list[NodeId]) -> None:
+        try:
+            await self._ask(owners, STOP)
+        except Silent as silent:
+            self.has_failed = True
+            self._agent.tell(Kind.UNGUARDED, Severity.ALARM, say("may-need-vote", why=str(silent)))
 
     @property
     def _parts(self) -> Parts:
@@ -103,15 +113,15 @@ class Company:
 
 def need_of(parts: Parts, voter: NodeId) -> bytes:
     """Does all that this node owns keep a majority without that vote?"""
-    owned = [
-        name
-        for name, machine in parts.machines.items()
-        if machine.spec.resources and parts.authority.register(name).owner == parts.state.me
-    ]
-    if not owned:
-        return RUNS_NOTHING
-    fewest = min(_votes_without(parts, name, voter) for name in owned)
-    return SPARES_IT if 2 * fewest > parts.state.cluster.voters else NEEDS_IT
+    state = parts.state
+    if all(2 * _votes_without(parts, name, voter) > state.cluster.voters for name in _owned(parts, state.me)):
+        return SPARES_IT
+    return CANT_STOP if state.ownership.store_failed or state.stopping or state.departing else NEEDS_IT
+
+
+def _owned(parts: Parts, node: NodeId) -> list[HierarchyId]:
+    specs = (spec for spec in parts.state.cluster.hierarchies if spec.resources)
+    return [spec.name for spec in specs if parts.authority.register(spec.name).owner == node]
 
 
 def _votes_without(parts: Parts, name: HierarchyId, voter: NodeId) -> int:

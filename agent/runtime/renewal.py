@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from contextlib import suppress
 
 import msgspec
 
@@ -152,6 +153,9 @@ class Renewal:
         if why := voters or self._harm(node, config):
             if self._company.follows is None:  # else its own turn is still to come
                 _log.warning("the previous configuration stays in force: %s", why)
+            if self._company.has_failed:  # each try puts an owner at risk: an operator begins the next one
+                with suppress(OSError):
+                    forget_restart(self._agent.state_dir)
             return
         now = time.time()
         try:

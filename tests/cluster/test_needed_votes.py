@@ -44,7 +44,7 @@ class TwoOwners(Three):
 
     def has_taken_up(self, node: str) -> bool:
         """Does its agent go by the change, and look after its service again?"""
-        assert self.machines[node].on, f"{node} was reset"
+        assert all(self.machines[each].on for each in OWNERS.values()), "an owner was reset"
         own = (each for each in self.api(node).status().hierarchies if OWNERS[each.name] == node)
         return next(own).nodes[node].phase == "running" and "replaced" in self.api(node).config_of(node).text
 

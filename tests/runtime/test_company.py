@@ -3,7 +3,7 @@
 import pytest
 
 from agent.core.enums import Quorum
-from agent.runtime.company import NEEDS_IT, RUNS_NOTHING, SPARES_IT, need_of
+from agent.runtime.company import CANT_STOP, NEEDS_IT, SPARES_IT, need_of
 from tests.spec.reference import A, B, C, running
 
 
@@ -14,7 +14,7 @@ def test_of_three_nodes_the_second_is_needed_once_the_third_is_dead(arbiter: boo
     world.power_off(C)
     world.run(10_000)
     assert need_of(world.node(A).parts, B) == NEEDS_IT
-    assert need_of(world.node(B).parts, A) == RUNS_NOTHING
+    assert need_of(world.node(B).parts, A) == SPARES_IT
 
 
 def test_of_two_nodes_the_second_is_needed_while_the_arbiter_is_away() -> None:
@@ -23,3 +23,13 @@ def test_of_two_nodes_the_second_is_needed_while_the_arbiter_is_away() -> None:
     world.arbiter.away = True
     world.run(60_000)
     assert need_of(world.node(A).parts, B) == NEEDS_IT
+
+
+def test_an_owner_that_could_not_record_the_consent_keeps_its_voter_waiting() -> None:
+    world = running(quorum=Quorum.MAJORITY, nodes=(A, B, C))
+    world.power_off(C)
+    world.machines[A].disk_full = True
+    world.crash(A)
+    world.start(A)  # an agent writes its state when it starts
+    world.run(10_000)
+    assert need_of(world.node(A).parts, B) == CANT_STOP
