@@ -163,6 +163,8 @@ def _come_back(parts: Parts, name: HierarchyId, at: Instant) -> Decision:
 
 
 def _move_to(parts: Parts, name: HierarchyId, node: NodeId, at: Instant) -> Decision:
+    if why := remedies.why_stuck(parts.machines[name], parts.state.me):
+        return _refuse(why)
     if not _alive(parts, node):
         return _refuse(_no_answer(parts, node))
     report = parts.reported(node, name)

@@ -241,6 +241,20 @@ def test_what_cannot_be_removed_ends_the_node_once_and_then_waits_for_an_operato
     assert not host.runs
 
 
+def test_what_waits_for_that_operator_is_not_said_to_move() -> None:
+    host = Host()
+    host.failing = dict.fromkeys(((action, APP) for action in EVERY_REMOVE), Fault.HERE)
+    host.asks(TakeOutOfService(hierarchy=DB))
+    host.pass_time(2_000)
+    host.begin(same_boot=False)
+    host.peer_says(standby())
+    for _ in range(2):
+        host.asks(BringInService(hierarchy=DB, node=PEER))
+        host.pass_time(2_000)
+    *_, answer = (each for each in host.notices if each.kind is Kind.COMMAND)
+    assert "stop it manually there, then: kage recover app" in answer.text
+
+
 def test_an_agent_that_dies_before_it_ends_its_node_has_not_ended_it() -> None:
     host = Host()
     host.failing = dict.fromkeys(((action, APP) for action in EVERY_REMOVE), Fault.HERE)
