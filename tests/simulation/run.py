@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from agent.core.effects import Kind
 from agent.core.enums import Quorum
 from agent.core.ids import HierarchyId, NodeId
-from agent.core.messages import VoteRecord
+from agent.core.messages import Recover, VoteRecord
 from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.vocabulary import FIRST
@@ -113,9 +114,22 @@ def _have_one_file(world: World) -> bool:
 
 def _becomes_well(world: World, name: HierarchyId) -> None:
     bound_ms = HEALED_WITHIN * world.grant_ms
-    if not world.run_until(lambda: well(world, name) and not _withheld(world, name), bound_ms):
+    wait = partial(world.run_until, lambda: well(world, name) and not _withheld(world, name), bound_ms)
+    if not wait() and not (_recover_unremoved(world, name) and wait()):
         how = f"votes are withheld, {_withheld(world, name)}" if well(world, name) else seen(world)
         raise Violation(f"(5) {name} isn't well {bound_ms} ms after everything was: {how}")
+
+
+def _recover_unremoved(world: World, name: HierarchyId) -> bool:
+    """A node isn't reset twice for a resource: its alarm asks for `kage recover`. Does one wait for that?"""
+    for key, machine in world.machines.items():
+        if machine.agent is None or (left := machine.agent.node.state.hierarchies[name].unremoved) is None:
+            continue
+        if left.stays and any(each.remedy.tag == left.tag for each in machine.agent.node.state.remedies):
+            world.counts["recoveries by an operator"] += 1
+            world.command(key, Recover(hierarchy=name, tag=left.tag))
+            return True
+    return False
 
 
 def _withheld(world: World, name: HierarchyId) -> dict[NodeId, VoteRecord]:

@@ -62,9 +62,20 @@ def votes(scene: Staffed, node: NodeId) -> bool:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_change_of_the_voters_breaks_no_promise(seed: int) -> None:
+def test_a_change_of_the_voters_breaks_no_promise(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The rules raise a Violation after the step that breaks one."""
+    monkeypatch.setattr("tests.simulation.voter_changes.ACCOMPANIED", 0)  # or these seeds draw other worlds
     live(seed, scale=100)
+
+
+def test_nor_do_owners_that_stop_with_a_voter() -> None:
+    assert sum(
+        live(seed, scale=100).counts["voters: owners that stop with a voter"] for seed in range(12, 20)
+    )
+
+
+def test_what_could_not_be_removed_twice_returns_by_an_operators_word() -> None:
+    assert live(70040304, scale=100).counts["recoveries by an operator"]
 
 
 def test_a_list_that_says_wrongly_who_went_is_refused_with_what_to_correct() -> None:

@@ -112,7 +112,7 @@ class VoterChanges:
             return
         if agent is not None and world.wakes(machine, agent) <= world.now and self._may(step, agent.node):
             world.counts["voters: restarts"] += 1
-            if self._random.random() < ACCOMPANIED:
+            if ACCOMPANIED and self._random.random() < ACCOMPANIED and not self.over:
                 self._stop_owners(step, machine)
             world.stop(name)
             self._await_end(step, name, machine, agent)
@@ -120,7 +120,10 @@ class VoterChanges:
             world.at(world.now + self._span(AGAIN), self._look, step, name, machine)
 
     def _stop_owners(self, step: Step, voter: Machine) -> None:
-        """Their agents restart with a voter's (`agent.runtime.company`); here in any order."""
+        """Their agents restart with a voter's (`agent.runtime.company`).
+
+        Here they end in any order, which may cost an owner its majority: so this is a fault, too.
+        """
         world = self._world
         for name, machine in step.knows.items():
             if machine is not voter and machine.occupied:
