@@ -91,12 +91,13 @@ def lived(world: World, what: Faults, options: Options, faults: list[Fault]) -> 
         if not world.run_until(lambda: _have_one_file(world), HEALED_WITHIN * options.grant_ms):
             raise Violation(f"(5) nodes have different configurations: {seen(world)}")
         names = [each.name for each in world.cluster.hierarchies]
+        settled = dict[HierarchyId, int]()
         for name in names:
             _becomes_well(world, name)
-        settled = len(world.told)
+            settled[name] = len(world.told)
         world.run(STAYS_FOR * options.grant_ms)
         for name in names:
-            if not well(world, name) and not _was_moved(world, name, settled):
+            if not well(world, name) and not _was_moved(world, name, settled[name]):
                 raise Violation(f"(5) {name} was well, but not for long: {seen(world)}")
             _becomes_well(world, name)
         _bears_a_loss(world)

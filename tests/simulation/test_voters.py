@@ -74,6 +74,11 @@ def test_nor_do_owners_that_stop_with_a_voter() -> None:
     )
 
 
+def test_a_switchback_may_begin_while_another_hierarchy_is_still_on_its_way() -> None:
+    world = live(70288136, scale=100)
+    assert world.in_service("h1")
+
+
 def test_what_could_not_be_removed_twice_returns_by_an_operators_word() -> None:
     assert live(70040304, scale=100).counts["recoveries by an operator"]
 
