@@ -122,11 +122,11 @@ def _becomes_well(world: World, name: HierarchyId) -> None:
 
 
 def _recover_unremoved(world: World, name: HierarchyId) -> bool:
-    """A node isn't reset twice for a resource: its alarm asks for `kage recover`. Does one wait for that?"""
+    """Type `kage recover` on a node that isn't reset for a resource, as its alarm asks. Is there one?"""
     for key, machine in world.machines.items():
         if machine.agent is None or (left := machine.agent.node.state.hierarchies[name].unremoved) is None:
             continue
-        if left.stays and any(each.remedy.tag == left.tag for each in machine.agent.node.state.remedies):
+        if left.stays:
             world.counts["recoveries by an operator"] += 1
             world.command(key, Recover(hierarchy=name, tag=left.tag))
             return True
@@ -166,7 +166,10 @@ def _bears_a_loss(world: World) -> None:
     world.power_off(dead)
     world.machines[dead].scrapped = True
     world.run(AFTERMATH * world.grant_ms)
-    if not world.run_until(lambda: all(map(world.in_service, lasting)), HEALED_WITHIN * world.grant_ms):
+    wait = partial(
+        world.run_until, lambda: all(map(world.in_service, lasting)), HEALED_WITHIN * world.grant_ms
+    )
+    if not wait() and not any(_recover_unremoved(world, name) and wait() for name in lasting):
         raise Violation(f"(5) something runs nowhere after {dead} alone has died: {seen(world)}")
     deposed = {node for _, node, each in world.told[told:] if each.kind is Kind.OWNERSHIP_LOST}
     for node, count in boots.items():

@@ -79,8 +79,9 @@ def test_a_switchback_may_begin_while_another_hierarchy_is_still_on_its_way() ->
     assert world.in_service("h1")
 
 
-def test_what_could_not_be_removed_twice_returns_by_an_operators_word() -> None:
-    assert live(70040304, scale=100).counts["recoveries by an operator"]
+@pytest.mark.parametrize("seed", [70040304, 70462374], ids=["on the owner", "on the standby"])
+def test_what_could_not_be_removed_returns_by_an_operators_word(seed: int) -> None:
+    assert live(seed, scale=100).counts["recoveries by an operator"]
 
 
 def test_a_list_that_says_wrongly_who_went_is_refused_with_what_to_correct() -> None:
