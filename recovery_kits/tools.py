@@ -158,6 +158,7 @@ class Site:
     dead_after_ms: int = 2_000  # how long silence may last before a node is lost
     state_dir: Path = Path("/var/lib/kagemusha")  # what must survive a restart of the machine
     runtime_dir: Path = Path("/run/kagemusha")  # what must not
+    comm_paths: tuple[str, ...] = ()  # the names of the comm paths, in the order of each node's addresses
 
 
 @dataclass(frozen=True)

@@ -197,6 +197,7 @@ class KitBox:
             dead_after_ms=config.cluster.heartbeat.dead_after_ms,
             state_dir=self._state_dir / "kits",
             runtime_dir=self._runtime_dir / "kits",
+            comm_paths=tuple(path.name for path in paths),
         )
 
 

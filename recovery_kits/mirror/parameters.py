@@ -62,11 +62,19 @@ class MirrorParameters:
     port: Annotated[
         int,
         Meta(
-            description="The TCP port of this mirror's server (nbdkit); each mirror needs its own.",
+            description="The TCP port of this mirror's server; each mirror needs its own.",
             ge=1,
             le=65535,
         ),
     ] = 10_809
+    comm_path: Annotated[
+        str | None,
+        Meta(
+            description="The name of the comm path that carries the replication traffic. The other comm "
+            "paths are used when it fails. If not set: the comm path with the highest priority.",
+            examples=["replication"],
+        ),
+    ] = None
     bitmap_chunk_kib: Annotated[
         int,
         Meta(

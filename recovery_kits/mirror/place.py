@@ -31,11 +31,12 @@ class Place:
     mode: str = "sync"
     tls: bool | None = None  # see encryption.py
     drops_slow: bool = False  # another node's, if it is too slow
+    preferred_path: int = 0  # the index, in each node's addresses, of the comm path for replication
 
     @classmethod
     def of(cls, parameters: MirrorParameters, tools: Tools) -> Place:
         """What the kit was given, put together."""
-        site = tools.site
+        site, path = tools.site, parameters.comm_path
         return cls(
             tag=tools.tag,
             node=tools.node,
@@ -51,6 +52,7 @@ class Place:
             tls=parameters.tls,
             slow_after_ms=parameters.slow_after_ms,
             drops_slow=parameters.slow_target == "drop",
+            preferred_path=site.comm_paths.index(path) if path in site.comm_paths else 0,
         )
 
     @property

@@ -5,7 +5,8 @@ from __future__ import annotations
 from argparse import ArgumentParser
 
 from agent.cli.parser.menu import Menu, add_timeout, add_waiting
-from agent.cli.parser.values import count, rate
+from agent.cli.parser.snapshots import add_snapshot
+from agent.cli.parser.values import rate
 
 
 def _mirror(menu: Menu) -> None:
@@ -34,23 +35,10 @@ def _mirror(menu: Menu) -> None:
     throttle = actions.add("throttle", "mirror:throttle", "limit how much is copied per second")
     _add_tag(throttle)
     throttle.add_argument("rate", type=rate, metavar="RATE", help='such as 50MB; "0": no limit')
-    _snapshot(actions)
+    add_snapshot(actions)
     _create(actions)
     _wipe(actions)
     _force(actions)
-
-
-def _snapshot(actions: Menu) -> None:
-    action = actions.add(
-        "snapshot", "mirror_snapshot:make_snapshot", "make a backup: an EBS snapshot of a standby's copy"
-    )
-    _add_tag(action)
-    action.add_argument(
-        "--keep",
-        type=count,
-        metavar="N",
-        help="keep the newest N snapshots and delete the others (default: keep all)",
-    )
 
 
 def _create(actions: Menu) -> None:
