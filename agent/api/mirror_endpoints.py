@@ -193,7 +193,7 @@ def _force(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
 
 BODIES: dict[str, type[msgspec.Struct]] = {
     **dict.fromkeys(("pause", "resume", "resync", "full-resync", "wipe"), _OneNode),
-    **dict.fromkeys(("verify", "grow", "encrypt"), _Nothing),
+    **dict.fromkeys(("verify", "grow", "rebuild-bitmap", "encrypt"), _Nothing),
     "throttle": _Throttle,
     "create": _Create,
     "begin": _Begin,
@@ -208,6 +208,7 @@ _VERBS: dict[str, Callable[[_Mirror, str, bytes], Wanted]] = {
     "full-resync": _of_a_node,
     "verify": _whole_mirror,
     "grow": _whole_mirror,
+    "rebuild-bitmap": _whole_mirror,
     "throttle": _throttle,
     "wipe": _wipe,
     "create": _create,

@@ -58,6 +58,13 @@ class DiskDetails(msgspec.Struct, frozen=True, kw_only=True):
     why: str = ""
 
 
+class BitmapDetails(msgspec.Struct, frozen=True, kw_only=True):
+    """The write-intent bitmap of a running mirror."""
+
+    chunk_bytes: int = 0  # 0: the mirror has no bitmap at this moment
+    preferred_chunk_bytes: int = 0  # the chunk size that `rebuild-bitmap` would set
+
+
 class JobDetails(msgspec.Struct, frozen=True, kw_only=True):
     """The newest thing that the kit does, or did, for an operator beside its duties."""
 
@@ -78,6 +85,7 @@ class MirrorDetails(msgspec.Struct, frozen=True, kw_only=True):
     legs: list[LegDetails] = msgspec.field(default_factory=list)  # the source knows them
     disk: DiskDetails = DiskDetails()
     job: JobDetails | None = None
+    bitmap: BitmapDetails | None = None  # reported by the source
 
 
 class MirrorOnNode(msgspec.Struct, frozen=True, kw_only=True):

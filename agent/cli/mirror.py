@@ -35,7 +35,7 @@ def ask_about_node(options: Namespace) -> int:
 
 
 def ask_about_all(options: Namespace) -> int:
-    """`verify`, `grow`, `encrypt`: about all copies."""
+    """`verify`, `grow`, `rebuild-bitmap`, `encrypt`: about all copies."""
     return _ask(options, options.verb)
 
 

@@ -16,6 +16,8 @@ from agent.core import enums
 from recovery_kits.contract import KitError, Tools
 from recovery_kits.disks import Remembered
 from recovery_kits.mirror import creation
+from recovery_kits.mirror.bitmap_rebuild import BitmapRebuild
+from recovery_kits.mirror.chunk_check import chunk_findings
 from recovery_kits.mirror.creation import FILESYSTEMS, require_blank, require_unused
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.encryption import Encryption
@@ -68,6 +70,7 @@ class Controls:
             "full-resync": self._full_resync,
             "verify": self._verify,
             "grow": self._grow,
+            "rebuild-bitmap": self._rebuild_bitmap,
             "throttle": self._throttle,
             "encrypt": self._encrypt,
         }
@@ -88,6 +91,8 @@ class Controls:
         async def look() -> FoundDisk:
             disk = await self._require_idle("create")
             require_blank(self._place, disk, overwrite=overwrite)
+            for finding in await chunk_findings(self._place.disk, self._parameters.bitmap_chunk_kib):
+                raise self._refusal("create", f"{finding.problem}; {finding.remedy}")
             return disk
 
         async def work(disk: FoundDisk) -> str:
@@ -236,6 +241,11 @@ class Controls:
         growth = Growth(self._tools.tag, self._array, source, self._tools.run)
         growth.require_whole()
         return self._begin("grow", growth.grow, "the mirror and its filesystem grow as far as the disks do")
+
+    async def _rebuild_bitmap(self, _arguments: Arguments) -> str:
+        rebuild = BitmapRebuild(self._tools.tag, self._array, self._require_source("rebuild-bitmap"))
+        rebuild.require_ready()
+        return self._begin("rebuild-bitmap", rebuild.run, "the bitmap is being rebuilt")
 
     async def _throttle(self, arguments: Arguments) -> str:
         source, said = self._require_source("throttle"), arguments.get("bytes_per_s", "")

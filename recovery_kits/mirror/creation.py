@@ -47,12 +47,15 @@ async def erase(disk: str, run: Run) -> None:
     await run("dd", "if=/dev/zero", f"of={disk}", "bs=1M", "count=1", "oflag=direct", "conv=fsync")
 
 
-async def create(array: Array, place: Place, *, chunk_kib: int, filesystem: str | None, run: Run) -> str:
+async def create(
+    array: Array, place: Place, *, chunk_kib: int | None, filesystem: str | None, run: Run
+) -> str:
     """Make the array on a blank disk, with a filesystem if asked; it doesn't run afterwards.
 
     If mkfs fails the disk is blank again: an array without its filesystem would pass for a complete copy.
     """
-    await array.create(raid_disks=1 + len(place.peers), chunk_bytes=chunk_kib * 1024)
+    chunk_bytes = None if chunk_kib is None else chunk_kib * 1024
+    await array.create(raid_disks=1 + len(place.peers), chunk_bytes=chunk_bytes)
     try:
         if filesystem is not None:
             await _mkfs(filesystem, array.device, run)

@@ -196,6 +196,7 @@ class MirrorKit(Kit[MirrorParameters]):
             own=self._own,
             read_local=self._local_leg,
             resync_limit=self.parameters.resync_limit,
+            chunk_kib=self.parameters.bitmap_chunk_kib,
             relays=self._relays,
             unsent=self._unsent,
         )
@@ -225,6 +226,7 @@ class MirrorKit(Kit[MirrorParameters]):
             "encrypted": self._encryption.only,
             "size_bytes": source.state.size_bytes if source is not None and source.state else None,
             "resync_limit_bytes_per_s": source.resync_limit if source is not None else None,
+            "bitmap": source.bitmap_details() if source is not None else None,
             "legs": source.details() if source is not None else [],
             "disk": {"path": self._place.disk, **self._disk_details()},
             "job": self._controls.jobs.details(),
@@ -237,7 +239,8 @@ class MirrorKit(Kit[MirrorParameters]):
 
     async def validate(self) -> list[Finding]:
         """Programs, modules, the disk and who else uses it, the port, mdadm's own assembling."""
-        return await validation.findings(self._place, self.tools, self._look)
+        chunk_kib = self.parameters.bitmap_chunk_kib
+        return await validation.findings(self._place, self.tools, self._look, chunk_kib=chunk_kib)
 
     async def _promote(self) -> None:
         """Read-only at first: md writes nothing then, so what fails before it is agreed has cost nothing.

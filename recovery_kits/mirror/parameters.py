@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from agent.config.errors import BadParameter
 
-_SMALLEST_CHUNK_KIB, _LARGEST_CHUNK_KIB = 4, 1 << 20
+_MIN_CHUNK_KIB, _MAX_CHUNK_KIB = 4, 1 << 20
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,14 +76,15 @@ class MirrorParameters:
         ),
     ] = None
     bitmap_chunk_kib: Annotated[
-        int,
+        int | None,
         Meta(
-            description="What one bit of the bitmap stands for, a power of two: the least that is copied "
-            "for a block that changed while a node was away. Used only when the mirror is created.",
-            ge=_SMALLEST_CHUNK_KIB,
-            le=_LARGEST_CHUNK_KIB,
+            description="The size of one chunk of the write-intent bitmap, a power of two from 4 to 1048576. "
+            "Larger chunks make scattered writes faster; a node that was away receives whole chunks. If not "
+            "set: it follows the size of the disk. An existing mirror adopts a new value by "
+            "`kage mirror rebuild-bitmap`.",
+            examples=[65536],
         ),
-    ] = 64
+    ] = None
     tls: Annotated[
         bool | None,
         Meta(
@@ -115,5 +116,7 @@ class MirrorParameters:
     ] = 0
 
     def __post_init__(self) -> None:
-        if self.bitmap_chunk_kib & (self.bitmap_chunk_kib - 1):
-            raise BadParameter("bitmap_chunk_kib", f"{self.bitmap_chunk_kib} is no power of two: write 64")
+        chunk = self.bitmap_chunk_kib
+        if chunk is not None and (chunk & (chunk - 1) or not _MIN_CHUNK_KIB <= chunk <= _MAX_CHUNK_KIB):
+            problem = f"{chunk} is not a power of two from {_MIN_CHUNK_KIB} to {_MAX_CHUNK_KIB}"
+            raise BadParameter("bitmap_chunk_kib", f"{problem}: remove the parameter to get the default")

@@ -22,6 +22,7 @@ from recovery_kits.mirror.keeper import Hands, Keeper
 from recovery_kits.mirror.leg_health import LONGEST_GAP_MS, POLL_S
 from recovery_kits.mirror.link import former_peers
 from recovery_kits.mirror.md.array import Array, ArrayState
+from recovery_kits.mirror.md.geometry import KIB, default_chunk_bytes
 from recovery_kits.mirror.md.leg import Leg
 from recovery_kits.mirror.nbd.answers import Pace, Stall, answers
 from recovery_kits.mirror.nbd.devices import DeadLinks
@@ -54,12 +55,14 @@ class Source:
         own: OwnCopy,
         read_local: Callable[[], Awaitable[Leg]],
         resync_limit: int,
+        chunk_kib: int | None = None,
         relays: Relays,
         unsent: Unsent,
     ) -> None:
-        """`resync_limit`: the configuration's, in bytes a second."""
+        """Take `resync_limit` (bytes a second) and the bitmap's `chunk_kib` from the configuration."""
         self._place, self._array, self._tools, self._memory = place, array, tools, memory
         self._resync_limit, self._relays = resync_limit, relays
+        self._chunk_kib = chunk_kib
         self._copies = AgreedCopies(tools.replicas, tools.log, self._stir)
         self._stirred = asyncio.Event()  # another one after each look and each agreement
         self._disk_pace = Pace(LONGEST_GAP_MS, place.slow_after_ms)
@@ -163,6 +166,18 @@ class Source:
     async def throttle(self) -> None:
         """Tell md; raises OSError."""
         await self._array.set_speed_limit(self.resync_limit or None)
+
+    def preferred_chunk_bytes(self) -> int:
+        """Return the bitmap's chunk size as configured, or the default for the mirror's present size."""
+        if self._chunk_kib is not None:
+            return self._chunk_kib * KIB
+        return default_chunk_bytes(self.state.size_bytes if self.state is not None else 0)
+
+    def bitmap_details(self) -> dict[str, Any] | None:
+        """Return `bitmap` of the kit's details, or None before the array's state is known."""
+        if self.state is None:
+            return None
+        return {"chunk_bytes": self.state.chunk_bytes, "preferred_chunk_bytes": self.preferred_chunk_bytes()}
 
     def details(self) -> list[dict[str, Any]]:
         """The legs, for people."""

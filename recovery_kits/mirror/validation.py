@@ -11,6 +11,7 @@ from pathlib import Path
 
 from agent.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Tools
+from recovery_kits.mirror.chunk_check import chunk_findings
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.place import Place
 from recovery_kits.mirror.users import users
@@ -30,13 +31,15 @@ async def findings(
     tools: Tools,
     look: Callable[[], Awaitable[FoundDisk]],
     configurations: tuple[Path, ...] = _CONFIGURATIONS,
+    *,
+    chunk_kib: int | None = None,
 ) -> list[Finding]:
     """Look; changes nothing. Raises OSError."""
     return [
         *_program_findings(),
         *await _filter_findings(tools),
         *await _module_findings(tools),
-        *await _disk_findings(place, look),
+        *await _disk_findings(place, look, chunk_kib),
         *_network_findings(place),
         *_name_findings(place.name),
         *await asyncio.to_thread(_assembly_findings, configurations),
@@ -76,7 +79,9 @@ async def _module_findings(tools: Tools) -> list[Finding]:
     return found
 
 
-async def _disk_findings(place: Place, look: Callable[[], Awaitable[FoundDisk]]) -> list[Finding]:
+async def _disk_findings(
+    place: Place, look: Callable[[], Awaitable[FoundDisk]], chunk_kib: int | None
+) -> list[Finding]:
     path = place.disk
     if not _is_block_device(path):
         return [Finding(f"{path} is not a block device here", "list what there is: lsblk")]
@@ -89,7 +94,7 @@ async def _disk_findings(place: Place, look: Callable[[], Awaitable[FoundDisk]])
     if disk.holds is DiskContent.FOREIGN:
         remedy = f"name another, or if that is of no use: kage mirror wipe {place.tag} {place.node}"
         return [Finding(disk.why, remedy)]
-    return []
+    return await chunk_findings(path, chunk_kib, disk)
 
 
 def _is_block_device(path: str) -> bool:

@@ -52,6 +52,7 @@ def kit(verb: str, on: str | None = None, /, **arguments: str) -> AskKit:
         (BOTH, "full-resync", {"node": "db-02"}, kit("full-resync", node="db-02")),
         (BOTH, "verify", {}, kit("verify")),
         (BOTH, "grow", {}, kit("grow")),
+        (BOTH, "rebuild-bitmap", {}, kit("rebuild-bitmap")),
         (BOTH, "throttle", {"bytes_per_s": 50_000_000}, kit("throttle", bytes_per_s="50000000")),
         (ALONE, "wipe", {"node": "db-02"}, kit("wipe", "db-02")),
         (mirrored(owner=None), "create", {"node": "db-01"}, kit("create", "db-01")),

@@ -135,6 +135,7 @@ def test_kage_status_points_to_it(agent: FakeAgent, kage: Kage, capsys: pytest.C
         (("full-resync", TAG, "db-02"), "full-resync", {"node": "db-02"}),
         (("verify", TAG), "verify", {}),
         (("grow", TAG), "grow", {}),
+        (("rebuild-bitmap", TAG), "rebuild-bitmap", {}),
         (("throttle", TAG, "50MB"), "throttle", {"bytes_per_s": "50000000"}),
         (("throttle", TAG, "0"), "throttle", {"bytes_per_s": "0"}),
     ],

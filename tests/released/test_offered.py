@@ -16,9 +16,12 @@ from tests.released.plain import missing, plain
 HERE = Path(__file__).parent
 # A mirror that the release made goes on in the clear; a new one is encrypted.
 IN_THE_CLEAR = ".tls: False became None"
+# An existing mirror keeps its bitmap. The default of 64 KiB failed on most disks from 2 GiB up.
+CHUNK_FOLLOWS_DISK = ".bitmap_chunk_kib: 64 became None"
 CORRECTED = {  # wrong results of a release that aren't promised
     "kage: kage keygen: 5: file: default is gone",  # it is the configuration's key_file, if there is one
     "cluster.toml: hierarchy.*.resource.* MirrorParameters: tls: default: False became None",
+    "cluster.toml: hierarchy.*.resource.* MirrorParameters: bitmap_chunk_kib: default: 64 became None",
     *(  # 60 s, which ended the wait for a database that still recovered
         f"kage: kage {verb}: --timeout: default is gone"
         for verb in ("in-service", "out-of-service", "recover", "confirm", "mirror force")
@@ -49,7 +52,9 @@ def test_its_configuration_files_mean_the_same(commit: str, name: str) -> None:
         recorded(commit, "files.json")[name],
     )
     digest = then.pop("digest")
-    assert [each for each in missing(plain(config), then) if not each.endswith(IN_THE_CLEAR)] == []
+    assert [
+        each for each in missing(plain(config), then) if not each.endswith((IN_THE_CLEAR, CHUNK_FOLLOWS_DISK))
+    ] == []
     assert digest in {config.digest, config.text_digest}, (
         "by which its agents tell whether peers have the same"
     )

@@ -27,6 +27,7 @@ def _mirror(menu: Menu) -> None:
     for name, summary in (
         ("verify", "compare the copies in the background; status shows the result"),
         ("grow", "use larger disks: the mirror grows, then the filesystem on it"),
+        ("rebuild-bitmap", "give the bitmap the configured or default chunk size, while the service runs"),
         ("encrypt", "encrypt what is copied, while the service runs"),
     ):
         action = actions.add(name, "mirror:ask_about_all", summary)

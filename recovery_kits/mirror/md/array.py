@@ -26,6 +26,7 @@ from uuid import UUID, uuid5
 from recovery_kits.blocking import Blocking
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.mirror.md.chunks import Chunks
+from recovery_kits.mirror.md.geometry import default_chunk_bytes
 from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg
 from recovery_kits.mirror.md.superblock import Feature, Instead, NoLeg
 from recovery_kits.mirror.md.sysfs import (
@@ -36,6 +37,7 @@ from recovery_kits.mirror.md.sysfs import (
     WRITE_LIMIT,
     ArrayState,
     MemberState,
+    device_size_bytes,
     find,
     read_state,
 )
@@ -64,6 +66,8 @@ class Array:
     ) -> None:
         """`device` is what it appears as, "/dev/md/r0"; `disk` is this node's leg.
 
+        The attribute `disk` may be assigned later: it is read at each use.
+
         `blocking` is for what a disk can hold up: changes, too. The state is told beside it.
         """
         self.device, self.uuid, self.disk = device, uuid, disk
@@ -82,8 +86,14 @@ class Array:
         """Of the running array's bitmap."""
         return int((self._folder() / "bitmap/chunksize").read_text())
 
-    async def create(self, *, raid_disks: int = 2, chunk_bytes: int = 65536) -> None:
-        """Make it with this node's leg alone, which must be blank; the others are missing."""
+    async def create(
+        self, *, raid_disks: int = 2, chunk_bytes: int | None = None, data_offset_bytes: int | None = None
+    ) -> None:
+        """Create the array with this node's leg alone, which must be blank; the other legs are missing.
+
+        Without `chunk_bytes` the bitmap's chunk size follows the disk's size. Without `data_offset_bytes`, a
+        multiple of 4096, mdadm chooses where the data starts.
+        """
         if await self._is_started():
             return
         found = await self._look(Path(self.disk))
@@ -95,10 +105,17 @@ class Array:
             raise self._refusal(f"{self.disk} isn't blank: {why}")
         name = Path(self.device).name.encode()[:_NAME_LIMIT].decode(errors="ignore")
         options = ("--level=1", "--metadata=1.2", f"--raid-devices={raid_disks}", "--assume-clean")
+        offset = () if data_offset_bytes is None else (f"--data-offset={data_offset_bytes // 1024}K",)
+        if chunk_bytes is None:
+            chunk_bytes = default_chunk_bytes(
+                await self._looking.do(lambda: device_size_bytes(Path(self.disk)))
+            )
         bitmap = ("--bitmap=internal", f"--bitmap-chunk={chunk_bytes // 1024}K")
         identity = (f"--uuid={self.uuid}", f"--name={name}", "--homehost=<none>")
         legs = (self.disk, *["missing"] * (raid_disks - 1))
-        await self._mdadm("--create", self.device, _NO_CONFIG, "--run", *options, *bitmap, *identity, *legs)
+        await self._mdadm(
+            "--create", self.device, _NO_CONFIG, "--run", *options, *offset, *bitmap, *identity, *legs
+        )
 
     async def assemble(self, *, read_only: bool = False) -> None:
         """Start it with this node's leg alone, which reads come from then.
@@ -157,7 +174,7 @@ class Array:
         """Copy everything to a leg; returns when the copy begins."""
         if await self._is_member(device):
             return
-        await self._renew_bitmap()
+        await self.renew_bitmap()
         if isinstance(await self._look(Path("/dev") / device), Leg):
             await self._mdadm("--zero-superblock", f"/dev/{device}")
         async with self._frozen():
@@ -238,13 +255,14 @@ class Array:
         if state.raid_disks != legs:
             await self._write("raid_disks", str(legs))
 
-    async def _renew_bitmap(self) -> None:
+    async def renew_bitmap(self, chunk_bytes: int | None = None) -> None:
         """All dirty, and cleared later than any leg can remember.
 
         By two events at least: legs may differ by one for being idle.
         """
         state, first = await self._looking.do(self._running), await self._local()
-        chunk = f"--bitmap-chunk={first.bitmap.header.chunk_bytes // 1024 if first.bitmap else 64}K"
+        chunk_bytes = chunk_bytes or state.chunk_bytes or default_chunk_bytes(state.size_bytes)
+        chunk = f"--bitmap-chunk={chunk_bytes // 1024}K"
         leg = first
         for _ in range(_RENEWALS):
             if Feature.BITMAP in leg.superblock.features:

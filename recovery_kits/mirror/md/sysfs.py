@@ -15,6 +15,7 @@ from recovery_kits.mirror.md.superblock import SECTOR
 from recovery_kits.shortage import entries, is_shortage
 
 SYS_BLOCK = Path("/sys/block")
+_SYS_CLASS_BLOCK = Path("/sys/class/block")  # partitions, too
 WRITE_LIMIT = 4096  # bytes; one write to an attribute must be shorter
 CHECK = "check"
 FROZEN, IDLE = "frozen", "idle"  # of `sync_action`
@@ -67,6 +68,7 @@ class ArrayState:
     size_bytes: int
     in_flight: InFlight
     members: tuple[MemberState, ...]
+    chunk_bytes: int = 0  # of the bitmap; 0: the array has none
 
     @property
     def is_started(self) -> bool:
@@ -115,6 +117,7 @@ def _state(block: Path) -> ArrayState:
         size_bytes=int(_word(block / "size")) * SECTOR,
         in_flight=_in_flight(block),
         members=tuple(_member(each) for each in entries(md, "dev-*")),
+        chunk_bytes=_chunk_bytes(md),
     )
 
 
@@ -132,6 +135,16 @@ def find(uuid: UUID, leg: str, sys_block: Path = SYS_BLOCK) -> Path | None:
             if is_shortage(error):
                 raise
     return None
+
+
+def device_size_bytes(device: Path) -> int:
+    """Return the size of a block device, given any link to it. Raises OSError."""
+    return int(_word(_SYS_CLASS_BLOCK / device.resolve().name / "size")) * SECTOR
+
+
+def _chunk_bytes(md: Path) -> int:
+    has_bitmap = _word(md / "bitmap/location", "none") != "none"
+    return int(_word(md / "bitmap/chunksize", "0")) if has_bitmap else 0
 
 
 def _member(folder: Path) -> MemberState:

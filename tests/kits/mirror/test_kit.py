@@ -280,6 +280,9 @@ async def test_a_disk_that_is_slow_is_told_and_moves_nothing(
         state, resync_limit = RUNNING, 0
         disk_slow, targets_slow, differ = "", "db-02 takes 800 ms for an answer", ""
 
+        def bitmap_details(self) -> None:
+            return None
+
         def details(self) -> list[object]:
             return []
 

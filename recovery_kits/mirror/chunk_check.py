@@ -1,0 +1,36 @@
+"""Check that an explicit `bitmap_chunk_kib` can work on this node's disk."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from recovery_kits.contract import Finding
+from recovery_kits.mirror.disk import DiskContent, FoundDisk
+from recovery_kits.mirror.md.geometry import (
+    GIB,
+    KIB,
+    creation_space_bytes,
+    default_chunk_bytes,
+    min_chunk_bytes,
+)
+from recovery_kits.mirror.md.sysfs import device_size_bytes
+
+
+async def chunk_findings(disk: str, chunk_kib: int | None, found: FoundDisk | None = None) -> list[Finding]:
+    """Report a chunk size with which no mirror can be created on `disk`. Raises OSError.
+
+    `found` is the disk's content. An existing leg keeps its own bitmap, so it has no finding.
+    """
+    if chunk_kib is None or (found is not None and found.holds is DiskContent.LEG):
+        return []
+    size = await asyncio.to_thread(device_size_bytes, Path(disk))
+    smallest = min_chunk_bytes(size, creation_space_bytes(size))
+    if chunk_kib * KIB >= smallest:
+        return []
+    problem = (
+        f"bitmap_chunk_kib = {chunk_kib} is too small for {disk} ({size / GIB:.1f} GiB): "
+        "the bitmap would not fit in the space that mdadm reserves"
+    )
+    default = default_chunk_bytes(size) // KIB
+    return [Finding(problem, f"remove the parameter to get {default}, or set at least {smallest // KIB}")]
