@@ -81,4 +81,4 @@ def answered(line: bytes) -> ExportInfo:
     told = json.loads(line)
     if "reason" in told:
         raise NbdError(told["subject"], told["reason"], told["errno"])
-    return ExportInfo(told["size_bytes"], Flag(told["flags"]), told["description"])
+    return ExportInfo(told["size_bytes"], Flag(told["flags"]), told["description"], told.get("sector_bytes"))
