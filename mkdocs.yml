@@ -72,6 +72,7 @@ nav:
       - Notices: docs/notices.md
       - Metrics: docs/metrics.md
       - Replicated data: docs/mirror.md
+      - Backups: docs/backups.md
       - Applications on several nodes: docs/pools.md
       - Kits: docs/kits.md
       - Write a kit: docs/writing-kits.md

@@ -10,8 +10,8 @@ from agent.aws.policy import LONGEST_INLINE, Home, document, size
 from agent.aws.session import METADATA_TIMEOUT_S
 from agent.cli import exits
 from agent.cli.loading import unread
-from agent.cli.mirror_snapshot import snapshot_permissions
 from agent.cli.output import complain, print_json
+from agent.cli.snapshot_policy import snapshot_permissions
 from agent.config.errors import ConfigError
 from agent.config.load import load
 from agent.doctor.describing import PERMISSION

@@ -1,18 +1,22 @@
-"""`kage mirror snapshot`: a backup of replicated data, by an EBS snapshot of a copy that counts.
+"""`kage mirror snapshot`: back up one mirror, or all mirrors of a hierarchy, as EBS snapshots.
 
-Keeps: a snapshot is marked as whole only if the copy was in sync before and after it was made, and nothing
-was copied to it between; others are deleted only when there are as many newer whole ones as are to be kept.
-Why so: docs/decisions/0012-snapshots.md.
+docs/decisions/0012-snapshots.md gives the reasons for the design.
+
+Invariants:
+- A snapshot is tagged as whole only if its copy was in sync before and after it, with no resync in between.
+- The snapshots of a set come from one node and one instant. A standby is used only if every mirror is
+  synchronous.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
+import secrets
+import time
 from argparse import Namespace
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing
-from typing import Any
 
 import msgspec
 
@@ -20,178 +24,229 @@ from agent.api.client import AgentClient
 from agent.api.copies import PRESENT
 from agent.api.errors import ApiError
 from agent.api.mirrors import MirrorReport, ResyncDetails
-from agent.aws import AwsError, AwsFault, AwsSession
+from agent.aws import AwsError, AwsSession
 from agent.cli import exits
 from agent.cli.loading import load_file, unread
 from agent.cli.output import complain, print_json, say
+from agent.cli.snapshot_retention import (
+    CLUSTER,
+    MIRROR,
+    NODE,
+    SET,
+    VOLUMES,
+    WHOLE,
+    Retention,
+    SkippedSnapshot,
+    plan_retention,
+)
+from agent.cli.snapshot_volumes import Ec2Snapshots, SnapshotError, configured_volumes
 from agent.config.errors import ConfigError
 from agent.config.model import Config
-from agent.core.ids import NodeId, Tag
-from recovery_kits.contract import ALWAYS, Permission
 
-ANSWER_WITHIN_MS = 30_000  # nobody waits for it
-UNKNOWN_WAITS_S = (0.5, 1.0, 2.0, 4.0, 8.0)  # between tries, until EC2 knows a new snapshot
-CLUSTER, MIRROR, NODE = "kagemusha:cluster", "kagemusha:mirror", "kagemusha:node"  # tags of a snapshot
-WHOLE = "kagemusha:whole"  # "yes": it can be restored
-_VOLUME = re.compile(r"/nvme-Amazon_Elastic_Block_Store_vol-?([0-9a-f]+)(-part\d+)?$")
+READ_TIMEOUT_MS = 30_000
+MAX_TAGGED_VOLUMES = 11  # the value of a tag has at most 256 characters
+MAX_LISTED = 5  # skipped snapshots in one line of text; --json has all of them
 
 
 class SnapshotReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What was made, and what was deleted for it."""
+    """The result for one mirror."""
 
     snapshot: str
     volume: str
-    node: str  # whose copy
+    node: str  # whose copy it is
     deleted: list[str]
+    skipped: list[SkippedSnapshot]
 
 
-class _Unfit(Exception):
-    """No snapshot, and why; the hint says what to do."""
+class MirrorSnapshot(msgspec.Struct, frozen=True, kw_only=True):
+    """The snapshot that holds one mirror of a hierarchy."""
 
-    def __init__(self, why: str, hint: str) -> None:
-        super().__init__(why)
-        self.why, self.hint = why, hint
+    mirror: str
+    snapshot: str
+    volume: str
+
+
+class SnapshotSetReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The result for a hierarchy."""
+
+    set: str | None  # the value of the tag kagemusha:set; None if one snapshot holds everything
+    snapshots: list[MirrorSnapshot]
+    node: str
+    deleted: list[str]
+    skipped: list[SkippedSnapshot]
 
 
 def make_snapshot(options: Namespace) -> int:
-    """Make one, and delete what is beyond `--keep`."""
+    """Make a backup, then delete the backups beyond `--keep`."""
+    if (options.tag is None) == (options.hierarchy is None):
+        complain("name either one mirror or --hierarchy NAME", "kage mirror status lists the mirrors")
+        return exits.USAGE
+    client = AgentClient(options.socket)
     try:
         config = load_file(options.config, options.socket)
-        report = asyncio.run(_make(AgentClient(options.socket), config, options.tag, options.keep))
-    except ConfigError as problem:
-        complain(str(problem), unread(options.config, "kage --config FILE mirror snapshot TAG"))
+        mirrors = (
+            _mirrors_of(client, options.hierarchy) if options.tag is None else [client.mirror(options.tag)]
+        )
+        report = asyncio.run(_back_up(client, config, mirrors, options.keep))
+    except ConfigError as error:
+        complain(str(error), unread(options.config, "kage --config FILE mirror snapshot TAG"))
         return exits.USAGE
-    except AwsError as problem:
-        complain(str(problem), problem.step or "kage iam-policy --with-snapshots prints what the role needs")
+    except AwsError as error:
+        complain(str(error), "kage iam-policy --with-snapshots prints what the role needs")
         return exits.REFUSED
-    except _Unfit as problem:
-        complain(problem.why, problem.hint)
+    except SnapshotError as error:
+        complain(str(error), error.hint)
         return exits.REFUSED
     if options.json:
-        print_json(report)
+        print_json(report if options.tag is None else _single(report))
     else:
-        deleted = f"; deleted {', '.join(report.deleted)}" if report.deleted else ""
-        say(f"{report.snapshot}: {options.tag} as it is on {report.node}{deleted}")
+        _print(report)
+        if options.tag is not None:
+            _mention_other_mirrors(config, mirrors[0])
     return exits.OK
 
 
-def snapshot_permissions(config: Config) -> Iterator[Permission]:
-    """What the nodes' role needs for it, where a disk is a volume."""
-    disks = [
-        getattr(parameters, "disk", "")
-        for setup in config.resources.values()
-        for parameters in setup.parameters.values()
-    ]
-    volumes = sorted({found for disk in disks if (found := _volume(str(disk)))})
-    if not volumes:
-        return
-    any_snapshot = "arn:{partition}:ec2:{region}::snapshot/*"
-    named = tuple(f"arn:{{partition}}:ec2:{{region}}:{{account}}:volume/{each}" for each in volumes)
-    yield Permission(why="Backup", actions=("ec2:CreateSnapshot",), resources=(*named, any_snapshot))
-    yield Permission(
-        why="TagBackup",
-        actions=("ec2:CreateTags",),
-        resources=(any_snapshot,),
-        conditions={"StringEquals": {"ec2:CreateAction": "CreateSnapshot"}},
-    )
-    yield Permission(
-        why="KeepBackup",
-        actions=("ec2:CreateTags", "ec2:DeleteSnapshot"),
-        resources=(any_snapshot,),
-        conditions={"StringEquals": {f"aws:ResourceTag/{CLUSTER}": config.cluster.name}},
-    )
-    yield Permission(why="Backup", actions=("ec2:DescribeSnapshots",))
+def _mirrors_of(client: AgentClient, hierarchy: str) -> list[MirrorReport]:
+    known = client.mirrors()
+    if mirrors := [mirror for mirror in known if mirror.hierarchy == hierarchy]:
+        return mirrors
+    names = ", ".join(sorted({mirror.hierarchy for mirror in known})) or "none"
+    raise SnapshotError(f"no hierarchy called {hierarchy} has a mirror", f"hierarchies with mirrors: {names}")
 
 
-async def _make(client: AgentClient, config: Config, tag: str, keep: int | None) -> SnapshotReport:
-    before = await asyncio.to_thread(client.mirror, tag)
-    node = _best_copy(before)
-    setup = config.resources.get(Tag(tag))  # none: the file isn't what is in force
-    disk = getattr(setup.parameters.get(NodeId(node)), "disk", "") if setup else ""
-    if (volume := _volume(str(disk))) is None:
-        raise _Unfit(
+async def _back_up(
+    client: AgentClient, config: Config, mirrors: Sequence[MirrorReport], keep: int | None
+) -> SnapshotSetReport:
+    node, cluster = _choose_node(mirrors), config.cluster.name
+    volume_of = {mirror.tag: _volume_on(config, mirror.tag, node) for mirror in mirrors}
+    own_tags = {volume: _volume_tags(config, volume, volume_of) for volume in volume_of.values()}
+    set_id = _new_set_id(mirrors[0].hierarchy) if len(own_tags) > 1 else None
+    # CreateSnapshots gives all snapshots the same tags, so the members of a set get their own afterwards.
+    tags = {CLUSTER: cluster, NODE: node} | ({SET: set_id} if set_id else next(iter(own_tags.values())))
+    with closing(AwsSession(config.aws.region, read_timeout_ms=READ_TIMEOUT_MS)) as aws:
+        ec2 = Ec2Snapshots(aws)
+        created = await ec2.create(own_tags, f"{cluster}: {', '.join(volume_of)}, the copy of {node}", tags)
+        if not await asyncio.to_thread(_stayed_in_sync, client, mirrors, node):
+            await ec2.discard(created.values())
+            names = ", ".join(created.values())
+            raise SnapshotError(
+                f"the copy of {node} changed its state meanwhile; deleted {names}", "try again"
+            )
+        if set_id:
+            for volume, snapshot in created.items():
+                await ec2.tag([snapshot], own_tags[volume])
+        await ec2.tag(created.values(), {WHOLE: "yes"})
+        retention = Retention([], []) if keep is None else await _prune(ec2, config, volume_of, keep)
+    return SnapshotSetReport(
+        set=set_id,
+        snapshots=[
+            MirrorSnapshot(mirror=tag, snapshot=created[volume], volume=volume)
+            for tag, volume in volume_of.items()
+        ],
+        node=node,
+        deleted=retention.expired,
+        skipped=retention.skipped,
+    )
+
+
+async def _prune(ec2: Ec2Snapshots, config: Config, mirrors: Collection[str], keep: int) -> Retention:
+    volumes = {volume for tag in mirrors for volume in configured_volumes(config, tag).values()}
+    retention = plan_retention(await ec2.named(config.cluster.name), mirrors, volumes, keep)
+    for snapshot in reversed(retention.expired):  # oldest first: newer ones link older ones to this cluster
+        await ec2.delete(snapshot)
+    return retention
+
+
+def _volume_on(config: Config, tag: str, node: str) -> str:
+    if (volume := configured_volumes(config, tag).get(node)) is None:
+        raise SnapshotError(
             f"{config.source} doesn't say which EBS volume {node} has for {tag}",
             "name its disk by its link /dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_vol…",
         )
-    with closing(AwsSession(config.aws.region, read_timeout_ms=ANSWER_WITHIN_MS)) as aws:
-        tags = {CLUSTER: config.cluster.name, MIRROR: tag, NODE: node}
-        made = await aws.ec2(
-            "create_snapshot",
-            authority=ALWAYS,
-            VolumeId=volume,
-            Description=f"{config.cluster.name}: {tag}, the copy of {node}",
-            TagSpecifications=[
-                {"ResourceType": "snapshot", "Tags": [{"Key": k, "Value": v} for k, v in tags.items()]}
-            ],
-        )
-        snapshot: str = made["SnapshotId"]
-        if not await asyncio.to_thread(_stayed, client, before, node):
-            await _change_new(aws, "delete_snapshot", SnapshotId=snapshot)
-            raise _Unfit(
-                f"the copy of {node} changed its state meanwhile, so {snapshot} is deleted", "try again"
-            )
-        whole = [{"Key": WHOLE, "Value": "yes"}]
-        await _change_new(aws, "create_tags", Resources=[snapshot], Tags=whole)
-        deleted = [] if keep is None else await _delete_old(aws, tags, keep)
-    return SnapshotReport(snapshot=snapshot, volume=volume, node=node, deleted=deleted)
+    return volume
 
 
-async def _change_new(aws: AwsSession, operation: str, **parameters: Any) -> None:
-    """Change a snapshot that was just made: EC2 may not know it yet, or not the tag that permits this."""
-    for wait_s in (*UNKNOWN_WAITS_S, None):
-        try:
-            await aws.ec2(operation, authority=ALWAYS, **parameters)
-        except AwsError as error:
-            if wait_s is None or error.kind is AwsFault.REFUSED:
-                raise
-            await asyncio.sleep(wait_s)
-        else:
-            return
+def _volume_tags(config: Config, volume: str, volume_of: Mapping[str, str]) -> dict[str, str]:
+    """Return the tags that name the mirrors on a volume and the volumes of their other copies."""
+    mirrors = [tag for tag in volume_of if volume_of[tag] == volume]
+    copies = (other for tag in mirrors for other in configured_volumes(config, tag).values())
+    volumes = list(dict.fromkeys([volume, *copies]))[:MAX_TAGGED_VOLUMES]
+    return {MIRROR: " ".join(mirrors), VOLUMES: " ".join(volumes)}
 
 
-def _best_copy(mirror: MirrorReport) -> str:
-    """A standby's, and the source's own where no other one counts."""
-    for node in sorted(mirror.nodes, key=lambda name: name == mirror.owner):
-        if _counting(mirror, node) is not None:
+def _new_set_id(hierarchy: str) -> str:
+    return f"{hierarchy}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{secrets.token_hex(4)}"
+
+
+def _choose_node(mirrors: Sequence[MirrorReport]) -> str:
+    """Choose a standby on which all copies are consistent with each other, or else the owner.
+
+    Asynchronous mirrors lag independently, so a standby's copies of several are not from one instant.
+    """
+    owner = mirrors[0].owner
+    standby_allowed = len(mirrors) == 1 or all(map(_is_synchronous, mirrors))
+    for node in sorted(mirrors[0].nodes, key=lambda name: name == owner):
+        if (standby_allowed or node == owner) and all(_sync_state(mirror, node) for mirror in mirrors):
             return node
-    raise _Unfit(f"{mirror.tag} has no copy that certainly holds every write", "kage mirror status")
+    names = " and ".join(mirror.tag for mirror in mirrors)
+    raise SnapshotError(f"no node is known to have every write to {names}", "kage mirror status")
 
 
-def _counting(mirror: MirrorReport, node: str) -> tuple[str | None, ResyncDetails | None] | None:
-    """Whose writes it gets, and what was copied to it last; None: it doesn't count."""
-    on, leg = mirror.nodes[node], mirror.leg(node)
-    if not mirror.in_service or not on.in_sync or on.standing not in PRESENT:
+def _is_synchronous(mirror: MirrorReport) -> bool:
+    source = mirror.nodes.get(mirror.owner or "")
+    return source is not None and source.details is not None and source.details.mode == "sync"
+
+
+def _sync_state(mirror: MirrorReport, node: str) -> tuple[str | None, ResyncDetails | None] | None:
+    """Return the source and the last resync of a node's copy, or None if the copy is not in sync."""
+    copy, leg = mirror.nodes.get(node), mirror.leg(node)
+    if not mirror.in_service or copy is None or not copy.in_sync or copy.standing not in PRESENT:
         return None
     if node != mirror.owner and (leg is None or leg.state != "in-sync"):
         return None
     return mirror.owner, leg.last_resync if leg else None
 
 
-def _stayed(client: AgentClient, before: MirrorReport, node: str) -> bool:
-    """Did the copy count all the time?"""
+def _stayed_in_sync(client: AgentClient, before: Sequence[MirrorReport], node: str) -> bool:
     try:
-        return _counting(client.mirror(before.tag), node) == _counting(before, node)
-    except ApiError:  # nobody can tell
+        return all(_sync_state(client.mirror(old.tag), node) == _sync_state(old, node) for old in before)
+    except ApiError:  # the state is unknown
         return False
 
 
-async def _delete_old(aws: AwsSession, tags: dict[str, str], keep: int) -> list[str]:
-    filters = [{"Name": f"tag:{key}", "Values": [tags[key]]} for key in (CLUSTER, MIRROR)]
-    told = await aws.ec2("describe_snapshots", OwnerIds=["self"], Filters=filters)
-    old = beyond(told["Snapshots"], keep)
-    for each in old:
-        await aws.ec2("delete_snapshot", authority=ALWAYS, SnapshotId=each)
-    return old
+def _single(report: SnapshotSetReport) -> SnapshotReport:
+    (only,) = report.snapshots
+    return SnapshotReport(
+        snapshot=only.snapshot,
+        volume=only.volume,
+        node=report.node,
+        deleted=report.deleted,
+        skipped=report.skipped,
+    )
 
 
-def beyond(snapshots: list[dict[str, Any]], keep: int) -> list[str]:
-    """What is older than the newest `keep` that are whole and complete, whole or not."""
-    newest = sorted(snapshots, key=lambda each: each["StartTime"], reverse=True)
-    marked = {"Key": WHOLE, "Value": "yes"}
-    good = [at for at, each in enumerate(newest) if each["State"] == "completed" and marked in each["Tags"]]
-    return [each["SnapshotId"] for each in newest[good[keep - 1] + 1 :]] if len(good) >= keep else []
+def _print(report: SnapshotSetReport) -> None:
+    lines = [f"{item.snapshot}: {item.mirror} as it is on {report.node}" for item in report.snapshots]
+    if report.set:
+        lines.append(f"set {report.set}")
+    say("\n".join(lines) + (f"; deleted {', '.join(report.deleted)}" if report.deleted else ""))
+    by_reason = defaultdict[str, list[str]](list)
+    for skipped in report.skipped:
+        by_reason[skipped.reason].append(skipped.snapshot)
+    for reason, ids in by_reason.items():  # on stderr, because scripts read the snapshot's id from stdout
+        more = f" and {len(ids) - MAX_LISTED} more" if len(ids) > MAX_LISTED else ""
+        complain(f"kept and not counted ({reason}): {', '.join(ids[:MAX_LISTED])}{more}")
 
 
-def _volume(disk: str) -> str | None:
-    found = _VOLUME.search(disk)
-    return f"vol-{found[1]}" if found else None
+def _mention_other_mirrors(config: Config, mirror: MirrorReport) -> None:
+    others = [
+        resource.tag
+        for hierarchy in config.cluster.hierarchies
+        for resource in hierarchy.resources
+        if hierarchy.name == mirror.hierarchy and resource.replicated and resource.tag != mirror.tag
+    ]
+    if others:
+        complain(
+            f"this snapshot is not consistent with snapshots of {', '.join(others)}",
+            f"kage mirror snapshot --hierarchy {mirror.hierarchy} takes all of them at one instant",
+        )

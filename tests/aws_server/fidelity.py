@@ -14,7 +14,16 @@ from moto.core import responses, utils
 from moto.ec2.exceptions import RouteAlreadyExistsError
 from moto.ec2.models.route_tables import Route, RouteBackend
 
-from tests.aws_server import addresses, iam, instances, launch_templates, lifecycle, route53, transit_gateway
+from tests.aws_server import (
+    addresses,
+    iam,
+    instances,
+    launch_templates,
+    lifecycle,
+    route53,
+    snapshots,
+    transit_gateway,
+)
 
 _moto_create_route = RouteBackend.create_route
 _moto_replace_route = RouteBackend.replace_route
@@ -33,7 +42,16 @@ def install() -> None:
     _patch(Route, "instance_id", property(_instance_id))
     _patch(Route, "network_interface_id", property(_network_interface_id))
     _patch(Route, "state", property(_state))
-    for module in (addresses, iam, instances, launch_templates, lifecycle, route53, transit_gateway):
+    for module in (
+        addresses,
+        iam,
+        instances,
+        launch_templates,
+        lifecycle,
+        route53,
+        snapshots,
+        transit_gateway,
+    ):
         for owner, name, replacement in module.patches():
             _patch(owner, name, replacement)
 

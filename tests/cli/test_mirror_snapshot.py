@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
+import time
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -12,7 +12,6 @@ from agent.api.client import AgentClient
 from agent.api.mirrors import MirrorReport
 from agent.api.reports import StatusReport
 from agent.cli.main import main
-from agent.cli.mirror_snapshot import beyond
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirrored import IN_SYNC, TAG, mirrored, source, target
 from tests.aws_server import REGION, AwsServer, Rule
@@ -89,7 +88,7 @@ def test_a_snapshot_that_ec2_does_not_know_yet_is_marked_when_it_does(
     times: int | None,
     kept: int,
 ) -> None:
-    monkeypatch.setattr("agent.cli.mirror_snapshot.UNKNOWN_WAITS_S", (0.0, 0.0))
+    monkeypatch.setattr("agent.cli.snapshot_volumes.RETRY_DELAYS_S", (0.0, 0.0))
     agent.then, unknown = [BOTH], "InvalidSnapshot.NotFound"
     aws_server.control.set_faults(
         Rule(operation="ec2:CreateTags", fault="error", status=400, code=unknown, left=times)
@@ -108,16 +107,40 @@ def test_older_ones_are_deleted_once_there_are_enough(
     assert len(volumes.kept()) == 2
 
 
-def test_only_whole_and_complete_ones_count_among_those_to_be_kept() -> None:
-    def snapshot(day: int, state: str = "completed", whole: str = "yes") -> dict[str, Any]:
-        tags = [{"Key": "kagemusha:whole", "Value": whole}]
-        return {"SnapshotId": f"day {day}", "StartTime": day, "State": state, "Tags": tags}
+def test_keep_spares_snapshots_of_another_cluster_with_the_same_names(
+    volumes: Volumes, agent: FakeAgent, kage: Kage, aws_server: AwsServer, capsys: pytest.CaptureFixture[str]
+) -> None:
+    agent.then = [BOTH]
+    assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 0
+    (production,) = volumes.kept()
+    staging = Volumes(aws_server, volumes.file.parent)
+    for _ in range(2):
+        assert kage("mirror", "snapshot", TAG, "--keep", "1", "--config", str(staging.file)) == 0
+    assert sorted(volumes.kept().values()) == sorted([volumes.ids[1], staging.ids[1]])
+    assert f"kept and not counted (not of this cluster's volumes): {production}" in capsys.readouterr().err
 
-    newest = [snapshot(7, "pending"), snapshot(6, whole="no"), snapshot(5)]
-    older = [snapshot(1), snapshot(3, whole="no"), snapshot(4)]
-    assert beyond([*older, *newest], 1) == ["day 4", "day 3", "day 1"]
-    assert beyond([*older, *newest], 2) == ["day 3", "day 1"]
-    assert beyond([*older, *newest], 4) == []
+
+def test_keep_deletes_snapshots_of_a_replaced_volume_and_of_an_earlier_release(
+    volumes: Volumes, agent: FakeAgent, kage: Kage
+) -> None:
+    agent.then = [BOTH]
+    released = {"cluster": "garoon", "mirror": TAG, "node": "db-02", "whole": "yes"}
+    volumes.ec2.create_snapshot(
+        VolumeId=volumes.ids[1],
+        TagSpecifications=[
+            {
+                "ResourceType": "snapshot",
+                "Tags": [{"Key": f"kagemusha:{key}", "Value": value} for key, value in released.items()],
+            }
+        ],
+    )
+    time.sleep(1)  # moto's start times have a resolution of one second
+    assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 0
+    time.sleep(1)
+    new = volumes.ec2.create_volume(AvailabilityZone=f"{REGION}a", Size=8)["VolumeId"]
+    volumes.write(f"{LINK}{volumes.ids[0]}", f"{LINK}{new}")
+    assert kage("mirror", "snapshot", TAG, "--keep", "1", "--config", str(volumes.file)) == 0
+    assert list(volumes.kept().values()) == [new]
 
 
 def test_a_copy_that_was_being_filled_meanwhile_is_no_backup(

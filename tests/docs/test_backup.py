@@ -1,4 +1,4 @@
-"""docs/mirror.md: the way back from a snapshot of a copy, typed to the letter, to a database with its rows.
+"""docs/backups.md: the documented commands restore a database with its rows from a snapshot.
 
 What EBS keeps is a copy of the disk's content at one moment here; tests/cli/test_mirror_snapshot.py has its
 calls.
@@ -72,7 +72,7 @@ kit remove
 @pytest.mark.skipif(not Path("/usr/lib/postgresql/15").exists(), reason="the example is for PostgreSQL 15")
 @pytest.mark.skipif(Path("/var/lib/kagemusha/state.db").exists(), reason="nothing is tried on a node")
 def test_a_dropped_table_comes_back_from_a_snapshot_with_every_row_of_that_moment() -> None:
-    page = (PROJECT / "docs/mirror.md").read_text()
+    page = (PROJECT / "docs/backups.md").read_text()
     (mount,) = re.findall(r"^On that node:\n\n```sh\ndisk=.*?\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert "ext4: without nouuid" in mount
     mount = mount.replace(",nouuid", "")

@@ -27,7 +27,7 @@ KILLS = int(os.environ.get("KAGE_KILLS", "5"))
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_800 + 300 * KILLS)]  # a third on a quiet machine
 
 PAGE = (EXAMPLE / "README.md").read_text()
-BACKUPS = (PROJECT / "docs/mirror.md").read_text()
+BACKUPS = (PROJECT / "docs/backups.md").read_text()
 NEW, MOVE_IN = "3. A new database", "Or move in"
 DISK_MB = 400  # xfs wants 300
 # A database of the reader's, which other machines use.

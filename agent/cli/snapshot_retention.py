@@ -1,0 +1,118 @@
+"""Retention for `kage mirror snapshot --keep`: decide which EBS snapshots to delete.
+
+Names do not identify a cluster, because a staging copy of a configuration has the same ones. Volume ids do.
+Each snapshot records the volumes that all nodes had for its mirror. A volume that was replaced is therefore
+still recognised, through a snapshot that also names a volume of today.
+
+Invariants:
+- A snapshot is deleted only if its volumes link it to this cluster and to no other.
+- A set is counted and deleted as a unit.
+- A backup is deleted only if `keep` newer ones are complete and cover every requested mirror.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+
+import msgspec
+
+CLUSTER, NODE = "kagemusha:cluster", "kagemusha:node"
+MIRROR = "kagemusha:mirror"  # several, separated by spaces, if they are partitions of one volume
+WHOLE = "kagemusha:whole"  # "yes": the snapshot can be restored
+VOLUMES = "kagemusha:volumes"  # the mirror's volumes on all nodes, separated by spaces
+SET = "kagemusha:set"  # shared by the snapshots that one CreateSnapshots call made
+
+OTHER_VOLUMES = "not of this cluster's volumes"
+SHARED_VOLUMES = "another cluster may have used the same volume"
+OTHER_MIRRORS = "part of a set with other mirrors"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Snapshot:
+    """An EBS snapshot that carries the cluster's name."""
+
+    id: str
+    volume: str
+    started: datetime
+    mirrors: frozenset[str]  # empty if the command was interrupted before it tagged the member of a set
+    volumes: frozenset[str]  # only `volume` if an earlier release made the snapshot
+    set_id: str | None
+    restorable: bool
+
+    @classmethod
+    def from_ec2(cls, described: Mapping[str, Any]) -> Snapshot:
+        """Convert an item of the response to DescribeSnapshots."""
+        tags = {tag["Key"]: tag["Value"] for tag in described.get("Tags", ())}
+        volume, recorded = described["VolumeId"], frozenset(tags.get(VOLUMES, "").split())
+        return cls(
+            id=described["SnapshotId"],
+            volume=volume,
+            started=described["StartTime"],
+            mirrors=frozenset(tags.get(MIRROR, "").split()),
+            # A copy of a snapshot may inherit the tags, but has an arbitrary volume id.
+            volumes=recorded if volume in recorded else frozenset({volume}),
+            set_id=tags.get(SET),
+            restorable=described["State"] == "completed" and tags.get(WHOLE) == "yes",
+        )
+
+
+class SkippedSnapshot(msgspec.Struct, frozen=True, kw_only=True):
+    """A snapshot with the names of this cluster and mirror that retention neither counted nor deleted."""
+
+    snapshot: str
+    volume: str
+    reason: str
+
+
+@dataclass(frozen=True)
+class Retention:
+    """The ids of the snapshots to delete, newest first, and the snapshots that were left out."""
+
+    expired: list[str]
+    skipped: list[SkippedSnapshot]
+
+
+def plan_retention(
+    snapshots: Iterable[Snapshot], mirrors: Collection[str], volumes: Collection[str], keep: int
+) -> Retention:
+    """Select the backups of `mirrors` that are older than the newest `keep` complete ones.
+
+    `volumes` are the volumes that the configuration names for these mirrors, on all nodes.
+    """
+    requested, own, foreign = set(mirrors), set(volumes), set[str]()
+    retention, complete = Retention([], []), 0
+    for backup in _backups(snapshots):
+        covered = {mirror for snapshot in backup for mirror in snapshot.mirrors}
+        linked = {volume for snapshot in backup for volume in snapshot.volumes}
+        if covered.isdisjoint(requested) and (covered or linked.isdisjoint(own)):
+            continue
+        if linked.isdisjoint(own):
+            foreign |= linked
+            reason = OTHER_VOLUMES
+        elif not linked.isdisjoint(foreign):
+            reason = SHARED_VOLUMES
+        else:
+            own |= linked
+            reason = "" if covered <= requested else OTHER_MIRRORS
+        if reason:
+            retention.skipped.extend(
+                SkippedSnapshot(snapshot=snapshot.id, volume=snapshot.volume, reason=reason)
+                for snapshot in backup
+            )
+        elif complete >= keep:
+            retention.expired.extend(snapshot.id for snapshot in backup)
+        elif covered == requested and all(snapshot.restorable for snapshot in backup):
+            complete += 1
+    return retention
+
+
+def _backups(snapshots: Iterable[Snapshot]) -> Sequence[Sequence[Snapshot]]:
+    """Group the snapshots into sets and single snapshots, newest first."""
+    groups = defaultdict[str, list[Snapshot]](list)
+    for snapshot in snapshots:
+        groups[snapshot.set_id or snapshot.id].append(snapshot)
+    return sorted(groups.values(), key=lambda group: min(member.started for member in group), reverse=True)

@@ -1,0 +1,99 @@
+"""Retention deletes only this cluster's backups, and only complete sets count."""
+
+from __future__ import annotations
+
+import random
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from agent.cli.snapshot_retention import (
+    MIRROR,
+    OTHER_MIRRORS,
+    OTHER_VOLUMES,
+    SET,
+    SHARED_VOLUMES,
+    VOLUMES,
+    WHOLE,
+    Retention,
+    Snapshot,
+    plan_retention,
+)
+
+
+def snapshot(day: int, volumes: str = "a b", mirror: str = "data", **other: str) -> Snapshot:
+    """Describe a snapshot of the first of `volumes`, with the id `MIRROR-DAY`."""
+    tags = {MIRROR: mirror, VOLUMES: volumes, WHOLE: other.get("whole", "yes"), SET: other.get("set_id")}
+    return Snapshot.from_ec2(
+        {
+            "SnapshotId": f"{mirror}-{day}",
+            "VolumeId": other.get("volume") or volumes.split(maxsplit=1)[0],
+            "StartTime": datetime(2026, 1, 1, tzinfo=UTC) + timedelta(days=day),
+            "State": other.get("state", "completed"),
+            "Tags": [{"Key": key, "Value": value} for key, value in tags.items() if value],
+        }
+    )
+
+
+def pair(day: int, **log: str) -> list[Snapshot]:
+    """Describe a set of the mirrors data and log."""
+    return [snapshot(day, set_id=str(day)), snapshot(day, "c d", "log", set_id=str(day), **log)]
+
+
+def reasons(retention: Retention) -> dict[str, str]:
+    return {skipped.snapshot: skipped.reason for skipped in retention.skipped}
+
+
+@pytest.mark.parametrize(("keep", "expired"), [(1, [4, 3, 1]), (2, [3, 1]), (4, [])])
+def test_only_whole_and_completed_snapshots_count(keep: int, expired: list[int]) -> None:
+    newest = [snapshot(7, state="pending"), snapshot(6, whole=""), snapshot(5)]
+    older = [snapshot(1), snapshot(3, whole=""), snapshot(4)]
+    found = plan_retention([*older, *newest], ["data"], ["a", "b"], keep)
+    assert found.expired == [f"data-{day}" for day in expired]
+
+
+def test_set_with_a_pending_or_missing_member_does_not_count() -> None:
+    sets = [*pair(5, state="pending"), pair(4)[0], *pair(3), *pair(2), snapshot(1)]
+    assert plan_retention(sets, ["data", "log"], list("abcd"), 1).expired == ["data-2", "log-2", "data-1"]
+
+
+def test_retention_of_one_mirror_neither_counts_nor_deletes_sets() -> None:
+    found = plan_retention([*pair(4), snapshot(3), *pair(2), snapshot(1)], ["data"], ["a", "b"], 1)
+    assert found.expired == ["data-1"]
+    assert reasons(found) == dict.fromkeys(["data-4", "log-4", "data-2", "log-2"], OTHER_MIRRORS)
+
+
+def test_interrupted_set_without_mirror_tags_expires_only_on_own_volumes() -> None:
+    own, other = snapshot(2, "", "", volume="a", set_id="2"), snapshot(1, "", "", volume="x", set_id="1")
+    assert plan_retention([*pair(3), own, other], ["data", "log"], list("abcd"), 1) == Retention([own.id], [])
+
+
+def test_copied_snapshot_with_inherited_tags_is_kept() -> None:
+    found = plan_retention([snapshot(2), snapshot(1, volume="vol-ffffffff")], ["data"], ["a", "b"], 1)
+    assert (found.expired, reasons(found)) == ([], {"data-1": OTHER_VOLUMES})
+
+
+def test_snapshot_is_kept_if_one_of_its_volumes_moved_to_another_cluster() -> None:
+    snapshots = [snapshot(3, "c x"), snapshot(2, "a b"), snapshot(1, "c a b")]
+    for volumes in (["a", "b"], ["c", "x"]):
+        found = plan_retention(snapshots, ["data"], volumes, 1)
+        assert (found.expired, reasons(found)["data-1"]) == ([], SHARED_VOLUMES)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_clusters_that_replace_volumes_each_keep_exactly_their_newest_backups(seed: int) -> None:
+    rng = random.Random(seed)
+    volumes = {name: [f"{name}-a", f"{name}-b"] for name in ("production", "staging")}
+    keep = {name: rng.randint(1, 5) for name in volumes}
+    made = {name: list[str]() for name in volumes}
+    account = list[Snapshot]()
+    for day in range(60):
+        name = rng.choice(list(volumes))
+        rng.shuffle(volumes[name])  # a failover
+        if rng.random() < 0.5:
+            volumes[name][rng.randrange(2)] = f"{name}-{day}"
+        account.append(snapshot(day, " ".join(volumes[name])))
+        made[name].append(account[-1].id)
+        expired = plan_retention(account, ["data"], volumes[name], keep[name]).expired
+        account = [item for item in account if item.id not in expired]
+        assert {item.id for item in account} == {item for key in made for item in made[key][-keep[key] :]}
