@@ -33,6 +33,11 @@ class _OneNode(msgspec.Struct, forbid_unknown_fields=True):
     node: str
 
 
+class _Wipe(msgspec.Struct, forbid_unknown_fields=True):
+    node: str
+    only_unrecognised: bool = False  # refuse a disk that has a known signature or a copy
+
+
 class _Throttle(msgspec.Struct, forbid_unknown_fields=True):
     bytes_per_s: Annotated[int, Meta(ge=0, le=2**53)]  # 0: no limit
 
@@ -168,8 +173,10 @@ def _of_source(mirror: _Mirror, verb: str, /, **arguments: str) -> Wanted:
 
 
 def _wipe(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
-    node = _node(mirror, decode(body, _OneNode, 'send {"node": "NAME"}').node)
-    return mirror.copies.why_not(verb, node) or mirror.kit_on(node, verb)
+    wanted = decode(body, _Wipe, 'send {"node": "NAME"}')
+    node = _node(mirror, wanted.node)
+    arguments = {"only_unrecognised": "yes"} if wanted.only_unrecognised else {}
+    return mirror.copies.why_not(verb, node) or mirror.kit_on(node, verb, **arguments)
 
 
 def _create(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
@@ -192,9 +199,10 @@ def _force(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
 
 
 BODIES: dict[str, type[msgspec.Struct]] = {
-    **dict.fromkeys(("pause", "resume", "resync", "full-resync", "wipe"), _OneNode),
+    **dict.fromkeys(("pause", "resume", "resync", "full-resync"), _OneNode),
     **dict.fromkeys(("verify", "grow", "rebuild-bitmap", "encrypt"), _Nothing),
     "throttle": _Throttle,
+    "wipe": _Wipe,
     "create": _Create,
     "begin": _Begin,
     "force": _Force,

@@ -18,6 +18,7 @@ from agent.api.mirrors import JobDetails, MirrorReport
 from agent.api.reports import AnswerReport, MoveReport
 from agent.cli import exits
 from agent.cli.mirror import told
+from agent.cli.mirror_new_disks import NEW_VOLUMES, erase_unrecognised, unrecognised_disks
 from agent.cli.move import follow
 from agent.cli.output import ProgressLine, complain, print_json, say
 from agent.cli.typed import is_typed
@@ -42,6 +43,8 @@ def create(options: Namespace) -> int:
     job = _creation(mirror, options.node)
     anew = options.overwrite or (options.node in mirror.nodes and copies(mirror).of(options.node).useless)
     if job is None or job.state == "failed" or (job.state == "done" and anew):
+        if code := _prepare_disks(client, options, mirror, keep_own=options.overwrite):
+            return code
         body = {"node": options.node, "mkfs": options.mkfs, "overwrite": options.overwrite}
         body |= {"lose_writes_of": lose} if lose else {}  # an older agent doesn't know it
         answer = client.ask_mirror(options.tag, "create", body)
@@ -56,6 +59,25 @@ def create(options: Namespace) -> int:
         return _not_in_time(options)
     options.timeout = max(0, options.timeout - round((time.monotonic() - began) * 1_000))
     return _begin(client, options, lose)
+
+
+def _prepare_disks(client: AgentClient, options: Namespace, mirror: MirrorReport, *, keep_own: bool) -> int:
+    """Offer to erase unrecognised disks, unless the first copy will be refused. Return 0 to continue.
+
+    With `keep_own`, the disk of the node that gets the first copy is not offered.
+    """
+    named, node = _listed(options.erase_unrecognised), options.node
+    for name in named:
+        if code := _unknown(mirror, name):
+            return code
+    if node not in mirror.nodes or copies(mirror).why_not(
+        "create", node, lose=_listed(options.lose_writes_of)
+    ):
+        return exits.OK
+    disks = unrecognised_disks(mirror)
+    if keep_own:
+        disks.pop(node, None)
+    return erase_unrecognised(client, options, disks, None if options.erase_unrecognised is None else named)
 
 
 def _other_filesystem(text: str, mirror: MirrorReport, made: str) -> tuple[str, str] | None:
@@ -107,6 +129,11 @@ def wipe(options: Namespace) -> int:
     if why := known.why_not("wipe", node):
         return told(options, AnswerReport(accepted=False, text=why))
     warning = f"everything in the copy of {options.tag} on {node} will be deleted"
+    details = mirror.nodes[node].details
+    if disk := unrecognised_disks(mirror).get(node):
+        warning = f"{disk} on {node} has unrecognised content, and will be erased\n  {NEW_VOLUMES}"
+    elif known.of(node).holds is Holds.FOREIGN and details is not None and details.disk.why:
+        warning += f"\n  {details.disk.why}"
     if known.of(node).holds is Holds.UNKNOWN and not any(copy.good for copy in known.each):
         warning += "\n  what it holds is unknown: it may be the last complete copy"
     given = None if options.lose_copy_of is None else [options.lose_copy_of]

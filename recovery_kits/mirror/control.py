@@ -109,19 +109,26 @@ class Controls:
                     run=self._tools.run,
                 )
                 await self._look()  # so that what was made is known before this is done
+                self._target.notify_disk_changed()
                 return made
 
         return await self._change("create", look, work, f"{self._place.disk} is being made the first copy")
 
-    async def _wipe(self, _arguments: Arguments) -> str:
+    async def _wipe(self, arguments: Arguments) -> str:
         async def look() -> FoundDisk:
-            return await self._require_idle("wipe")
+            disk = await self._require_idle("wipe")
+            confirmed = disk.holds in {DiskContent.UNRECOGNISED, DiskContent.BLANK}
+            if arguments.get("only_unrecognised") == "yes" and not confirmed:
+                found = disk.why or f"{self._place.disk} holds a copy of this mirror"
+                raise self._refusal("wipe", f"only unrecognised content may be erased, but {found}")
+            return disk
 
         async def work(_disk: FoundDisk) -> str:
             async with self._target.busy:
                 await self._target.end()
                 await creation.erase(self._place.disk, self._tools.run)
                 await self._look()
+                self._target.notify_disk_changed()
             return f"{self._place.disk} is blank"
 
         return await self._change("wipe", look, work, f"{self._place.disk} is being made blank")

@@ -1,7 +1,10 @@
-"""This node's disk: whether it holds a leg of our mirror, may be made one, or is somebody else's.
+"""Classification of this node's disk: a leg of this mirror, blank, or something that must not be overwritten.
 
-Invariant: a disk with anything on it that isn't ours is neither served nor written to; only a word of an
-operator (`wipe`, or `create` with overwrite) makes it blank.
+Invariants:
+- A disk that is neither blank nor a leg of this mirror is not served and not written to. Only an operator's
+  command (`wipe`, or `create` with overwrite) makes it blank.
+- A disk is blank if its first MiB is zero and wipefs(8) finds no signature. The rest cannot be required to be
+  zero, because `wipe` and Terraform's first boot zero only the first MiB.
 """
 
 from __future__ import annotations
@@ -13,53 +16,70 @@ from uuid import UUID
 
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.mirror.md.leg import Leg, Read, read_leg
-from recovery_kits.mirror.md.superblock import Instead
+from recovery_kits.mirror.md.superblock import Instead, NoLeg
+
+BLANK_BYTES = 1 << 20
+_BITMAP_START = b"bitm\x04\0\0\0"  # the magic and version of md's bitmap; the array's UUID follows
 
 
 class DiskContent(Enum):
-    """What is on a disk."""
+    """The kind of content on a disk."""
 
-    LEG = "leg"  # of our mirror
+    LEG = "leg"  # of this mirror
     BLANK = "blank"
-    FOREIGN = "foreign"
+    FOREIGN = "foreign"  # a known signature, or the wrong disk
+    UNRECOGNISED = "unrecognised"  # no signature: a new encrypted volume, or raw or encrypted data
     UNREADABLE = "unreadable"
 
 
 @dataclass(frozen=True)
 class FoundDisk:
-    """A disk as it was found."""
+    """The result of inspecting a disk."""
 
     holds: DiskContent
-    why: str = ""  # it is neither a leg nor blank
+    why: str = ""  # the reason why it is neither a leg nor blank
     leg: Leg | None = None
+    signatures: tuple[str, ...] = ()
 
 
-async def look(device: str, array_uuid: UUID, read: Read, run: Run) -> FoundDisk:
-    """Read what is on the disk; changes nothing."""
+async def inspect_disk(device: str, array_uuid: UUID, read: Read, run: Run) -> FoundDisk:
+    """Classify the content of `device`, which `read` reads. Changes nothing."""
     try:
         found = await read_leg(read)
-        if isinstance(found, Leg):
-            if found.superblock.array_uuid == array_uuid:
-                return FoundDisk(DiskContent.LEG, leg=found)
-            return FoundDisk(
-                DiskContent.FOREIGN, f"{device} is a leg of another array, {found.superblock.array_uuid}"
-            )
-        if found.what is not Instead.BLANK:
-            return FoundDisk(DiskContent.FOREIGN, f"{device}: {found.why}")
-        kinds = await signatures(device, run)
+        if isinstance(found, NoLeg):
+            return await _inspect_without_leg(found, device, array_uuid, read=read, run=run)
     except OSError as error:  # no such device, no such program, an error of the disk, or no answer from it
         return FoundDisk(DiskContent.UNREADABLE, f"{device} can't be read: {error}")
     except CommandFailed as error:
         return FoundDisk(DiskContent.UNREADABLE, str(error))
-    return (
-        FoundDisk(DiskContent.FOREIGN, f"{device} holds {', '.join(kinds)}")
-        if kinds
-        else FoundDisk(DiskContent.BLANK)
+    if found.superblock.array_uuid == array_uuid:
+        return FoundDisk(DiskContent.LEG, leg=found)
+    return FoundDisk(
+        DiskContent.FOREIGN, f"{device} is a leg of another array, {found.superblock.array_uuid}"
     )
 
 
-async def signatures(device: str, run: Run) -> list[str]:
-    """The kinds of filesystem, partition table and so on that wipefs(8) knows; raises what `run` does."""
+async def _inspect_without_leg(
+    found: NoLeg, device: str, array_uuid: UUID, *, read: Read, run: Run
+) -> FoundDisk:
+    if found.what is Instead.DAMAGED:
+        return FoundDisk(DiskContent.FOREIGN, f"{device}: {found.why}")
+    if kinds := await _signatures(device, run):
+        return FoundDisk(DiskContent.FOREIGN, f"{device} holds {', '.join(kinds)}", signatures=kinds)
+    if found.what is Instead.BLANK:
+        head = await read(0, BLANK_BYTES)
+        # The source zeroes a leg's superblock before a full copy. If it stops there, the bitmap remains.
+        if head.count(0) == len(head) or _BITMAP_START + array_uuid.bytes in head:
+            return FoundDisk(DiskContent.BLANK)
+    return FoundDisk(
+        DiskContent.UNRECOGNISED,
+        f"{device} has unrecognised content: a new encrypted volume looks like this, but so does raw or "
+        "encrypted data",
+    )
+
+
+async def _signatures(device: str, run: Run) -> tuple[str, ...]:
+    """Return the types of filesystem, partition table and so on that wipefs(8) finds."""
     printed = await run("wipefs", "--no-act", "--json", "--", device)
     found = json.loads(printed)["signatures"] if printed.strip() else []
-    return sorted({str(each["type"]) for each in found})
+    return tuple(sorted({str(signature["type"]) for signature in found}))

@@ -92,6 +92,7 @@ class MirrorKit(Kit[MirrorParameters]):
         note = tools.site.state_dir / "mirror" / f"{tools.tag}.owed.json"
         self._unsent = Unsent(note, place.runtime / ".relay", tools.log)
         self._kept_by = ""  # who had it in use when it was to be stopped last
+        self._inspection: asyncio.Task[None] | None = None
         self._controls = Controls(
             parameters,
             place,
@@ -160,6 +161,7 @@ class MirrorKit(Kit[MirrorParameters]):
         except OSError as trouble:
             return Check.unknown(f"the kernel doesn't answer: {trouble}")
         if state is None or not state.is_started:
+            self._inspect_disk_once()
             return Check.failed(f"{self._place.device} doesn't run")
         if state.is_read_only:
             return Check.failed(f"{self._place.device} is read-only")
@@ -241,6 +243,14 @@ class MirrorKit(Kit[MirrorParameters]):
         """Programs, modules, the disk and who else uses it, the port, mdadm's own assembling."""
         chunk_kib = self.parameters.bitmap_chunk_kib
         return await validation.findings(self._place, self.tools, self._look, chunk_kib=chunk_kib)
+
+    def _inspect_disk_once(self) -> None:
+        """Start to inspect the disk, so that its content is also known on a node that does not stand by.
+
+        A node does not stand by while a part of the hierarchy, such as a route, is already active there.
+        """
+        if self._inspection is None and self._own.holds is Holds.UNKNOWN:
+            self._inspection = asyncio.create_task(self._target.inspect(), name=f"inspect {self.tools.tag}")
 
     async def _promote(self) -> None:
         """Read-only at first: md writes nothing then, so what fails before it is agreed has cost nothing.
@@ -328,11 +338,13 @@ class MirrorKit(Kit[MirrorParameters]):
             return {"state": "failed" if why else "slow" if slow else "ok", "why": why or slow}
         holds = self._own.holds
         state = {Holds.WHOLE: "ok", Holds.UNKNOWN: ""}.get(holds, holds.value)
+        if self._own.unrecognised:
+            state = disk.DiskContent.UNRECOGNISED.value
         return {"state": state, "why": self._target.why, "percent": self._own.percent}
 
     async def _look(self) -> FoundDisk:
         place = self._place
-        found = await disk.look(place.disk, place.uuid, self._read, self.tools.run)
+        found = await disk.inspect_disk(place.disk, place.uuid, self._read, self.tools.run)
         if found.holds is disk.DiskContent.LEG:
             await self._disk.keep(place.disk)
         elif why := await self._disk.why_not(place.disk, tags=False):

@@ -36,6 +36,7 @@ _LIMIT_S = 5.0  # for the disk that the note is on
 _INSTEAD = {
     disk.DiskContent.BLANK: Holds.BLANK,
     disk.DiskContent.FOREIGN: Holds.FOREIGN,
+    disk.DiskContent.UNRECOGNISED: Holds.FOREIGN,
     disk.DiskContent.UNREADABLE: Holds.UNREADABLE,
 }
 
@@ -60,6 +61,7 @@ class OwnCopy:
         self._told: tuple[Holds, int] | None = None
         self.holds = Holds.UNKNOWN
         self.percent: float | None = None  # of a copy that isn't finished
+        self.unrecognised = False  # the disk is foreign, but has no known signature
 
     def lacking_s(self, node: str) -> float | None:
         """For how long another node's copy has lacked what is written to this one; None: it doesn't."""
@@ -85,6 +87,7 @@ class OwnCopy:
             self._see(found.leg.superblock)
         else:
             self._tell(_INSTEAD[found.holds])
+            self.unrecognised = found.holds is disk.DiskContent.UNRECOGNISED
 
     async def load(self) -> None:
         """Read the note; one that can't be understood counts as none, and that is said."""
@@ -131,7 +134,7 @@ class OwnCopy:
             self._tell(Holds.WHOLE, max(self._note.as_of_s, leg.updated_at_s))
 
     def _tell(self, holds: Holds, as_of_s: int = 0) -> None:
-        self.holds, self.percent = holds, None
+        self.holds, self.percent, self.unrecognised = holds, None, False
         if self._told != (holds, as_of_s):
             self._told = (holds, as_of_s)
             self._tools.replicas.found(holds, as_of_s)

@@ -65,6 +65,11 @@ class Place:
         """The mirror itself, where it is in service."""
         return f"/dev/md/{self.name}"
 
+    @property
+    def wipe_advice(self) -> str:
+        """The next step for a disk that is not blank."""
+        return f"if you need nothing on it: kage mirror wipe {self.tag} {self.node}"
+
     def identifier(self, node: str) -> str:
         """What the kernel is told of a network block device, so that it is found again as ours."""
         return f"kagemusha/{self.uuid}/{node}"

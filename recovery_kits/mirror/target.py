@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from agent.core import enums
 from recovery_kits.contract import CommandFailed, Tools
@@ -23,7 +24,9 @@ from recovery_kits.mirror.server.leg_server import Server, has_client, stop
 from recovery_kits.mirror.server.listener import Export
 from recovery_kits.mirror.users import users
 
+_SERVABLE = frozenset({DiskContent.LEG, DiskContent.BLANK})
 _LOOK_S = 1.0
+_WITHDRAW_TIMEOUT_S = 30.0  # for the source to load the new configuration and disconnect
 _VAIN, _STAYS = 4, 5  # clients in a row that leave a server without TLS; looks that find one who stays
 _PAUSES_S = (1.0, 2.0, 5.0, 10.0)  # after each failure in a row: the disk is read each time
 
@@ -47,6 +50,7 @@ class Target:
         self._look, self._own = look, own
         self._directory = place.runtime / place.tag  # its server's
         self.busy = asyncio.Lock()  # held by whoever changes what is on the disk, or who uses it
+        self._disk_changed = asyncio.Event()
         self.serving = False
         self.why = ""  # it isn't served
         self.undrained = ""  # see Export
@@ -58,6 +62,7 @@ class Target:
         failures = 0
         await self._own.load()
         while True:
+            self._disk_changed.clear()
             try:
                 async with self.busy:
                     await self._serve()
@@ -70,7 +75,20 @@ class Target:
             else:
                 self.why, self.serving, pause_s, failures = "", True, _LOOK_S, 0
             await self._own.keep()
-            await asyncio.sleep(pause_s)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await self._disk_changed.wait()
+
+    async def inspect(self) -> None:
+        """Report the disk's content without serving it."""
+        async with self.busy:
+            if (disk := await self._look()).holds not in _SERVABLE:
+                self._tell(self._rejection(disk))
+
+    def notify_disk_changed(self) -> None:
+        """Inspect and serve the disk now instead of after the current retry delay."""
+        self.why = ""
+        self._disk_changed.set()
 
     async def end(self) -> None:
         """Return when nobody can write to the leg through us any more; raises NbdError."""
@@ -78,11 +96,19 @@ class Target:
         await stop(self._directory)
 
     async def withdraw(self) -> None:
-        """The same once no source is connected: that may not have the new configuration yet, or never."""
+        """Stop the server once the source has disconnected, or after a timeout.
+
+        The source may not have the new configuration yet, and the connection of a dead source lingers.
+        """
         if await has_client(self._directory):
-            self._tools.log(f"{self._place.disk} is served until its source disconnects")
-        while await has_client(self._directory):  # noqa: ASYNC110 (another process, which tells nobody)
-            await asyncio.sleep(_LOOK_S)
+            self._tools.log(
+                f"{self._place.disk} is served until its source disconnects, "
+                f"for at most {_WITHDRAW_TIMEOUT_S:g} s"
+            )
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_WITHDRAW_TIMEOUT_S):
+                while await has_client(self._directory):  # noqa: ASYNC110 (the server is another process)
+                    await asyncio.sleep(_LOOK_S)
         await self.end()
         self._tools.log(f"{self._place.disk} is free: this node keeps no copy any more")
 
@@ -116,8 +142,8 @@ class Target:
                 pass
             return
         disk = await self._look()
-        if disk.holds not in {DiskContent.LEG, DiskContent.BLANK}:
-            raise Unfit(disk.why)
+        if disk.holds not in _SERVABLE:
+            raise Unfit(self._rejection(disk))
         if using := users(self._place.disk_name):
             raise Unfit(f"{self._place.disk} is in use: {', '.join(using)}")
         if disk.holds is DiskContent.LEG and not self._encryption.only:
@@ -169,6 +195,11 @@ class Target:
         )
         shown, or_clear = encryption.credentials(), not encryption.only
         return Server(export, self._place.runtime, self._tools.run, shown, or_clear=or_clear)
+
+    def _rejection(self, disk: FoundDisk) -> str:
+        return (
+            f"{disk.why}; {self._place.wipe_advice}" if disk.holds is DiskContent.UNRECOGNISED else disk.why
+        )
 
     def _tell(self, why: str) -> None:
         if why != self.why:

@@ -16,8 +16,7 @@ from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.place import Place
 from recovery_kits.mirror.users import users
 
-_PROGRAMS = {"mdadm": "mdadm", "nbdkit": "nbdkit", "wipefs": "util-linux", "dd": "coreutils"}
-_FILTERS = ("exportname", "retry-request", "fua")  # of nbdkit; the newest came with 1.30
+_PROGRAMS = {"mdadm": "mdadm", "wipefs": "util-linux", "dd": "coreutils"}
 _MODULES = ("md-mod", "raid1", "nbd")
 _CONFIGURATIONS = (Path("/etc/mdadm/mdadm.conf"), Path("/etc/mdadm.conf"))
 # With the indented lines that follow it.
@@ -37,7 +36,6 @@ async def findings(
     """Look; changes nothing. Raises OSError."""
     return [
         *_program_findings(),
-        *await _filter_findings(tools),
         *await _module_findings(tools),
         *await _disk_findings(place, look, chunk_kib),
         *_network_findings(place),
@@ -52,19 +50,6 @@ def _program_findings() -> list[Finding]:
         for program, package in _PROGRAMS.items()
         if find_program(program) is None
     ]
-
-
-async def _filter_findings(tools: Tools) -> list[Finding]:
-    if find_program("nbdkit") is None:
-        return []
-    filters = (f"--filter={each}" for each in _FILTERS)
-    try:
-        await tools.run("nbdkit", *filters, "--dump-plugin", "file")
-    except (CommandFailed, OSError) as problem:
-        return [
-            Finding(f"nbdkit lacks something: {problem}", "install nbdkit 1.30 or newer with its filters")
-        ]
-    return []
 
 
 async def _module_findings(tools: Tools) -> list[Finding]:
@@ -94,7 +79,12 @@ async def _disk_findings(
     if disk.holds is DiskContent.FOREIGN:
         remedy = f"name another, or if that is of no use: kage mirror wipe {place.tag} {place.node}"
         return [Finding(disk.why, remedy)]
-    return await chunk_findings(path, chunk_kib, disk)
+    findings = await chunk_findings(path, chunk_kib, disk)
+    if disk.holds is DiskContent.UNRECOGNISED:
+        # A note does not block a configuration change: `wipe` works only once the node has the mirror.
+        remedy = f"kage mirror create offers to erase it; on an added or replaced node, {place.wipe_advice}"
+        return [Finding(disk.why, remedy, note=True), *findings]
+    return findings
 
 
 def _is_block_device(path: str) -> bool:

@@ -52,6 +52,7 @@ def _create(actions: Menu) -> None:
         "--mkfs", choices=("xfs", "ext4"), metavar="TYPE", help="make a filesystem on it, xfs or ext4"
     )
     action.add_argument("--overwrite", action="store_true", help="overwrite what is on that disk")
+    _add_erase_unrecognised(action)
     _add_lost_writes(action)
     add_timeout(action, "10min")
 
@@ -80,6 +81,15 @@ def _add_tag(action: ArgumentParser) -> None:
 def _add_copy(action: ArgumentParser) -> None:
     _add_tag(action)
     action.add_argument("node", metavar="NODE", help="whose copy")
+
+
+def _add_erase_unrecognised(action: ArgumentParser) -> None:
+    action.add_argument(
+        "--erase-unrecognised",
+        metavar="NODE,…",
+        help="erase these nodes' disks without asking if they have unrecognised content, as new encrypted "
+        "volumes do",
+    )
 
 
 def _add_lost_writes(action: ArgumentParser) -> None:

@@ -19,13 +19,12 @@ from agent.core.enums import Health, Holds
 from recovery_kits.contract import CommandFailed, KitError
 from recovery_kits.disks import Remembered
 from recovery_kits.mirror.creation import Occupied, create, require_blank
-from recovery_kits.mirror.disk import DiskContent, FoundDisk, look
+from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.job import Jobs, Tell
 from recovery_kits.mirror.legs import Member
 from recovery_kits.mirror.operator_settings import OperatorSettings, Settings, understood
 from tests.kits.fakes import Table, failed
 from tests.kits.mirror.keeper_world import PLACE
-from tests.kits.mirror.legs import ARRAY, DiskLeg, Image
 from tests.kits.mirror.test_kit import RUNNING, World
 from tests.runtime.waiting import on_loop, until
 
@@ -353,21 +352,6 @@ def test_a_disk_that_is_not_blank_needs_a_word(disk: FoundDisk, overwrite: bool,
         return
     with pytest.raises(Occupied):
         require_blank(PLACE, disk, overwrite=overwrite)
-
-
-@on_loop
-async def test_a_disk_is_known_by_its_superblock_and_by_every_signature() -> None:
-    run = Table()
-    run.answer("wipefs", by='{"signatures": [{"type": "xfs"}, {"type": "dos"}]}')
-    blank = bytes(1 << 20)
-    found = await look("/dev/sdx", ARRAY, Image(blank), run)
-    assert (found.holds, found.why) == (DiskContent.FOREIGN, "/dev/sdx holds dos, xfs")
-    run.answer("wipefs", by="")
-    assert (await look("/dev/sdx", ARRAY, Image(blank), run)).holds is DiskContent.BLANK
-    assert (await look("/dev/sdx", ARRAY, Image(DiskLeg().image()), run)).holds is DiskContent.LEG
-    assert (await look("/dev/sdx", PLACE.uuid, Image(DiskLeg().image()), run)).holds is DiskContent.FOREIGN
-    run.answer("wipefs", by=failed("wipefs"))
-    assert (await look("/dev/sdx", ARRAY, Image(blank), run)).holds is DiskContent.UNREADABLE
 
 
 @pytest.mark.parametrize("verb", ["create", "wipe"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from itertools import chain, count, repeat
 from pathlib import Path
 
@@ -177,6 +178,51 @@ async def test_what_the_disk_holds_is_looked_at_also_without_a_network(
     async with world.standing_by():
         await until(lambda: world.looks > 0)
     assert "no address of this node" in world.target.why
+
+
+@on_loop
+async def test_unrecognised_disk_is_served_without_delay_once_it_is_wiped(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(target, "_PAUSES_S", (3_600,))
+    world.disk = FoundDisk(DiskContent.UNRECOGNISED, "/dev/sdx has unrecognised content")
+    async with world.standing_by():
+        await until(lambda: world.target.why.endswith("kage mirror wipe m db-01"))
+        assert world.starts == 0
+        world.disk = FoundDisk(DiskContent.BLANK)
+        world.target.notify_disk_changed()
+        await until(lambda: world.target.serving)
+
+
+@pytest.mark.parametrize("connected_polls", [3, None], ids=["source disconnects", "connection lingers"])
+@on_loop
+async def test_withdraw_stops_server_after_disconnect_or_timeout(
+    world: World, monkeypatch: pytest.MonkeyPatch, connected_polls: int | None
+) -> None:
+    polls = count()
+
+    async def has_client(_directory: Path) -> bool:
+        assert world.served is not None
+        return connected_polls is None or next(polls) < connected_polls
+
+    monkeypatch.setattr(target, "has_client", has_client)
+    monkeypatch.setattr(target, "_WITHDRAW_TIMEOUT_S", 3_600 if connected_polls else 0.05)
+    async with world.standing_by():
+        await until(lambda: world.target.serving)
+    await world.target.withdraw()
+    assert world.served is None
+
+
+@on_loop
+async def test_target_stops_server_when_its_last_peer_is_removed(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with world.standing_by():
+        await until(lambda: world.target.serving)
+    monkeypatch.setattr(world.target, "_place", replace(PLACE, peers={}))
+    async with world.standing_by():
+        await until(lambda: world.target.why == "the hierarchy has no other node")
+    assert world.served is None
 
 
 @on_loop

@@ -47,7 +47,6 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Table:
     monkeypatch.setattr(validation, "users", lambda _name: [])
     run = Table()
     run.answer("modprobe")
-    run.answer("nbdkit")
     return run
 
 
@@ -77,18 +76,19 @@ async def test_everything_that_is_missing_is_told_at_once(
     run.answer("modprobe", by=failed("modprobe"))
     told = await found(place, run, conf="# nothing\n")
     problems = [each.problem for each in told]
-    assert problems[:4] == [f"there is no {program}" for program in ("mdadm", "nbdkit", "wipefs", "dd")]
+    assert problems[:3] == [f"there is no {program}" for program in ("mdadm", "wipefs", "dd")]
     assert "the kernel has no module no-such-module" in problems
     assert "mdadm may assemble the mirror by itself when the machine boots" in problems
     assert all(each.remedy for each in told)
 
 
 @on_loop
-async def test_an_nbdkit_that_is_too_old_is_told(place: Place, run: Table) -> None:
-    run.answer("nbdkit", by=failed("cannot open filter 'retry-request'"))
-    (told,) = await found(place, run)
-    assert "retry-request" in told.problem
-    assert "1.30" in told.remedy
+async def test_unrecognised_content_is_a_note_that_blocks_no_configuration_change(
+    place: Place, run: Table
+) -> None:
+    (finding,) = await found(place, run, FoundDisk(DiskContent.UNRECOGNISED, "/dev/vda is unrecognised"))
+    assert finding.note
+    assert finding.remedy.endswith("kage mirror wipe mirror-dir1 db-01")
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,101 @@
+"""Classification of a disk's content, and the guard of `wipe` that relies on it."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+from uuid import UUID
+
+import pytest
+
+from agent.core.enums import Holds
+from recovery_kits.contract import KitError
+from recovery_kits.mirror.disk import DiskContent, FoundDisk, inspect_disk
+from tests.kits.fakes import Table, failed
+from tests.kits.mirror.legs import ARRAY, MIB, DiskLeg, Image
+from tests.kits.mirror.test_kit import World
+from tests.runtime.waiting import on_loop, until
+
+RANDOM = random.Random(1).randbytes(2 * MIB)
+XFS_AND_DOS = '{"signatures": [{"type": "xfs"}, {"type": "dos"}]}'
+
+
+async def inspect(content: bytes, wipefs: str | Exception = "") -> FoundDisk:
+    run = Table()
+    run.answer("wipefs", by=wipefs)
+    return await inspect_disk("/dev/sdx", ARRAY, Image(content), run)
+
+
+def without_superblock(leg: DiskLeg) -> bytes:
+    image = leg.image()
+    return image[:4096] + bytes(4096) + image[8192:]
+
+
+@pytest.mark.parametrize(
+    ("content", "expected"),
+    [
+        pytest.param(bytes(2 * MIB), DiskContent.BLANK, id="zeros"),
+        pytest.param(bytes(MIB) + RANDOM, DiskContent.BLANK, id="erased"),
+        pytest.param(without_superblock(DiskLeg()), DiskContent.BLANK, id="before a full copy"),
+        pytest.param(RANDOM, DiskContent.UNRECOGNISED, id="random"),
+        pytest.param(b"x" + bytes(MIB), DiskContent.UNRECOGNISED, id="first byte"),
+        pytest.param(bytes(MIB - 1) + b"x", DiskContent.UNRECOGNISED, id="last byte of the first MiB"),
+        pytest.param(
+            without_superblock(DiskLeg(array=UUID(int=7))), DiskContent.UNRECOGNISED, id="another bitmap"
+        ),
+        pytest.param(DiskLeg().image(), DiskContent.LEG, id="leg"),
+        pytest.param(DiskLeg(array=UUID(int=7)).image(), DiskContent.FOREIGN, id="another array"),
+        pytest.param(DiskLeg().image().replace(b"db-01", b"db-09"), DiskContent.FOREIGN, id="damaged leg"),
+    ],
+)
+@on_loop
+async def test_disk_without_signature_is_classified_by_its_first_mib(
+    content: bytes, expected: DiskContent
+) -> None:
+    assert (await inspect(content)).holds is expected
+
+
+@pytest.mark.parametrize("content", [bytes(MIB), RANDOM], ids=["zeros", "random"])
+@on_loop
+async def test_disk_with_signature_is_foreign_and_named(content: bytes) -> None:
+    found = await inspect(content, XFS_AND_DOS)
+    assert (found.holds, found.why) == (DiskContent.FOREIGN, "/dev/sdx holds dos, xfs")
+
+
+@on_loop
+async def test_disk_is_unreadable_when_wipefs_fails() -> None:
+    assert (await inspect(bytes(MIB), failed("wipefs"))).holds is DiskContent.UNREADABLE
+
+
+@on_loop
+async def test_unrecognised_disk_is_foreign_to_the_core_and_named_in_details(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    kit = World(monkeypatch, tmp_path).kit
+    kit._own.found(await inspect(RANDOM))
+    assert (kit._own.holds, kit.details()["disk"]["state"]) == (Holds.FOREIGN, "unrecognised")
+    kit._own.found(await inspect(RANDOM, XFS_AND_DOS))
+    assert kit.details()["disk"]["state"] == "foreign"
+
+
+@on_loop
+async def test_quick_check_of_a_stopped_mirror_reports_the_disk_without_standing_by(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    world = World(monkeypatch, tmp_path)
+    monkeypatch.setattr(world.kit._target, "_look", lambda: inspect(RANDOM))
+    await world.kit.quick_check()
+    await until(lambda: world.kit.details()["disk"]["why"].endswith("kage mirror wipe m db-01"))
+
+
+@pytest.mark.parametrize("content", [DiskContent.FOREIGN, DiskContent.LEG, DiskContent.UNREADABLE])
+@on_loop
+async def test_wipe_of_unrecognised_content_refuses_any_other_content(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, content: DiskContent
+) -> None:
+    world = World(monkeypatch, tmp_path)
+    monkeypatch.setattr(world.kit._controls, "_look", world._look)
+    world.kit._own.holds, world.found = Holds.FOREIGN, FoundDisk(content)
+    with pytest.raises(KitError, match="only unrecognised content may be erased"):
+        await world.kit.control("wipe", {"only_unrecognised": "yes"})
+    assert world.kit.details()["job"] is None
