@@ -1,6 +1,10 @@
 """What is wrong with a leg: for how long it hasn't answered, or how late it answers.
 
 Keeps: what a new connection held up, a copy under way, or a time in which nobody looked makes no leg slow.
+
+A target executes requests concurrently, so one write can be stuck while others succeed. The kernel then drops
+the connection each time that write times out. A connection that dies again so soon continues the earlier
+outage, whatever was answered in between, and the leg is dropped after `dead_after` like a silent one.
 """
 
 from __future__ import annotations
@@ -8,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from agent.core.ids import Instant, later
-from recovery_kits.mirror.link import Link
+from recovery_kits.mirror.link import Link, request_timeout_s
 from recovery_kits.mirror.nbd.answers import Pace, Stall
 from recovery_kits.mirror.place import Place
 
@@ -25,6 +29,7 @@ class LegHealth:
         self._place, self._disk_ms = place, disk_ms
         self._stall, self._pace = Stall(LONGEST_GAP_MS), self._new_pace()
         self._dead_since: Instant | None = None
+        self._last_outage: tuple[Instant, Instant] | None = None  # its start and its end
         self._looked_at: Instant | None = None
         self._answered_at: Instant | None = None  # last, or when nobody had looked for a while
         self._done = 0  # requests answered by the last look
@@ -70,7 +75,7 @@ class LegHealth:
 
     def attached(self) -> None:
         """It has a new device, which nobody has waited for yet."""
-        self._dead_since = self._answered_at = None
+        self._dead_since = self._answered_at = self._last_outage = None
         self.ms = 0
 
     def _silent_ms(self, now: Instant, link: Link, done: int) -> int:
@@ -82,11 +87,18 @@ class LegHealth:
         """
         answered_at = self._answered(now, done)
         if link.dead:
-            silent_since = max(answered_at, later(now, -self._place.dead_after_ms * 2 // 5))
-            self._dead_since, self._done_then = self._dead_since or silent_since, done
-        elif done > self._done_then:
-            self._dead_since = None
+            self._dead_since, self._done_then = self._dead_since or self._outage_start(now, answered_at), done
+        elif self._dead_since is not None and done > self._done_then:
+            self._last_outage, self._dead_since = (self._dead_since, now), None
         return 0 if self._dead_since is None else now - self._dead_since + 1
+
+    def _outage_start(self, now: Instant, answered_at: Instant) -> Instant:
+        """Return when the outage began, for a connection that has just died."""
+        if self._last_outage is not None:
+            start, end = self._last_outage
+            if now - end <= 1_000 * request_timeout_s(self._place) + _RESENT_MS:
+                return start
+        return max(answered_at, later(now, -self._place.dead_after_ms * 2 // 5))
 
     def _answered(self, now: Instant, done: int) -> Instant:
         """When it last answered something, as far as it was looked at."""

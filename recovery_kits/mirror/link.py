@@ -7,6 +7,7 @@ a connection only after the leg behind it was looked at (the caller does that, o
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 import socket
 from pathlib import Path
@@ -30,13 +31,19 @@ def former_peers(place: Place) -> list[str]:
     return sorted(connected.difference(place.peers))
 
 
+def request_timeout_s(place: Place) -> int:
+    """Return how long the kernel waits for a synchronous target's reply before it drops the connection."""
+    return max(1, place.dead_after_ms // 2_000)
+
+
 class Link:
     """The way to one node's leg."""
 
     def __init__(self, place: Place, node: str, relays: Relays) -> None:
         """Connections go through `relays` where they must."""
         self.node, self._place, self._relays = node, place, relays
-        self._addresses, self._at = place.peers.get(node, ()), 0  # a former peer has none
+        self._addresses = place.peers.get(node, ())  # a former peer has none
+        self._at = place.preferred_path
         self._identifier = place.identifier(node)
         self.index: int | None = None  # of the device, while there is one
         self.dead = False  # the kernel has lost the connection
@@ -64,12 +71,16 @@ class Link:
             self._at = self._addresses.index(connected) if connected else self._at
 
     async def open(self, *, limit_s: float) -> Session:
-        """A session over the first address that answers within `limit_s`; raises NbdError."""
-        for at in range(len(self._addresses)):
+        """Connect over the replication comm path, or else over the others by priority.
+
+        Each address has `limit_s` to answer. Raises NbdError.
+        """
+        order = sorted(range(len(self._addresses)), key=lambda at: at != self._place.preferred_path)
+        for at in order:
             try:
                 return await self._open(at, limit_s)
             except NbdError:
-                if at == len(self._addresses) - 1:
+                if at == order[-1]:
                     raise
         raise NbdError(self.node, "it has no address")
 
@@ -87,7 +98,7 @@ class Link:
                 flags,
                 identifier=self._identifier,
                 # What was sent on a dead connection is sent on the next one only when this time is over.
-                request_timeout_s=_PATIENT_S if self.behind else max(1, self._place.dead_after_ms // 2_000),
+                request_timeout_s=_PATIENT_S if self.behind else request_timeout_s(self._place),
                 dead_connection_timeout_s=_DEAD_CONNECTION_S,
             )
         self.dead, self.heard_all = False, True
@@ -111,10 +122,14 @@ class Link:
             await devices.disconnect(self.index)
 
     def flush(self) -> None:
-        """Have the leg answer a flush; blocks until it does. Raises OSError."""
-        descriptor = os.open(f"/dev/{self.device}", os.O_RDONLY | os.O_CLOEXEC)
+        """Read one block through the kernel's device, and block until the target answers. Raises OSError.
+
+        A flush would prove nothing, because the kernel sends none to a synchronous target.
+        """
+        descriptor = os.open(f"/dev/{self.device}", os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC)
         try:
-            os.fsync(descriptor)
+            with mmap.mmap(-1, mmap.PAGESIZE) as aligned:
+                os.readv(descriptor, [aligned])
         finally:
             os.close(descriptor)
 

@@ -17,8 +17,8 @@ from agent.runtime.process import Runner
 from recovery_kits.mirror.nbd.devices import DeadLinks, connect, connected, disconnect, find, reconfigure
 from recovery_kits.mirror.nbd.negotiation import negotiate
 from recovery_kits.mirror.nbd.protocol import NbdError
+from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.leg_server import Server
-from recovery_kits.mirror.server.listener import Export
 
 USER_TIMEOUT_MS = 600_000  # so long that only nbd's own limit for a request ends a link
 NEGOTIATION_S, STOP_S = 60.0, 10.0

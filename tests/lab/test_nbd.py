@@ -204,5 +204,5 @@ def in_flight(source: Hand, index: int) -> int:
 
 def states_of_servers(target: Hand) -> str:
     """The states of all their threads."""
-    text = "for pid in $(pgrep nbdkit); do cat /proc/$pid/task/*/stat; done | sed 's/.*) //; s/ .*//'"
+    text = "for pid in $(pgrep -x kage-nbd); do cat /proc/$pid/task/*/stat; done | sed 's/.*) //; s/ .*//'"
     return target.guest.shell(text)

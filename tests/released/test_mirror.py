@@ -16,8 +16,8 @@ import pytest
 from agent.runtime.process import Runner
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings, Settings
+from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.leg_server import Server
-from recovery_kits.mirror.server.listener import Export
 from recovery_kits.mirror.server.processes import LISTENER
 from recovery_kits.mirror.unsent import Unsent
 from recovery_kits.processes import FLAGS
@@ -28,6 +28,7 @@ from tests.released.checkout import RELEASED, ROOT, checkout, on_path
 
 LEG = UUID("5f3d2c1b-0a09-4807-8605-040302010000")
 released = pytest.mark.parametrize("commit", RELEASED)
+with_nbdkit = pytest.mark.parametrize("commit", dict.fromkeys((*RELEASED, "7f8967e2")))
 
 SOURCE = """
 import asyncio, sys
@@ -67,15 +68,45 @@ asyncio.run(main())
 TARGET = """
 import asyncio, json, sys
 from pathlib import Path
-from recovery_kits.mirror.server import Export, Server, serving
+try:
+    from recovery_kits.mirror.server.leg_server import Export, Server, serving
+except ImportError:  # the first release
+    from recovery_kits.mirror.server import Export, Server, serving
 
 async def main():
     server = Server(Export(**json.loads(sys.argv[2])), Path(sys.argv[1]), None)
     found = await serving(Path(sys.argv[1]) / "dir1")
-    print(await server.running(), sum(each.directory is not None for each in found))
+    print(sum(each.directory is not None for each in found))
     await server.stop()
 
 asyncio.run(main())
+"""
+
+WRITER = """
+import asyncio, socket, struct, sys, time
+from pathlib import Path
+from agent.runtime.process import Runner
+from recovery_kits.mirror.certificates import credentials
+try:
+    from recovery_kits.mirror.relay.starting import Relays
+except ImportError:  # the first release
+    from recovery_kits.mirror.relays import Relays
+
+folder, is_async = Path(sys.argv[2]), sys.argv[3] == "async"
+relays = Relays(folder, Runner(folder / "output"), lambda: credentials([bytes(range(32))]), (1 << 20, 5_000))
+behind = {"behind": folder} if is_async else {}
+opening = relays.open("127.0.0.1", int(sys.argv[1]), "dir1", limit_s=20, user_timeout_ms=5_000, **behind)
+with asyncio.run(opening).detach(user_timeout_ms=5_000) as kernel:
+    for value in range(1, 21):  # sixteen concurrent writes, then a flush
+        for requests in ([(1, block * 4096, bytes([value]) * 4096) for block in range(16)], [(3, 0, b"")]):
+            for command, offset, data in requests:
+                header = struct.pack(">IHHQQI", 0x25609513, 0, command, offset, offset, len(data))
+                kernel.sendall(header + data)
+            for _ in requests:
+                assert kernel.recv(16, socket.MSG_WAITALL)[4:8] == bytes(4)
+report = folder / "report"
+while is_async and not (report.exists() and '"drained": true' in report.read_text()):
+    time.sleep(0.05)
 """
 
 KEEPER = """
@@ -117,11 +148,21 @@ def place(tmp_path: Path) -> Iterator[Place]:
     asyncio.run(place.end())
 
 
+def listener_of(commit: str) -> Path:
+    (listener,) = (checkout(commit) / "recovery_kits" / "mirror").rglob(LISTENER.name)
+    return listener
+
+
+async def wait_until_replaceable(server: Server) -> None:
+    """Wait, because a connection process of another test counts as a client while it exits."""
+    async with asyncio.timeout(20):
+        while await server.running():
+            pass
+
+
 def serve(place: Place, leg: Export, commit: str | None) -> Server:
     """By the listener of that version; this one's agent finds it."""
-    listener = LISTENER
-    if commit is not None:
-        (listener,) = (checkout(commit) / "recovery_kits" / "mirror").rglob(LISTENER.name)
+    listener = LISTENER if commit is None else listener_of(commit)
     server = place.server(leg, NODE if leg.tls or leg.note else None)
     asyncio.run(server.renew())
     argv = (sys.executable, *FLAGS, str(listener), str(place.runtime / leg.name), leg.text())
@@ -129,7 +170,7 @@ def serve(place: Place, leg: Export, commit: str | None) -> Server:
     return server
 
 
-@released
+@with_nbdkit
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_either_versions_source_opens_what_the_others_target_serves(
     commit: str, mode: str, place: Place
@@ -141,14 +182,14 @@ def test_either_versions_source_opens_what_the_others_target_serves(
         asyncio.run(serving.stop())
 
 
-@released
+@with_nbdkit
 def test_its_source_opens_what_this_version_serves_by_default(commit: str, place: Place) -> None:
     leg = replace(place.export(), note=str(place.image.with_name("dir1.tls")))
     serve(place, leg, None)
     assert run(SOURCE, str(leg.port), commit=commit) == f"{IMAGE_BYTES} sync  00000001\n"
 
 
-@released
+@with_nbdkit
 def test_either_version_speaks_tls_with_the_other(commit: str, place: Place) -> None:
     for server, source in ((commit, None), (None, commit)):
         leg = place.export(tls=True)
@@ -158,7 +199,37 @@ def test_either_version_speaks_tls_with_the_other(commit: str, place: Place) -> 
         asyncio.run(serving.stop())
 
 
-@released
+@with_nbdkit
+@pytest.mark.parametrize("mode", ["sync", "async"])
+@pytest.mark.parametrize("released_end", ["source", "target"])
+def test_writes_replicate_between_a_released_node_and_a_current_one(
+    commit: str, mode: str, released_end: str, place: Place
+) -> None:
+    leg = place.export(tls=True, mode=mode)
+    serve(place, leg, commit if released_end == "target" else None)
+    run(WRITER, str(leg.port), str(place.runtime), mode, commit=commit if released_end == "source" else None)
+    assert place.image.read_bytes()[: 16 * 4_096] == bytes([20]) * 16 * 4_096
+
+
+@with_nbdkit
+def test_idle_released_server_is_replaced_after_an_upgrade_in_place(
+    commit: str, place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A package upgrade keeps the path of the listener's program, so the path does not tell the release."""
+    leg = place.export()
+    server = serve(place, leg, commit)
+    (old,) = asyncio.run(processes(place, leg))
+    with monkeypatch.context() as patch:
+        patch.setattr("recovery_kits.mirror.server.processes.LISTENER", listener_of(commit))
+        asyncio.run(wait_until_replaceable(server))
+    asyncio.run(server.stop())
+    asyncio.run(server.start())
+    (new,) = asyncio.run(processes(place, leg))
+    assert new.pid != old.pid
+    assert new.is_current
+
+
+@with_nbdkit
 def test_its_server_is_left_alone_while_somebody_is_connected_to_it(commit: str, place: Place) -> None:
     leg = place.export(tls=True)
     serving = serve(place, leg, commit)
@@ -167,7 +238,7 @@ def test_its_server_is_left_alone_while_somebody_is_connected_to_it(commit: str,
         async with await opened(place, leg, NODE):
             assert await serving.running()
         await processes(place, leg)
-        assert not await serving.running(), "whoever has no key can end a session there"
+        await wait_until_replaceable(serving)
 
     asyncio.run(scenario())
 
@@ -186,14 +257,14 @@ def test_its_server_gives_way_when_a_node_leaves_for_it_can_not_be_told(commit: 
     asyncio.run(scenario())
 
 
-@released
+@with_nbdkit
 def test_it_finds_this_versions_server_and_ends_all_of_it(commit: str, place: Place) -> None:
     leg = place.export()
     serve(place, leg, None)
 
     async def scenario() -> None:
         async with await client(leg):
-            assert run(TARGET, str(place.runtime), leg.text(), commit=commit) == "True 2\n"
+            assert run(TARGET, str(place.runtime), leg.text(), commit=commit) == "2\n"
             assert await known(place, leg) == []
 
     asyncio.run(scenario())

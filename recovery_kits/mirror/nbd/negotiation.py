@@ -1,7 +1,5 @@
 """An NBD session as a client: agrees on an export, reads from it, hands its socket to the kernel.
 
-And what a server says before there is TLS: `receive`, `introduce`.
-
 The kernel can't negotiate, and a leg's superblock and bitmap are wanted before the kernel gets the leg.
 Invariant: every length is checked before it is used, and what a server may say has a bound.
 """
@@ -12,7 +10,6 @@ import errno
 import os
 import socket
 import struct
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from types import TracebackType
 
@@ -22,7 +19,6 @@ from recovery_kits.mirror.nbd.wire import Wire, dialling, end_soon
 
 _OPTION_ANSWERS = 32  # to one option; servers send about three
 _ANSWER_BYTES = 4_096  # of one of them; the longest is a text
-_OPTION_BYTES = 2 * protocol.MAX_NAME_BYTES  # of one that a client asks for; the longest has a name
 _READ_BYTES = 1 << 20  # in one request; servers take at least 32 MiB
 _SHOWN = 200  # characters of a server's text
 
@@ -140,38 +136,6 @@ async def ask_for_tls(line: Wire) -> None:
     if kind != protocol.ACK:
         remedy = "`kage mirror encrypt` turns it on; the first release needs `tls = true`"
         raise line.error(f"the server has no TLS: {remedy}")
-
-
-async def receive(line: Wire, *, in_clear: Callable[[], bool]) -> tuple[bool, bytes]:
-    """Greet a client: whether it wants TLS, and what the export's own server has to be told in its name.
-
-    Unless `in_clear`, when it asks, it is told of everything else that TLS must come first.
-    """
-    await line.send(
-        protocol.GREETING.pack(
-            protocol.MAGIC, protocol.OPTION_MAGIC, protocol.FIXED_NEWSTYLE | protocol.NO_ZEROES
-        )
-    )
-    said = await line.exactly(protocol.CLIENT_FLAGS.size)
-    for _ in range(_OPTION_ANSWERS):
-        head = await line.exactly(protocol.OPTION.size)
-        magic, option, length = protocol.OPTION.unpack(head)
-        if magic != protocol.OPTION_MAGIC or length > _OPTION_BYTES:
-            raise line.error("this is no NBD client")
-        data = await line.exactly(length)
-        if option != protocol.OPTION_START_TLS and in_clear():
-            return False, said + head + data
-        kind = protocol.ACK if option == protocol.OPTION_START_TLS else protocol.ERROR_TLS_REQUIRED
-        await line.send(protocol.OPTION_REPLY.pack(protocol.OPTION_REPLY_MAGIC, option, kind, 0))
-        if kind == protocol.ACK:
-            return True, said
-    raise line.error("the client doesn't want TLS")
-
-
-async def introduce(line: Wire, said: bytes) -> None:
-    """Tell the export's own server what its client has said to `receive`: they go on between themselves."""
-    await line.exactly(protocol.GREETING.size)
-    await line.send(said)
 
 
 async def agree(line: Wire, name: str) -> ExportInfo:

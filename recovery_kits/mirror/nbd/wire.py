@@ -19,7 +19,6 @@ from typing import TypeVar
 
 from recovery_kits.mirror.nbd.protocol import NbdError
 
-_PIECE_BYTES = 1 << 16  # more at a time costs memory that is new each time
 T = TypeVar("T")
 
 
@@ -68,13 +67,12 @@ class Wire:
 
     async def exactly(self, length: int) -> bytes:
         """The next `length` bytes."""
-        sock, found = self._open(), bytearray()
-        while len(found) < length:
-            most = min(length - len(found), _PIECE_BYTES)
-            part = await self._do(sock.recv, most, writes=False)
-            if not part:
+        sock, found = self._open(), bytearray(length)
+        missing = memoryview(found)
+        while missing:
+            if not (count := await self._do(sock.recv_into, missing, writes=False)):
                 raise self.error("the server closed the connection")
-            found += part
+            missing = missing[count:]
         return bytes(found)
 
     async def _do(self, act: Callable[..., T], *what: object, writes: bool) -> T:

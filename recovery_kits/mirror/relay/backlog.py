@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
+from typing import NamedTuple
 
 _REGION = struct.Struct("=Q")  # bytes of a region; the file begins with it
 _LEAST_REGION_BYTES, _MOST_REGIONS = 1 << 16, 1 << 20
@@ -38,6 +39,23 @@ class Accepted:
     offset: int
     length: int
     at_ms: int
+    after_flush: bool = False
+
+
+class Load(NamedTuple):
+    """An amount of work for the target."""
+
+    size_bytes: int = 0
+    writes: int = 0
+    barriers: int = 0
+
+    def plus(self, other: Load, sign: int = 1) -> Load:
+        """Add another amount, or subtract it with a sign of -1."""
+        return Load(
+            self.size_bytes + sign * other.size_bytes,
+            self.writes + sign * other.writes,
+            self.barriers + sign * other.barriers,
+        )
 
 
 @dataclass(frozen=True)
@@ -130,7 +148,12 @@ class Backlog:
     def __init__(self, bound: Bound, record: WriteRecord) -> None:
         self._bound, self._record = bound, record
         self._writes = deque[Accepted]()
-        self.bytes = 0
+        self.load = Load()
+
+    @property
+    def bytes(self) -> int:
+        """The total length of the writes."""
+        return self.load.size_bytes
 
     def has_room(self, length: int, now_ms: int) -> bool:
         """Whether so much more may be answered now; a write that is larger than the bound goes alone."""
@@ -140,19 +163,24 @@ class Backlog:
             self.bytes + length <= self._bound.most_bytes and self.oldest_ms(now_ms) <= self._bound.within_ms
         )
 
-    def accept(self, offset: int, length: int, now_ms: int) -> None:
-        """It will be answered next."""
-        write = Accepted(offset, length, now_ms)
+    def accept(self, offset: int, length: int, now_ms: int, *, after_flush: bool = False) -> None:
+        """Add a write before it is acknowledged."""
+        write = Accepted(offset, length, now_ms, after_flush)
         self._record.add(write)
         self._writes.append(write)
-        self.bytes += length
+        self.load = self.load.plus(Load(length, 1, after_flush))
 
-    def confirm(self, count: int) -> None:
-        """The target has made the first `count` of them durable."""
+    def confirm(self, count: int) -> Load:
+        """Remove the oldest `count` writes, which are durable on the target, and return their amount."""
+        size_bytes = barriers = 0
         for _ in range(count):
             write = self._writes.popleft()
             self._record.drop(write)
-            self.bytes -= write.length
+            size_bytes += write.length
+            barriers += write.after_flush
+        confirmed = Load(size_bytes, count, barriers)
+        self.load = self.load.plus(confirmed, -1)
+        return confirmed
 
     def oldest_ms(self, now_ms: int) -> int:
         """For how long the oldest has been waiting; 0: none is."""

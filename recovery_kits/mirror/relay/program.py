@@ -12,10 +12,10 @@ from recovery_kits.mirror.nbd.negotiation import ExportInfo
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire
 from recovery_kits.mirror.relay.backlog import Bound, WriteRecord
-from recovery_kits.mirror.relay.behind import Behind
 from recovery_kits.mirror.relay.carrying import carry
 from recovery_kits.mirror.relay.dial import dial
 from recovery_kits.mirror.relay.order import LINE_BYTES, Behindhand, RelayOrder, answer
+from recovery_kits.mirror.relay.write_behind import WriteBehind
 
 
 def main(sock: socket.socket, name: str) -> None:
@@ -64,6 +64,7 @@ async def _behind(kernel: Wire, target: Wire, told: Behindhand, found: ExportInf
     record = WriteRecord(directory / "record", found.size_bytes)
     (directory / "report").unlink(missing_ok=True)
     await kernel.send(answer(found))
-    return await Behind(
-        kernel, target, Bound(told.most_bytes, told.within_ms), record=record, report=directory / "report"
-    ).carry()
+    bound, pipelined = Bound(told.most_bytes, told.within_ms), found.sector_bytes is not None
+    return await WriteBehind(
+        kernel, target, bound, pipelined=pipelined, record=record, report=directory / "report"
+    ).run()

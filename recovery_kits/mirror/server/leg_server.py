@@ -22,7 +22,7 @@ from agent.files import replace_file
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.relay.order import RelayCredentials
-from recovery_kits.mirror.server.listener import Export, read_peers, write_peers
+from recovery_kits.mirror.server.export import Export, read_peers, write_peers
 from recovery_kits.mirror.server.processes import LISTENER, Serving, clients_before, kill, serving
 from recovery_kits.processes import FLAGS
 
@@ -83,14 +83,14 @@ class Server:
     async def running(self) -> bool:
         """Whether a server with just these parameters listens, and serves nobody but a peer.
 
-        One of another version will do while somebody is connected to it. With the first release's, whoever
-        comes from a peer's address ends a source's session, also without a proof: it goes at the next chance.
+        A server of an earlier release counts only while a client is connected, so that it is replaced as soon
+        as that interrupts nothing.
         """
         found = await self._processes()
         if any(each.client and not self.export.admits(each.client) for each in found):
             return False
         used = any(each.listens is None for each in found)
-        return any(self._told(each) in self._texts and (used or each.program == LISTENER) for each in found)
+        return any(self._told(each) in self._texts and (used or each.is_current) for each in found)
 
     async def in_vain(self) -> int | None:
         """Of a server of `export.clear` that nobody is connected to: `clients_before`; None: of any other."""
@@ -140,7 +140,7 @@ async def has_client(directory: Path) -> bool:
 
 
 def _furnish(directory: Path, credentials: RelayCredentials) -> None:
-    """The files that nbdkit-tls(1) names; a client that comes in between is refused, and comes again."""
+    """Write the certificate files. A client that connects meanwhile is refused, and tries again."""
     for name, content in (
         ("server-key.pem", credentials.private_key),
         ("server-cert.pem", credentials.certificate),

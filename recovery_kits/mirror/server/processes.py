@@ -6,6 +6,9 @@ Invariants:
 - only what was looked at is signalled: a pidfd is taken first, the look comes after;
 - a process that is ending has lost its command line, and may still write: it counts as anybody's;
 - one that is being executed has none yet, and is looked at again: it may be another leg's.
+
+Earlier releases serve each connection with nbdkit. Their servers keep running after an upgrade, so they are
+recognised as well.
 """
 
 from __future__ import annotations
@@ -20,11 +23,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from recovery_kits.mirror.nbd.protocol import NbdError
-from recovery_kits.mirror.server import listener
-from recovery_kits.mirror.server.listener import PID_FILE, PROGRAM
+from recovery_kits.mirror.server.identity import CONNECTION_NAME, LISTENER_NAME, recorded_client
 from recovery_kits.processes import FLAGS, user_of
 
-LISTENER = Path(listener.__file__)
+LISTENER = Path(__file__).with_name("listener.py")
+_NBDKIT, _NBDKIT_PID_FILE = "nbdkit", "pid-"  # the name of the pid file ends with the client's address
 _PROC = Path("/proc")
 _LOOK_S = 10.0  # for reading /proc; it takes milliseconds
 _EXEC_S, _EXEC_PAUSE_S = 1.0, 0.001  # an exec is through at once, unless its program is read from a slow disk
@@ -37,7 +40,7 @@ class Serving:
     pid: int
     directory: Path | None  # of its export; None: nothing tells, it is ending
     listens: str | None = None  # the text of the export, where it is a listener
-    program: Path | None = None  # and what it runs
+    is_current: bool = False  # the process is a listener of this installation, not of an earlier release
     client: str = ""  # the address that a client's server serves; "": the first release's doesn't tell
 
 
@@ -47,7 +50,7 @@ async def serving(directory: Path) -> list[Serving]:
         async with asyncio.timeout(_LOOK_S):
             found = await asyncio.to_thread(_everything)
     except TimeoutError:
-        raise NbdError(PROGRAM, f"/proc can't be read within {_LOOK_S:g} s") from None
+        raise NbdError(CONNECTION_NAME, f"/proc can't be read within {_LOOK_S:g} s") from None
     return [each for each in found if each.directory in {directory, None}]
 
 
@@ -79,7 +82,7 @@ async def kill(processes: Iterable[Serving], *, limit_s: float) -> None:
                 async with asyncio.timeout_at(until):
                     await _gone(pidfd)
             except TimeoutError:
-                raise NbdError(PROGRAM, _stuck(each.pid, limit_s)) from None
+                raise NbdError(CONNECTION_NAME, _stuck(each.pid, limit_s)) from None
     finally:
         for pidfd in dying:
             os.close(pidfd)
@@ -122,22 +125,33 @@ def _read(pid: int) -> Serving | None:
         argv = os.fsdecode((_PROC / str(pid) / "cmdline").read_bytes()).split("\0")[:-1]
         if not argv:
             name, state = _stat(pid)
-            ends = name == PROGRAM and state not in "ZX"
+            ends = name in {CONNECTION_NAME, _NBDKIT} and state not in "ZX"
             return Serving(pid, None) if ends or _executes(pid) else None
     except OSError:  # it has just ended
         return None
     match argv:
         case [_, *flags, script, directory, text] if (*flags, Path(script).name) == (*FLAGS, LISTENER.name):
-            return Serving(pid, Path(directory), text, Path(script))
-        case [program, "-s", "-P", file, *_] if Path(program).name == PROGRAM:
-            return Serving(pid, Path(file).parent, client=Path(file).name.partition(PID_FILE)[2])
+            return _classify(pid, Path(script), Path(directory), text)
+        case [program, "-s", "-P", file, *_] if Path(program).name == _NBDKIT:
+            return Serving(pid, Path(file).parent, client=Path(file).name.partition(_NBDKIT_PID_FILE)[2])
     return None
+
+
+def _classify(pid: int, script: Path, directory: Path, text: str) -> Serving | None:
+    """Tell a listener from the connection process that it has forked."""
+    try:
+        name, _ = _stat(pid)
+    except OSError:  # the process has just exited
+        return None
+    if name == CONNECTION_NAME:
+        return Serving(pid, directory, client=recorded_client(directory))
+    return Serving(pid, directory, text, is_current=(name, script) == (LISTENER_NAME, LISTENER))
 
 
 def _executes(pid: int) -> bool:
     """Whether its program is the server's. From an exec's first step on, until it ends: then it has none."""
     try:
-        return (_PROC / str(pid) / "exe").readlink().name == PROGRAM
+        return (_PROC / str(pid) / "exe").readlink().name == _NBDKIT
     except OSError:
         return False
 

@@ -15,8 +15,8 @@ from typing import Literal
 from recovery_kits.contract import Run
 from recovery_kits.mirror.relay.order import RelayCredentials
 from recovery_kits.mirror.relay.starting import Relays
+from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.leg_server import Server
-from recovery_kits.mirror.server.listener import Export
 from tests.ports import free_port
 
 IMAGE_BYTES = 3 << 20

@@ -8,8 +8,6 @@ import os
 import signal
 import socket
 import struct
-import sys
-import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,13 +19,13 @@ from recovery_kits.mirror.nbd.negotiation import Session, agree, ask_for_tls, gr
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import dialling
 from recovery_kits.mirror.relay.dial import trust
-from recovery_kits.mirror.server import door
-from recovery_kits.mirror.server.listener import Export
+from recovery_kits.mirror.server.acceptor import Acceptor
+from recovery_kits.mirror.server.export import Export
 from tests.kits.mirror.keeper_world import PLACE
 from tests.kits.mirror.nbd_servers import GREETING, IMAGE_BYTES, Place, saying
 from tests.kits.mirror.test_nbd_server import processes
 from tests.kits.mirror.test_relay import LIMIT_S, NODE, OURS, SECRET, opened
-from tests.runtime.waiting import on_loop, until
+from tests.runtime.waiting import on_loop
 
 SOURCE, THIRD, NOBODY = "127.0.0.1", "127.0.0.3", 65_534
 
@@ -103,89 +101,38 @@ async def test_a_client_that_proves_itself_late_takes_no_later_one_s_place(place
         assert len(await session.read(0, 512)) == 512
 
 
-class SlowSeat:
-    """A device whose earlier server takes its time to be gone."""
-
-    def __init__(self) -> None:
-        self.taking = self.most = self.taken = 0
-
-    def take(self, _client: socket.socket, _address: str) -> None:
-        self.taking += 1
-        self.most = max(self.most, self.taking)
-        time.sleep(0.2)
-        self.taking -= 1
-        self.taken += 1
+@on_loop
+async def test_simultaneous_clients_leave_exactly_one_connection_process(place: Place) -> None:
+    """A process that the listener lost track of could still write while its successor does."""
+    leg = served(place)
+    await place.server(leg, NODE).start()
+    results = await asyncio.gather(*(in_the_clear(leg) for _ in range(12)), return_exceptions=True)
+    await processes(place, leg, children=1)
+    working = 0
+    for session in (result for result in results if isinstance(result, Session)):
+        async with session:
+            with contextlib.suppress(NbdError):
+                working += len(await session.read(0, 512)) == 512
+    assert working == 1
 
 
 @on_loop
-async def test_one_client_at_a_time_takes_the_device_however_many_have_given_up_meanwhile(
+async def test_listener_exits_after_an_unexpected_error_so_that_the_agent_restarts_it(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of two at a time one's server would be forgotten, and might still write when the next one does."""
-    monkeypatch.setattr(door, "_PROOF_S", 0.05)
-    leg, seat = served(place), SlowSeat()
+    def fail(*_arguments: object) -> int:
+        raise MemoryError
+
+    monkeypatch.setattr("recovery_kits.mirror.server.connection.spawn", fail)
+    monkeypatch.setattr("recovery_kits.mirror.server.acceptor.keep_from_dumps", lambda: None)
+    leg = served(place)
     with socket.create_server(("127.0.0.1", leg.port)) as listener:
         listener.setblocking(False)
-        serving = asyncio.create_task(door.Door(leg, place.runtime)._serve([listener], seat))  # type: ignore[arg-type]
-        for _ in range(4):
-            with pytest.raises(NbdError):
-                await in_the_clear(leg)
-        await until(lambda: seat.taken > 0 and not seat.taking)
-        serving.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await serving
-    assert seat.most == 1
-
-
-BROKEN_DOOR = """
-import socket, sys
-from pathlib import Path
-from recovery_kits.mirror.server.door import Door
-from recovery_kits.mirror.server.listener import Export
-
-class Seat:
-    kept = []
-
-    def take(self, client, address):
-        if self.kept:
-            raise RuntimeError("can't start new thread")
-        self.kept.append(client.dup())
-        print("taken", flush=True)
-        client.sendall(b"NBDMAGICIHAVEOPT\\0\\3")
-
-listener = socket.create_server(("127.0.0.1", int(sys.argv[1])))
-listener.setblocking(False)
-print("listens", flush=True)
-here = ("127.0.0.1",)
-leg = Export(name="dir1", device="/dev/null", peers=here, listen=here, port=1, note="/nowhere")
-Door(leg, Path("/nowhere")).serve([listener], Seat())
-"""
-
-
-@on_loop
-async def test_a_server_that_can_let_nobody_in_any_more_ends_so_that_another_one_is_started(
-    place: Place,
-) -> None:
-    """It has a client, whose thread goes on."""
-    leg = served(place)
-    argv = (sys.executable, "-c", BROKEN_DOOR, str(leg.port))
-    process = await asyncio.create_subprocess_exec(*argv, stdout=asyncio.subprocess.PIPE)
-    try:
-        assert process.stdout is not None
-        await asyncio.wait_for(process.stdout.readline(), LIMIT_S)
-        clients = [dialling("127.0.0.1", leg.port, leg.name, LIMIT_S) for _ in range(2)]
-        for each in clients:
-            await each.connect("127.0.0.1", leg.port, None)
-            await greet(each)
-            await each.send(struct.pack(">8sII", b"IHAVEOPT", 3, 0))
-            await asyncio.wait_for(process.stdout.readline(), LIMIT_S)  # the first is taken, and at the next
-        assert await asyncio.wait_for(process.wait(), LIMIT_S) == 1  # the server ends
-        for each in clients:
-            each.close()
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
+        running = asyncio.create_task(asyncio.to_thread(Acceptor(leg, place.runtime).run, [listener]))
+        with pytest.raises(NbdError):
+            await in_the_clear(leg)
+        with pytest.raises(ExceptionGroup):
+            await running
 
 
 @on_loop

@@ -89,3 +89,22 @@ def test_a_new_connection_is_no_answer_but_what_comes_over_it_is() -> None:
     leg.dead = False
     assert leg.pass_ms(1_000) == 2_000 + 1
     assert leg.pass_ms(LOOK_MS, answered_each=1) == 0
+
+
+def test_stuck_write_among_successful_ones_counts_as_one_continuous_outage() -> None:
+    leg, outages_ms = Leg(), []
+    for _ in range(3):
+        leg.pass_ms(DEAD_AFTER_MS // 2, answered_each=3)
+        leg.dead = True  # the stuck write has timed out
+        outages_ms.append(leg.look())
+        leg.dead = False
+    assert outages_ms == [1, DEAD_AFTER_MS // 2 + 1, DEAD_AFTER_MS + 1]
+
+
+def test_connection_that_dies_long_after_a_reconnect_starts_a_new_outage() -> None:
+    leg = Leg()
+    for _ in range(2):
+        leg.pass_ms(DEAD_AFTER_MS, answered_each=3)
+        leg.dead = True
+        assert leg.look() == 1
+        leg.dead = False

@@ -12,6 +12,7 @@ from recovery_kits.mirror.nbd import devices
 from recovery_kits.ports import connected
 from tests.kits.mirror.keeper_world import PLACE
 from tests.kits.mirror.nbd_servers import Place
+from tests.runtime.waiting import on_loop
 
 
 @pytest.mark.parametrize(("address", "other"), [("127.0.0.1", "127.0.0.2"), ("::1", "fd00::1")])
@@ -38,3 +39,31 @@ def test_an_agent_that_starts_sees_that_a_connection_died_while_none_listened(
         dead.find()
     assert not alive.dead
     assert dead.dead
+
+
+@pytest.mark.parametrize(
+    ("preferred", "listening", "used"),
+    [
+        (0, ("127.0.0.1", "127.0.0.2"), "127.0.0.1"),
+        (1, ("127.0.0.1", "127.0.0.2"), "127.0.0.2"),
+        (1, ("127.0.0.1",), "127.0.0.1"),
+    ],
+)
+@on_loop
+async def test_link_uses_the_replication_comm_path_and_falls_back_to_another(
+    place: Place, preferred: int, listening: tuple[str, ...], used: str
+) -> None:
+    sources = ("127.0.0.3", "127.0.0.4")
+    leg = replace(place.export(peers=sources), listen=listening)
+    await place.server(leg).start()
+    here = replace(
+        PLACE,
+        tag=leg.name,
+        port=leg.port,
+        own_addresses=sources,
+        peers={"db-02": ("127.0.0.1", "127.0.0.2")},
+        preferred_path=preferred,
+    )
+    link = Link(here, "db-02", place.relays(only_tls=lambda: False))
+    async with await link.open(limit_s=20):
+        assert link.address == used

@@ -17,8 +17,8 @@ import pytest
 
 from recovery_kits.mirror.nbd.negotiation import Session, negotiate
 from recovery_kits.mirror.nbd.protocol import NbdError
+from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.leg_server import Server
-from recovery_kits.mirror.server.listener import Export
 from recovery_kits.mirror.server.processes import Serving, kill, serving
 from tests.kits.mirror.nbd_servers import IMAGE_BYTES, Place
 
@@ -59,7 +59,9 @@ def test_a_started_server_serves_and_a_stopped_one_leaves_nothing(place: Place) 
         assert await server.running()
         async with await client(leg) as session:
             listening, serves = await processes(place, leg, children=1)
-            assert _threads(serves.pid) == 1, "of two, one would miss that a flush failed"
+            assert _threads(serves.pid) == 1, (
+                "a process with more threads is a zombie before they have exited"
+            )
             assert os.getsid(listening.pid) == listening.pid != os.getsid(0)
             assert (place.runtime / "dir1").stat().st_mode & 0o777 == 0o700
             await server.stop()
@@ -111,6 +113,17 @@ def test_other_parameters_are_another_server(place: Place, other: str) -> None:
 
     bigger = place.image.with_name("bigger")
     bigger.write_bytes(bytes(BIGGER_BYTES))
+    asyncio.run(scenario())
+
+
+def test_client_is_told_why_the_disk_cannot_be_opened(place: Place) -> None:
+    async def scenario() -> None:
+        leg = place.export()
+        await place.server(leg).start()
+        place.image.unlink()
+        with pytest.raises(NbdError, match=r"cannot open .*image: No such file or directory"):
+            await client(leg)
+
     asyncio.run(scenario())
 
 

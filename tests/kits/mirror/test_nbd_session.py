@@ -5,16 +5,12 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
-import subprocess
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Literal
 
 import pytest
 
 from recovery_kits.mirror.nbd.negotiation import negotiate
 from recovery_kits.mirror.nbd.protocol import Flag, NbdError
-from recovery_kits.mirror.server.listener import Export, server_command
 from tests.kits.mirror.nbd_servers import (
     ACK,
     GREETING,
@@ -43,8 +39,7 @@ def test_an_export_is_agreed_on_and_read_before_the_kernel_gets_it(place: Place)
         await place.server(leg).start()
         async with await negotiate("127.0.0.1", leg.port, "dir1", limit_s=PATIENT_S) as session:
             assert session.size_bytes == IMAGE_BYTES
-            assert Flag.FLUSH | Flag.FUA in session.flags
-            assert Flag.READ_ONLY not in session.flags
+            assert (session.flags, session.sector_bytes) == (Flag.HAS_FLAGS, 512)
             image = place.image.read_bytes()
             for offset, length in (
                 (0, 4_096),
@@ -69,50 +64,6 @@ def test_a_disk_that_takes_writes_is_as_it_was_after_it_was_asked(place: Place) 
         assert place.image.read_bytes() == before
 
     asyncio.run(scenario())
-
-
-def test_a_disk_that_takes_no_write_gives_no_answer_in_mode_sync_and_an_error_in_mode_async(
-    place: Place,
-) -> None:
-    async def scenario(mode: str, error: str, limit_s: float) -> None:
-        leg = place.export(mode=mode)
-        async with full_disk(leg) as port:
-            session = await negotiate("127.0.0.1", port, leg.name, limit_s=limit_s)
-            with pytest.raises(NbdError, match=error):
-                await session.rewrite(0, 512)
-
-    asyncio.run(scenario("async", "can't write 512 bytes from 0: No space left on device", PATIENT_S))
-    asyncio.run(
-        scenario("sync", "no answer within 5 s", 5.0)
-    )  # longer than some tries, and than a busy start
-
-
-@asynccontextmanager
-async def full_disk(leg: Export) -> AsyncIterator[int]:
-    """The port of what the listener starts for a client; its disk can be read."""
-    serving = server_command("nbdkit", "/nowhere", leg, "127.0.0.1")
-    command = [*serving, "error-pwrite=ENOSPC", "error-pwrite-rate=100%"]
-    command.insert(command.index("--filter=fua") + 1, "--filter=error")
-    del command[command.index("-P") : command.index("-P") + 2]
-
-    def begin(client: socket.socket) -> subprocess.Popen[bytes]:
-        client.setblocking(True)
-        with client:
-            return subprocess.Popen(command, stdin=client, stdout=client)
-
-    async def serve() -> subprocess.Popen[bytes]:
-        client, _ = await asyncio.get_running_loop().sock_accept(listener)
-        return begin(client)
-
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        listener.setblocking(False)
-        serving = asyncio.create_task(serve())
-        try:
-            yield listener.getsockname()[1]
-        finally:
-            server = await serving
-            server.kill()
-            server.wait(PATIENT_S)
 
 
 def test_a_detached_socket_stands_at_a_message_s_start_and_sends_nothing_late(place: Place) -> None:

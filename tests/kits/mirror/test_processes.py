@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from recovery_kits.mirror.server import processes as module
-from recovery_kits.mirror.server.listener import PROGRAM, server_command
 from recovery_kits.mirror.server.processes import Serving, serving
 from tests.kits.mirror.nbd_servers import Place
 
 STARTS = 300  # of which at times none is looked at amid its exec: the tests after this one make sure of that
 PID = 4711
+PROGRAM = "nbdkit"  # the connection process of earlier releases
 
 
 def test_a_server_that_has_just_been_started_is_not_taken_for_one_that_ends(
@@ -26,7 +26,7 @@ def test_a_server_that_has_just_been_started_is_not_taken_for_one_that_ends(
 ) -> None:
     here, there = socket.socketpair()
     line = there.fileno()
-    command = server_command(PROGRAM, str(tmp_path), place.export(), "127.0.0.1")
+    command = (PROGRAM, "-s", "-P", str(tmp_path / "pid-127.0.0.1"), "file", f"file={place.image}")
     servers = list[subprocess.Popen[bytes]]()
 
     def start() -> None:
@@ -92,3 +92,13 @@ def test_a_server_of_an_ordinary_users_counts_for_nothing(
 def test_one_whose_exec_does_not_come_to_an_end_may_be_anybody_s(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_EXEC_S", 0.05)
     assert asyncio.run(serving(Path("/run/dir1"))) == [Serving(PID, None)]
+
+
+@pytest.mark.parametrize(("state", "found"), [("D", [Serving(PID, None)]), ("Z", [])])
+def test_exiting_connection_process_counts_until_its_disk_io_has_completed(
+    executed: Callable[[], None], tmp_path: Path, state: str, found: list[Serving]
+) -> None:
+    process = tmp_path / "proc" / str(PID)
+    (process / "exe").unlink()
+    (process / "stat").write_text(f"{PID} (kage-nbd) {state} 1")
+    assert asyncio.run(serving(Path("/run/dir1"))) == found

@@ -17,7 +17,7 @@ from recovery_kits.mirror.certificates import credentials
 from recovery_kits.mirror.nbd.negotiation import Session, negotiate
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.relay.order import RelayCredentials
-from recovery_kits.mirror.server.listener import Export
+from recovery_kits.mirror.server.export import Export
 from tests.kits.mirror.nbd_servers import GREETING, IMAGE_BYTES, Place, saying
 from tests.kits.mirror.test_nbd_server import processes
 from tests.runtime.waiting import on_loop, until

@@ -16,10 +16,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from recovery_kits.mirror.nbd import protocol
 from recovery_kits.mirror.nbd.negotiation import Session
 from recovery_kits.mirror.relay.backlog import Backlog, Bound, LagReport, WriteRecord, is_kept, recorded
 from recovery_kits.mirror.relay.starting import Relays
-from tests.kits.mirror.nbd_servers import ACK, GREETING, Place, answer, export
+from tests.kits.mirror.nbd_servers import ACK, GREETING, INFO, Place, answer, export
 from tests.kits.mirror.test_relay import NODE, relays_of
 from tests.runtime.waiting import on_loop, until, wait_until
 
@@ -33,28 +34,18 @@ _REPLY = struct.Struct(">IIQ")
 
 @dataclass
 class Target:
-    """A server that keeps what it is sent, and answers only while it is let."""
+    """A server that records its requests one at a time, and replies only while `open` is set."""
 
     port: int
     open: threading.Event = field(default_factory=threading.Event)
     said: list[tuple[int, int, bytes]] = field(default_factory=list)  # command, offset, data
-    unanswered: int = 0
     fails: bool = False
-
-    def durable(self) -> list[list[tuple[int, bytes]]]:
-        """The writes of each epoch whose flush was answered, and those of the one under way."""
-        epochs = list[list[tuple[int, bytes]]]([[]])
-        for command, offset, data in list(self.said):
-            if command == FLUSH:
-                epochs.append([])
-            elif command == WRITE:
-                epochs[-1].append((offset, data))
-        return epochs
 
 
 @contextmanager
-def target() -> Iterator[Target]:
-    """A target of one client; it lets requests in at first."""
+def target(*, released: bool = False) -> Iterator[Target]:
+    """Serve one client. The server of an earlier release does not report INFO_REPLICA."""
+    replica = b"" if released else answer(INFO, protocol.REPLICA.pack(protocol.INFO_REPLICA, 512))
 
     def exactly(client: socket.socket, length: int) -> bytes:
         data = client.recv(length, socket.MSG_WAITALL) if length else b""
@@ -73,16 +64,14 @@ def target() -> Iterator[Target]:
                 exactly(client, 4)
                 _, _, length = struct.unpack(">8sII", exactly(client, 16))
                 exactly(client, length)
-                client.sendall(export(SIZE_BYTES) + answer(ACK))
+                client.sendall(export(SIZE_BYTES) + replica + answer(ACK))
                 while True:
                     _, _, command, cookie, offset, length = _HEAD.unpack(exactly(client, _HEAD.size))
                     data = exactly(client, length if command == WRITE else 0)
                     here.said.append((command, offset, data))
                     if command == DISCONNECT:
                         return
-                    here.unanswered += 1
                     here.open.wait()
-                    here.unanswered -= 1
                     reply = _REPLY.pack(0x67446698, 5 if here.fails else 0, cookie)
                     client.sendall(reply + bytes(length if command == READ else 0))
             except OSError:
@@ -183,31 +172,24 @@ def test_writes_are_answered_at_once_and_all_sent_before_it_ends(place: Place) -
         kernel.let_go()
         far.open.set()
         wait_until(lambda: drained(place))
-    assert [epoch for epoch in far.durable() if epoch] == [
-        [(number * 4_096, bytes([number]) * 4_096)] for number in range(10)
-    ]
+    assert far.said[::2] == [(WRITE, number * 4_096, bytes([number]) * 4_096) for number in range(10)]
+    assert far.said[1::2] == [(FLUSH, 0, b"")] * 9
     wait_until(lambda: not is_kept(place.runtime / "behind/record"))  # it ends with its relay
     assert outstanding(place) == []
 
 
-def test_what_comes_after_a_flush_is_sent_when_the_target_has_answered_it(place: Place) -> None:
+def test_barrier_follows_a_flush_and_a_fua_write_and_no_other_write(place: Place) -> None:
     with target() as far, started(place, far.port) as kernel:
-        far.open.clear()
-        kernel.do(WRITE, 0, b"a" * 512)
-        kernel.do(WRITE, 512, b"b" * 512, flags=FUA)
-        kernel.do(WRITE, 1_024, b"c" * 512)
-        wait_until(lambda: far.said)
-        assert b"c" * 512 not in {data for _, _, data in far.said}
-        far.open.set()
+        kernel.do(WRITE, 0, bytes(512))
+        kernel.do(WRITE, 512, bytes(512), flags=FUA)
+        kernel.do(WRITE, 1_024, bytes(512))
+        wait_until(lambda: len(far.said) == 4 and outstanding(place) == [])
+        kernel.do(FLUSH)
+        kernel.do(FLUSH)
+        kernel.do(WRITE, 0, bytes(512))
         kernel.let_go()
         wait_until(lambda: drained(place))
-    epochs = [epoch for epoch in far.durable() if epoch]
-    assert epochs[-1] == [(1_024, b"c" * 512)]
-    assert [write for epoch in epochs for write in epoch] == [
-        (0, b"a" * 512),
-        (512, b"b" * 512),
-        (1_024, b"c" * 512),
-    ]
+    assert [command for command, _, _ in far.said] == [WRITE, WRITE, FLUSH, WRITE, FLUSH, WRITE]
 
 
 def test_at_the_bound_in_bytes_writes_wait_and_go_on_with_the_target(place: Place) -> None:
@@ -237,8 +219,9 @@ def test_when_the_oldest_write_is_too_old_writes_wait_and_never_a_flush(place: P
         kernel.let_go()
 
 
-def test_a_read_sees_what_was_written_before_it(place: Place) -> None:
-    with target() as far, started(place, far.port) as kernel:
+@pytest.mark.parametrize("released", [False, True])
+def test_a_read_sees_what_was_written_before_it(place: Place, released: bool) -> None:
+    with target(released=released) as far, started(place, far.port) as kernel:
         far.open.clear()
         kernel.do(WRITE, 0, b"x" * 512)
         kernel.ask(READ, 0, length=512)
@@ -247,8 +230,7 @@ def test_a_read_sees_what_was_written_before_it(place: Place) -> None:
         assert kernel.answered() == kernel.cookie
         assert kernel.sock.recv(512, socket.MSG_WAITALL) == bytes(512)
         kernel.let_go()
-    commands = [command for command, _, _ in far.said]
-    assert commands.index(READ) > commands.index(FLUSH) > commands.index(WRITE)
+    assert [command for command, _, _ in far.said] == [WRITE, READ]
 
 
 @pytest.mark.parametrize("how", ["relay killed", "disk fails"])

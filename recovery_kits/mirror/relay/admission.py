@@ -1,0 +1,49 @@
+"""Admission control for async mode: limits the backlog to what the target can write in time.
+
+Once the oldest write exceeds `lag_within`, all writes wait. After a burst that the target needs long to
+absorb, that wait looks like a hung target, which is dropped, and a full copy to it would never finish. The
+relay therefore measures the target and accepts only what the target can write in half of `lag_within`.
+
+A target can be limited by its throughput, its IOPS or the latency of a barrier, so each has its own rate.
+"""
+
+from __future__ import annotations
+
+from recovery_kits.mirror.relay.backlog import Bound, Load
+
+_MIN_HORIZON_MS = 500
+_SAMPLE_MS = 250  # of time in which the target has work
+_SATURATED_MS = 500  # a write that waited this long was queued behind others
+_MIN_RATES = (2_000.0, 0.1, 0.02)  # per millisecond: 2 MB/s, 100 writes/s and 20 barriers/s
+
+
+class Admission:
+    """The estimated speed of one connection's target. `Backlog` enforces the configured bound itself."""
+
+    def __init__(self, bound: Bound) -> None:
+        self._horizon_ms = max(bound.within_ms // 2, _MIN_HORIZON_MS)
+        self._rates: tuple[float, ...] = _MIN_RATES
+        self._sample, self._sample_ms = Load(), 0
+        self._confirmed_at_ms = 0
+
+    def admits(self, backlog: Load) -> bool:
+        """Return whether the target can write this backlog in time."""
+        return all(
+            amount <= rate * self._horizon_ms for amount, rate in zip(backlog, self._rates, strict=True)
+        )
+
+    def record(self, confirmed: Load, waited_ms: int, now_ms: int) -> None:
+        """Learn from writes that the target has confirmed, the oldest of them after `waited_ms`.
+
+        A target that keeps up shows a lower bound of its speed, so only a saturated one lowers the rates.
+        """
+        self._sample = self._sample.plus(confirmed)
+        self._sample_ms += min(waited_ms, now_ms - self._confirmed_at_ms)
+        self._confirmed_at_ms = now_ms
+        complete, duration_ms = self._sample_ms >= _SAMPLE_MS, max(self._sample_ms, _SAMPLE_MS)
+        floors = _MIN_RATES if complete and waited_ms >= _SATURATED_MS else self._rates
+        self._rates = tuple(
+            max(amount / duration_ms, floor) for amount, floor in zip(self._sample, floors, strict=True)
+        )
+        if complete:
+            self._sample, self._sample_ms = Load(), 0

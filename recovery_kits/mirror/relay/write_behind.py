@@ -1,0 +1,219 @@
+"""The relay in async mode: acknowledges writes and flushes at once, and streams them to the target in order.
+
+Invariants:
+- The target's disk always has a state that the source's disk could have after a power cut: a write that
+  follows a flush starts only when everything before that flush is durable. The target enforces this barrier
+  (see `protocol.INFO_REPLICA`), so a commit costs no round trip. For a server of an earlier release, the
+  relay waits at each barrier instead.
+- What is acknowledged but not yet durable on the target is bounded (`Backlog`). Writes wait at the bound, and
+  earlier for a slow target (`Admission`). A flush never waits: the kernel does not count waiting flushes, so
+  the agent could not see that the target is stuck.
+- A read returns everything that was written before it.
+- When the kernel disconnects, the backlog is still sent. The report says "drained" only after that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from recovery_kits.mirror.nbd import protocol
+from recovery_kits.mirror.nbd.protocol import DISCONNECT, FLUSH, READ, REPLY, REQUEST, WRITE, NbdError
+from recovery_kits.mirror.nbd.wire import Wire
+from recovery_kits.mirror.relay.admission import Admission
+from recovery_kits.mirror.relay.backlog import Backlog, Bound, LagReport, WriteRecord, clock_ms
+
+_REPORT_INTERVAL_S = 0.25
+_MAX_THROTTLE_S = 0.25  # admission control delays a write at most this long, while the target makes progress
+_FAIR_SHARE = 16  # requests that are read from the kernel before the other tasks get a turn
+_SEND_BYTES = 64 << 10  # small requests share one system call
+_GROUP_BYTES, _GROUP_WRITES = 1 << 20, 64  # what one FUA confirms on a server of an earlier release
+
+
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """A read or a write of the kernel."""
+
+    command: int
+    cookie: int
+    offset: int
+    length: int
+    data: bytes = b""
+    after_flush: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class _Pending:
+    """A request that awaits the target's reply. Every server replies in order in async mode."""
+
+    cookie: int
+    confirms: int = 0  # the number of writes that the reply proves durable
+    read: _Request | None = None
+
+
+class WriteBehind:
+    """One connection, from the first request to its end."""
+
+    def __init__(
+        self, kernel: Wire, target: Wire, bound: Bound, *, pipelined: bool, record: WriteRecord, report: Path
+    ) -> None:
+        """Set `pipelined` if the target's server reports `protocol.INFO_REPLICA`."""
+        self._kernel, self._target, self._pipelined = kernel, target, pipelined
+        self._backlog, self._admission = Backlog(bound, record), Admission(bound)
+        self._report_path = report
+        self._unsent, self._pending = deque[_Request](), deque[_Pending]()
+        self._queued, self._confirmed, self._answered = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._replying = asyncio.Lock()  # replies to the kernel must not interleave
+        self._cookie = 0
+        self._group_writes = self._group_bytes = 0  # sent since the last write that confirms any
+
+    async def run(self) -> str:
+        """Run until the kernel has disconnected and the backlog is empty. Return why that failed, or ""."""
+        tasks = [
+            asyncio.create_task(work)
+            for work in (self._serve_kernel(), self._send(), self._receive(), self._report_lag())
+        ]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            errors = [task.exception() for task in done]
+            if tasks[0] not in done or tasks[0].exception():
+                raise next(error for error in errors if error is not None)
+        except (NbdError, OSError) as error:
+            return f"{self._backlog.bytes} bytes did not reach the target: {error}"
+        finally:
+            for task in tasks:
+                task.cancel()
+        assert self._backlog.bytes == 0
+        self._write_report(drained=True)
+        return ""
+
+    async def _serve_kernel(self) -> None:
+        """Take requests until the kernel disconnects or closes its socket, then wait for the backlog."""
+        with suppress(NbdError, OSError):
+            await self._take_requests()
+        while self._backlog.load.writes:
+            await _next(self._confirmed)
+
+    async def _take_requests(self) -> None:
+        flushed, count = False, 0
+        while True:
+            if (count := count + 1) % _FAIR_SHARE == 0:
+                await asyncio.sleep(0)
+            header = REQUEST.unpack(await self._kernel.exactly(REQUEST.size))
+            magic, flags, command, cookie, offset, length = header
+            if magic != protocol.REQUEST_MAGIC or command > FLUSH or length > protocol.MAX_REQUEST_BYTES:
+                raise self._kernel.error(f"invalid request: {header}")
+            if command == DISCONNECT:
+                return
+            if command == READ:
+                self._enqueue(_Request(READ, cookie, offset, length))
+                continue
+            if command == WRITE:
+                data = await self._kernel.exactly(length)
+                await self._wait_for_room(length)
+                self._backlog.accept(offset, length, clock_ms(), after_flush=flushed)
+                self._enqueue(_Request(WRITE, cookie, offset, length, data, flushed))
+            flushed = command == FLUSH or bool(flags & protocol.FUA)
+            await self._reply(cookie)
+
+    async def _wait_for_room(self, length: int) -> None:
+        if not self._admission.admits(self._backlog.load):
+            until = asyncio.get_running_loop().time() + _MAX_THROTTLE_S
+            while (
+                not self._admission.admits(self._backlog.load) and asyncio.get_running_loop().time() < until
+            ):
+                await _next(self._confirmed)
+        while not self._backlog.has_room(length, clock_ms()):
+            await _next(self._confirmed)
+
+    def _enqueue(self, request: _Request) -> None:
+        self._unsent.append(request)
+        self._queued.set()
+
+    async def _reply(self, cookie: int, data: bytes = b"") -> None:
+        async with self._replying:
+            await self._kernel.send(REPLY.pack(protocol.REPLY_MAGIC, 0, cookie) + data)
+
+    async def _send(self) -> None:
+        while True:
+            while not self._unsent:
+                await _next(self._queued)
+            while self._pending and self._waits_at(self._unsent[0]):
+                await _next(self._answered)
+            message = self._encode(self._unsent.popleft())
+            while self._unsent and len(message) < _SEND_BYTES and not self._waits_at(self._unsent[0]):
+                message += self._encode(self._unsent.popleft())
+            await self._target.send(message)
+
+    def _waits_at(self, request: _Request) -> bool:
+        """Return whether the relay itself must enforce a barrier before this request."""
+        return request.after_flush and not self._pipelined
+
+    def _encode(self, request: _Request) -> bytes:
+        if request.command == READ:
+            return self._header(READ, request, read=request)
+        barrier = self._header(FLUSH, None) if request.after_flush and self._pipelined else b""
+        return barrier + self._header(WRITE, request, confirms=self._close_group(request)) + request.data
+
+    def _close_group(self, write: _Request) -> int:
+        """Return how many writes the reply to this one proves durable.
+
+        A server of an earlier release executes one request at a time and flushes the whole disk for a write
+        with FUA. To save flushes, only the last write of a group carries that flag.
+        """
+        self._group_writes += 1
+        self._group_bytes += write.length
+        follows = bool(self._unsent) and self._unsent[0].command == WRITE and not self._unsent[0].after_flush
+        has_room = self._group_writes < _GROUP_WRITES and self._group_bytes < _GROUP_BYTES
+        if follows and has_room and not self._pipelined:
+            return 0
+        count, self._group_writes, self._group_bytes = self._group_writes, 0, 0
+        return count
+
+    def _header(
+        self, command: int, request: _Request | None, *, confirms: int = 0, read: _Request | None = None
+    ) -> bytes:
+        """Encode a request's header, and expect its reply."""
+        self._cookie += 1
+        self._pending.append(_Pending(self._cookie, confirms, read))
+        extent = (0, 0) if request is None else (request.offset, request.length)
+        flags = protocol.FUA if confirms else 0
+        return REQUEST.pack(protocol.REQUEST_MAGIC, flags, command, self._cookie, *extent)
+
+    async def _receive(self) -> None:
+        while True:
+            magic, error, cookie = REPLY.unpack(await self._target.exactly(REPLY.size))
+            if magic != protocol.REPLY_MAGIC or not self._pending or cookie != self._pending[0].cookie:
+                raise self._target.error("the server sent an unexpected reply")
+            if error:
+                raise self._target.error(f"the target's disk failed: {os.strerror(error)}")
+            pending = self._pending.popleft()
+            self._answered.set()
+            if pending.confirms:
+                now_ms = clock_ms()
+                waited_ms = self._backlog.oldest_ms(now_ms)
+                self._admission.record(self._backlog.confirm(pending.confirms), waited_ms, now_ms)
+                self._confirmed.set()
+            elif pending.read is not None:
+                data = await self._target.exactly(pending.read.length)
+                with suppress(NbdError, OSError):  # the backlog is drained even if the kernel has left
+                    await self._reply(pending.read.cookie, data)
+
+    async def _report_lag(self) -> None:
+        while True:
+            self._write_report()
+            await asyncio.sleep(_REPORT_INTERVAL_S)
+
+    def _write_report(self, *, drained: bool = False) -> None:
+        now = clock_ms()
+        LagReport(now, self._backlog.bytes, self._backlog.oldest_ms(now), drained).write(self._report_path)
+
+
+async def _next(event: asyncio.Event) -> None:
+    """Wait until the event is set again."""
+    event.clear()
+    await event.wait()
