@@ -105,7 +105,7 @@ def test_a_running_resource_changes_alone_and_only_by_an_operators_word(cluster:
 
 def test_what_something_rests_on_is_not_changed_under_it(cluster: Cluster) -> None:
     mark = now_ms()
-    cluster.configure({f"{RESOURCE}.fs-dir1.mount_point": "/srv"})
+    cluster.configure({f"{RESOURCE}.fs-dir1.mount_point": "/mnt/DIR2"})
     refused = cluster.wait_for(mark, "db-01", "config-refused")
     assert "fs-dir1 is in service on db-01, and it changes, and" in refused.text
     assert f"kage out-of-service {HIERARCHY}" in refused.text

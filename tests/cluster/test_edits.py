@@ -65,7 +65,7 @@ MISTAKES = {
         "/bin/false",
         refused_by=(ONE,),
     ),
-    "another mount point": Mistake(in_("fs-dir1", "/mnt/DIR1", "/srv"), "would have to stop"),
+    "another mount point": Mistake(in_("fs-dir1", "/mnt/DIR1", "/mnt/DIR2"), "would have to stop"),
     "a node's own address": Mistake(in_("ip-vip", "10.1.0.10/32", "10.0.3.4/32"), "belongs to one node"),
     "another address": Mistake(in_("ip-vip", "10.1.0.10/32", "10.1.0.100/32"), "taken out of service"),
     "new resource, script mistyped": Mistake(

@@ -42,7 +42,7 @@ set -e
 mount -t sysfs sysfs /sys
 mount -t tmpfs tmpfs /run
 mount -t tmpfs tmpfs /mnt
-mkdir /mnt/disk /mnt/DIR1
+mkdir /mnt/disk /mnt/DIR1 /mnt/DIR2
 [ -z "$2" ] || mount --bind "$2" /mnt/disk
 {COVER}
 cat /proc/sys/kernel/random/uuid >/run/boot_id # else a power cut would look like a restart of the agent
