@@ -13,15 +13,16 @@ from pathlib import Path
 from typing import Any
 
 from recovery_kits.mirror.md.leg import Leg, read_leg
+from recovery_kits.mirror.server.identity import CONNECTION_NAME, LISTENER_NAME
 from tests.lab.disk import Keep, everything
-from tests.lab.guest import Spawned, look_until
+from tests.lab.guest import Guest, Spawned, look_until
 from tests.lab.hands import SOCKET, ask
 from tests.lab.lab import ADDRESSES, VmLab
 from tests.lab.writes import LIMIT_S, MOUNT, Writes, writing
 from tests.machines.machine import PROJECT, wait_until
 
 DEAD_AFTER_MS = 10_000  # the guests are slow; what is promised is counted in this
-SERVING = ("server/listener.py", "^nbdkit -s|/nbdkit -s")  # a leg's listener, and its client's server
+SERVING = (LISTENER_NAME, CONNECTION_NAME)  # the process names of a leg's server
 _BLOCK = 1 << 20
 _DM = "DM_DISABLE_UDEV=1 dmsetup"  # it makes its device nodes itself
 
@@ -106,8 +107,7 @@ class MirrorLab:
     def kill_serving(self, node: str) -> None:
         """The same, and its leg's server is killed as well; the kernel goes on."""
         self.kill_hands(node)
-        for program in SERVING:
-            self.lab.guests[node].run("pkill", "-KILL", "-f", program, check=False)
+        kill_server(self.lab.guests[node])
 
     def make_clear(self, source: str) -> None:
         """Have it as the first release makes a mirror: in service on `source`, whole on all nodes."""
@@ -126,7 +126,7 @@ class MirrorLab:
         return {
             node: [
                 *(int(each) for each in guest.shell(devices).split()),
-                *(int(guest.run("pgrep", "-fc", each, check=False)) for each in SERVING),
+                *(len(live_pids(guest, name)) for name in SERVING),
             ]
             for node, guest in self.lab.guests.items()
         }
@@ -231,6 +231,26 @@ class MirrorLab:
     def writing(self, node: str, name: str = "writes") -> AbstractContextManager[Writes]:
         """Somebody writes a file on the mounted mirror, and syncs, all the time; or until power is cut."""
         return writing(self.lab.guests[node], name)
+
+
+def live_pids(guest: Guest, name: str) -> list[str]:
+    """Return the pids of the guest's processes with this name, without zombies.
+
+    A connection process that has exited stays a zombie until the listener accepts the next client.
+    """
+    return guest.run("pgrep", "--exact", "--runstates", "D,R,S,T", name, check=False).split()
+
+
+def kill_server(guest: Guest) -> None:
+    """Kill the listener and the connection process of the guest's leg, and wait until they have exited."""
+
+    def killed() -> bool:
+        pids = [pid for name in SERVING for pid in live_pids(guest, name)]
+        if pids:
+            guest.run("kill", "-KILL", *pids, check=False)
+        return not pids
+
+    look_until(killed, LIMIT_S, "the leg's server has exited")
 
 
 def differences(lab: VmLab) -> int:

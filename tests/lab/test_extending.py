@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from recovery_kits.mirror.server.identity import CONNECTION_NAME
 from tests.lab.guest import look_until
 from tests.lab.lab import ADDRESSES, QUICK, VmLab
-from tests.lab.mirror_lab import MirrorLab
+from tests.lab.mirror_lab import MirrorLab, live_pids
 from tests.lab.writes import LIMIT_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
@@ -15,8 +16,8 @@ FIRST, SECOND, THIRD = NODES = tuple(ADDRESSES)
 
 
 def servers(mirror: MirrorLab, node: str) -> list[str]:
-    """The pids of what serves its client: each connection has a process of its own."""
-    return mirror.lab.guests[node].run("pgrep", "-x", "nbdkit", check=False).split()
+    """Return the pids of the node's connection processes. Each connection has its own."""
+    return live_pids(mirror.lab.guests[node], CONNECTION_NAME)
 
 
 @pytest.mark.usefixtures("built")

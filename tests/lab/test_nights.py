@@ -16,7 +16,7 @@ import pytest
 
 from agent.api.mirror_remarks import remarks
 from tests.lab.disk import some
-from tests.lab.mirror_lab import SERVING
+from tests.lab.mirror_lab import kill_server
 from tests.lab.replicated import DISK_MB, OTHER, RESYNC_LIMIT, TAG, WITHIN_S, Replicated
 from tests.machines.machine import CommandFailed
 from tests.machines.records import Records
@@ -243,8 +243,7 @@ def test_a_standbys_copy_is_not_mounted_by_hand_and_is_made_a_copy_again_where_i
         cluster.agents[other].stop()
         with pytest.raises(CommandFailed, match="busy"):
             guest.shell(by_hand)
-        for program in SERVING:  # by somebody who means it
-            guest.run("pkill", "-KILL", "-f", program, check=False)
+        kill_server(guest)  # as an operator who insists would
         guest.shell(by_hand)
         cluster.agents[other].start()
         told = f"in use: mounted on {BY_HAND}; stop that, then: kage recover {TAG}"
