@@ -10,6 +10,7 @@ from agent.core.copies import WHAT, Copy, Way
 from agent.core.enums import Holds
 
 LONG_STALL_MS = 1_000  # shorter ones are a network's daily life
+SMALL_CHUNK_RATIO = 16  # chunks that are this many times smaller than preferred are worth a rebuild
 
 
 def remarks(mirror: MirrorReport) -> Iterator[str]:
@@ -26,10 +27,21 @@ def remarks(mirror: MirrorReport) -> Iterator[str]:
                 "any user of a node can read and change the other nodes' copies; to encrypt them while the "
                 f"service runs: kage mirror encrypt {mirror.tag}"
             )
+        yield from _about_bitmap(mirror.tag, owner)
     else:
         yield from _unsure(mirror)
     for node, on in mirror.nodes.items():
         yield from _about_node(node, on)
+
+
+def _about_bitmap(tag: str, source: MirrorOnNode) -> Iterator[str]:
+    bitmap = source.details.bitmap if source.details is not None else None
+    if bitmap is not None and 0 < bitmap.chunk_bytes * SMALL_CHUNK_RATIO <= bitmap.preferred_chunk_bytes:
+        yield (
+            f"the bitmap's chunks of {bitmap.chunk_bytes >> 10} KiB slow down scattered writes; to change "
+            f"them to {bitmap.preferred_chunk_bytes >> 10} KiB while the service runs: "
+            f"kage mirror rebuild-bitmap {tag}"
+        )
 
 
 def _way_back(mirror: MirrorReport, way: Way) -> Iterator[str]:

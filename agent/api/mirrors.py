@@ -15,6 +15,7 @@ class ResyncDetails(msgspec.Struct, frozen=True, kw_only=True):
     kind: str  # "union" (of what either side noted as changed) | "full"
     bytes: int = 0
     seconds: float = 0.0
+    resumed: bool = False  # it had started earlier: `bytes` and `seconds` cover only the last part
 
 
 LEG_STATES = (  # of a target, as the source sees it

@@ -79,6 +79,8 @@ def _state(on: MirrorOnNode, leg: LegDetails | None) -> Cell:
     disk = on.details.disk
     if disk.state in {"failed", "slow"}:
         return Cell(f"disk {disk.state}", "yellow")
+    if disk.state == "unrecognised":
+        return Cell(disk.state, "yellow")
     if on.holds in INSTEAD:
         percent = f", {disk.percent:.0f} %" if disk.percent is not None else ""
         return Cell(INSTEAD[on.holds] + percent, "yellow")
@@ -103,6 +105,7 @@ def _going_on(mirror: MirrorReport) -> Iterator[Cell]:
                 yield Cell(f"{node}: {text}{alone}", "cyan")
             if (last := leg.last_resync) is not None:
                 kind = "the union of changes" if last.kind == "union" else last.kind
+                kind += ", resumed" if last.resumed else ""
                 took = f"{show_bytes(last.bytes)} in {show_seconds(last.seconds)}"
                 yield Cell(f"{node}: last copied {took} ({kind})", "dim")
         job = on.details.job if on.details is not None else None

@@ -10,9 +10,8 @@ from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.md.geometry import (
     GIB,
     KIB,
-    creation_space_bytes,
     default_chunk_bytes,
-    min_chunk_bytes,
+    min_creation_chunk_bytes,
 )
 from recovery_kits.mirror.md.sysfs import device_size_bytes
 
@@ -25,7 +24,7 @@ async def chunk_findings(disk: str, chunk_kib: int | None, found: FoundDisk | No
     if chunk_kib is None or (found is not None and found.holds is DiskContent.LEG):
         return []
     size = await asyncio.to_thread(device_size_bytes, Path(disk))
-    smallest = min_chunk_bytes(size, creation_space_bytes(size))
+    smallest = min_creation_chunk_bytes(size)
     if chunk_kib * KIB >= smallest:
         return []
     problem = (

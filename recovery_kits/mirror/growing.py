@@ -16,6 +16,7 @@ from recovery_kits.mirror.md.sysfs import IDLE, SYS_BLOCK
 from recovery_kits.mirror.source import Source
 
 _LOOK_S = 0.5
+_MIN_GROWTH_BYTES = 64 << 10  # mdadm may leave less than this unused at the end of a disk
 _RECONNECT_S = 300.0  # for a leg to be taken back: seconds, unless much is written meanwhile
 
 
@@ -36,7 +37,10 @@ class Growth:
         for keeper in self._source.keepers.values():
             await self._see_size(keeper)
         self.require_whole()
-        await self._array.grow()
+        async with self._source.bitmap_lock:
+            size_bytes = await self._array.max_size_bytes()
+            if size_bytes - before.size_bytes >= _MIN_GROWTH_BYTES:
+                await self._array.grow(self._source.preferred_chunk_bytes(size_bytes))
         await asyncio.sleep(_LOOK_S)  # md begins a moment later
         while (state := await self._state()).sync_action != IDLE:
             tell(100 * state.part)

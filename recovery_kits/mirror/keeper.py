@@ -7,6 +7,7 @@ in `why` and taken again after a pause.
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict, dataclass
 from typing import Any
@@ -23,12 +24,19 @@ from recovery_kits.mirror.link import Link
 from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg, read_leg
-from recovery_kits.mirror.md.recognition import Refused, require_room, same_leg, what_to_copy
+from recovery_kits.mirror.md.recognition import (
+    Refused,
+    require_room,
+    require_same_sectors,
+    same_leg,
+    what_to_copy,
+)
 from recovery_kits.mirror.md.rejoin import FullCopy
+from recovery_kits.mirror.md.superblock import NoLeg
 from recovery_kits.mirror.nbd.negotiation import Session
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.place import Place
-from recovery_kits.mirror.progress import Progress, Resync
+from recovery_kits.mirror.progress import FULL, UNION, Extents, Progress, Resync
 from recovery_kits.mirror.relay.starting import Relays
 from recovery_kits.mirror.unsent import Unsent
 
@@ -50,7 +58,7 @@ class Hands:
     array: Array
     copies: AgreedCopies
     read_local: Callable[[], Awaitable[Leg]]  # this node's leg; raises OSError or Refused
-    adding: asyncio.Lock  # md takes in one leg at a time
+    adding: asyncio.Lock  # md takes in one leg at a time, and none while its bitmap is replaced
     queue: CopyQueue  # and copies to one
     unsent: Unsent
     disk_ms: Callable[[], int | None]  # what this node's disk takes for an answer; None: nobody knows
@@ -81,6 +89,7 @@ class Keeper:
         self._retry = Retry(*_REACH_MS)
         self._copy_again = Retry(*_COPY_MS)
         self._slot: int | None = None
+        self._copy_kind = UNION  # of the last copy that was started and not completed
 
     def find(self) -> None:
         """See what an agent before this one has connected; raises NbdError."""
@@ -167,21 +176,38 @@ class Keeper:
 
     def _follow_copy(self, now: Instant, state: ArrayState) -> None:
         if self.member is Member.COPYING:
-            if self.progress is None:  # begun by an agent before this one
-                self.progress = Progress("full", state.size_bytes, now)
+            if self.progress is None:  # started by an earlier agent; see `identify_running_copy`
+                extents = Extents(state.size_bytes)
+                self.progress = Progress(FULL, extents, now, resumed=True, from_part=state.part)
             if state.sync_done_bytes is not None and state.sync_total_bytes:
-                self.progress.look(now, state.part, state.sync_bytes_per_s or 0)
+                self.progress.update(now, state.part, state.sync_bytes_per_s or 0)
         elif self.member is Member.IN_SYNC and self.progress is not None:
             self.last, self.progress = self.progress.done(now), None
+            self._copy_kind = UNION
             self._copy_again.over()
             self._hands.log(f"{self.node} has a complete copy again: {self.last.bytes} bytes copied")
+
+    async def identify_running_copy(self) -> None:
+        """Correct the progress of a copy that an earlier agent started, if that copy is not a full one."""
+        if (assumed := self.progress) is None:
+            return
+        try:
+            leg, mine = await self._hands.array.read_member(self.link.device), await self._own_leg()
+        except OSError as error:
+            self._hands.log(
+                f"{self.node}: the running copy is shown as a full one; its kind is unknown: {error}"
+            )
+            return
+        if self.progress is assumed and not leg.superblock.is_in_full_copy and mine.bitmap is not None:
+            extents = Extents(mine.superblock.size_bytes, mine.bitmap.dirty, mine.bitmap.header.chunk_bytes)
+            self.progress = Progress(UNION, extents, self._hands.clock_ms(), resumed=True)
 
     def _follow_queue(self) -> None:
         queue = self._hands.queue
         if self.member in {Member.IN_SYNC, Member.FAULTY} or self.paused:
             queue.leave(self.node)
         elif self.member is Member.COPYING and self.progress is not None:
-            queue.found(self.node, full=self.progress.kind == "full")
+            queue.found(self.node, full=self.progress.kind == FULL)
         if self.queued and queue.free:
             self.queued = False
             self._retry.over()
@@ -214,7 +240,7 @@ class Keeper:
                     self.afresh = True
                     raise Refused(why)
                 await self.link.reconnect(session)
-            await self._trying.do(self.link.flush)
+            await self._trying.do(self.link.probe)
         self._health.reconnected()
         self._hands.log(f"{self.node}: connected again, by {self.link.address}")
 
@@ -244,14 +270,16 @@ class Keeper:
                 what = FullCopy("an operator wants it")
             if isinstance(what, FullCopy):
                 require_room(mine, session.size_bytes)
+                require_same_sectors(found, await self._hands.array.sector_bytes(), session.sector_bytes)
             await self._probe(session)
-            self._hands.queue.take(self.node, full=isinstance(what, FullCopy))
+            progress = self._plan_progress(mine, found, what)
+            self._hands.queue.take(self.node, full=progress.kind == FULL)
             await self._lag.connecting()
             await self.link.connect(session)
         self._health.attached()
         try:
             async with asyncio.timeout(_ADD_S), self._hands.adding:
-                await self._answering(self._add(mine, what))
+                await self._answering(self._add(mine, what, progress))
         except BaseException:
             self.progress = None
             await self.link.disconnect()
@@ -275,17 +303,31 @@ class Keeper:
         except NbdError as error:
             raise NbdError(error.subject, f"its disk takes no write: {error.reason}", error.errno) from error
 
-    async def _add(self, mine: Leg, what: Chunks | FullCopy) -> None:
-        array, now = self._hands.array, self._hands.clock_ms()
+    def _plan_progress(self, mine: Leg, found: Leg | NoLeg, what: Chunks | FullCopy) -> Progress:
+        """Describe the copy that is about to start.
+
+        md records a resumed full copy like a union, so only this keeper knows its kind from then on.
+        """
+        size_bytes, now = mine.superblock.size_bytes, self._hands.clock_ms()
+        if isinstance(what, FullCopy) or isinstance(found, NoLeg) or mine.bitmap is None:
+            return Progress(FULL, Extents(size_bytes), now)
+        resumed = found.superblock.is_recovering
+        kind = FULL if found.superblock.is_in_full_copy else self._copy_kind if resumed else UNION
+        return Progress(kind, Extents(size_bytes, what, mine.bitmap.header.chunk_bytes), now, resumed=resumed)
+
+    async def _add(self, mine: Leg, what: Chunks | FullCopy, progress: Progress) -> None:
+        array = self._hands.array
         await array.make_room(1 + len(self._hands.place.peers))
+        self.progress, self._copy_kind = progress, progress.kind
         if isinstance(what, FullCopy):
             self._hands.log(f"{self.node}: everything is copied: {what.reason}")
-            self.progress = Progress("full", mine.superblock.size_bytes, now)
             await array.add(self.link.device)
-        else:
-            assert mine.bitmap  # else it were a full copy
-            self.progress = Progress("union", len(what) * mine.bitmap.header.chunk_bytes, now)
-            await array.re_add(self.link.device, what)
+            return
+        if _bitmap_identity(await self._own_leg()) != _bitmap_identity(mine):
+            raise OSError(errno.EAGAIN, "the mirror's bitmap was replaced while this leg was being attached")
+        if progress.kind == FULL:
+            self._hands.log(f"{self.node}: the full copy resumes at {progress.details()['percent']} %")
+        await array.re_add(self.link.device, what)
 
     async def _include(self) -> None:
         """Its node may take over from the moment that its copy counts: it must know what others lack."""
@@ -333,3 +375,8 @@ class Keeper:
         if self._health.ms or self.member is Member.FAULTY:
             return "waiting"
         return "copying" if self.member is Member.COPYING else "in-sync"
+
+
+def _bitmap_identity(leg: Leg) -> tuple[int, int] | None:
+    """Return the values that change when a degraded array gets a new bitmap."""
+    return None if leg.bitmap is None else (leg.bitmap.header.chunk_bytes, leg.bitmap.header.events_cleared)

@@ -121,7 +121,7 @@ class Link:
         if self.index is not None:
             await devices.disconnect(self.index)
 
-    def flush(self) -> None:
+    def probe(self) -> None:
         """Read one block through the kernel's device, and block until the target answers. Raises OSError.
 
         A flush would prove nothing, because the kernel sends none to a synchronous target.

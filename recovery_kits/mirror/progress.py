@@ -1,53 +1,84 @@
-"""How far a copy onto a leg has come.
+"""Progress of a copy onto a leg.
 
-Md says what part of the array it has passed a sixteenth at a time, or every five minutes: of a large disk an
-operator would see no progress for minutes. In between its speed tells.
+md reports its position in the array only now and then, at worst after each sixteenth of it. Between two
+reports the progress is estimated from md's speed. md skips clean chunks, so the position is converted into
+the number of bytes that remain to be copied.
 Source: md_do_sync and sync_completed_show in the kernel's drivers/md/md.c.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Any
 
 from agent.core.ids import Instant
+from recovery_kits.mirror.md.chunks import Chunks
 
+FULL, UNION = "full", "union"
 _STEP = 1 / 16  # of the array
 
 
 @dataclass(frozen=True)
 class Resync:
-    """A copy that was completed."""
+    """A completed copy."""
 
-    kind: str  # "union" | "full"
+    kind: str  # UNION or FULL
     bytes: int
     seconds: float
+    resumed: bool = False  # it had started earlier: `bytes` and `seconds` cover only the last part
+
+
+class Extents:
+    """The parts of an array that a copy has to transfer."""
+
+    def __init__(self, array_bytes: int, chunks: Chunks | None = None, chunk_bytes: int = 0) -> None:
+        """Cover the given `chunks`, or the whole array if there are none given."""
+        ranges, unit = (((0, 0),), array_bytes) if chunks is None else (chunks.ranges, chunk_bytes)
+        self.array_bytes = array_bytes
+        self._starts = [min(first * unit, array_bytes) for first, _ in ranges]
+        self._ends = [min((last + 1) * unit, array_bytes) for _, last in ranges]
+        lengths = (end - start for start, end in zip(self._starts, self._ends, strict=True))
+        self._sums = list(accumulate(lengths, initial=0))
+
+    def bytes_after(self, part: float) -> int:
+        """Return how many of the bytes lie beyond `part` of the array, which is from 0 to 1."""
+        position = round(part * self.array_bytes)
+        begun = bisect_right(self._starts, position)
+        rest_of_current = max(self._ends[begun - 1] - position, 0) if begun else 0
+        return self._sums[-1] - self._sums[begun] + rest_of_current
 
 
 class Progress:
-    """One copy, from its start; `size_bytes` is what has to be copied altogether."""
+    """One copy, from the moment that this agent started or found it."""
 
-    def __init__(self, kind: str, size_bytes: int, now: Instant) -> None:
-        self.kind, self.size_bytes = kind, size_bytes
+    def __init__(
+        self, kind: str, extents: Extents, now: Instant, *, resumed: bool = False, from_part: float = 0.0
+    ) -> None:
+        """Track a copy of `extents` whose position is `from_part` of the array, from 0 to 1."""
+        self.kind, self._extents, self._resumed = kind, extents, resumed
         self._began_at = self._now = now
-        self._part, self._bytes_per_s = 0.0, 0
+        self._bytes = extents.bytes_after(from_part)
+        self._left, self._bytes_per_s = float(self._bytes), 0
 
-    def look(self, now: Instant, part: float, bytes_per_s: int) -> None:
-        """`part` of the array, from 0 to 1, had been passed when md said so last; it copies at that speed."""
-        since = bytes_per_s * (now - self._now) / 1_000 / self.size_bytes if self.size_bytes else 0.0
-        self._part = min(max(self._part + since, part), part + _STEP, 1.0)
+    def update(self, now: Instant, part: float, bytes_per_s: int) -> None:
+        """Record md's last reported position, as `part` of the array, and its speed."""
+        estimate = self._left - bytes_per_s * (now - self._now) / 1_000
+        at_least, at_most = self._extents.bytes_after(part + _STEP), self._extents.bytes_after(part)
+        self._left = min(max(estimate, at_least), at_most, self._left)
         self._now, self._bytes_per_s = now, bytes_per_s
 
     def done(self, now: Instant) -> Resync:
-        """It is complete."""
-        return Resync(self.kind, self.size_bytes, round((now - self._began_at) / 1_000, 1))
+        """Return the record of the completed copy."""
+        return Resync(self.kind, self._bytes, round((now - self._began_at) / 1_000, 1), self._resumed)
 
     def details(self) -> dict[str, Any]:
-        """Its part of `LegDetails` (docs/mirror.md has the keys)."""
-        left = self.size_bytes * (1 - self._part)
+        """Return the progress fields of `LegDetails`. A resumed full copy continues its percentage."""
+        total = self._extents.array_bytes if self.kind == FULL else self._extents.bytes_after(0)
         return {
-            "percent": round(100 * self._part, 1),
-            "bytes_left": round(left),
+            "percent": round(100 * (1 - self._left / total), 1) if total else 100.0,
+            "bytes_left": round(self._left),
             "rate_bytes_per_s": self._bytes_per_s,
-            "seconds_left": round(left / self._bytes_per_s, 1) if self._bytes_per_s else None,
+            "seconds_left": round(self._left / self._bytes_per_s, 1) if self._bytes_per_s else None,
         }

@@ -2,6 +2,7 @@
 
 Keeps:
 - the mirror's state is read from sysfs alone, so a disk or a node that doesn't answer stops nobody here;
+- a running array that has no bitmap, after an interrupted renewal, gets a new one;
 - no leg is without a keeper, or writes would wait for it for ever: that of a node which has left the
   hierarchy is detached as a paused one is.
 """
@@ -63,6 +64,7 @@ class Source:
         self._place, self._array, self._tools, self._memory = place, array, tools, memory
         self._resync_limit, self._relays = resync_limit, relays
         self._chunk_kib = chunk_kib
+        self.bitmap_lock = asyncio.Lock()  # held while a leg is added or the bitmap is replaced
         self._copies = AgreedCopies(tools.replicas, tools.log, self._stir)
         self._stirred = asyncio.Event()  # another one after each look and each agreement
         self._disk_pace = Pace(LONGEST_GAP_MS, place.slow_after_ms)
@@ -71,7 +73,7 @@ class Source:
             array=array,
             copies=self._copies,
             read_local=read_local,
-            adding=asyncio.Lock(),
+            adding=self.bitmap_lock,
             queue=CopyQueue(),
             clock_ms=clock_ms,
             log=tools.log,
@@ -107,10 +109,12 @@ class Source:
                 group.create_task(self._hear(dead))
                 group.create_task(self._watch())
                 group.create_task(self._try_disk())
+                group.create_task(self._maintain_bitmap())
                 if self._place.mode == "async" or self._place.tls is not False:
                     group.create_task(self._relays.keep_ready(self._place.tag, self._tools.log))
                 for keeper in self.keepers.values():
                     group.create_task(self._keep(keeper))
+                    group.create_task(keeper.identify_running_copy())
                 for keeper in self._former:
                     group.create_task(self._let_go(keeper))
 
@@ -167,17 +171,16 @@ class Source:
         """Tell md; raises OSError."""
         await self._array.set_speed_limit(self.resync_limit or None)
 
-    def preferred_chunk_bytes(self) -> int:
-        """Return the bitmap's chunk size as configured, or the default for the mirror's present size."""
-        if self._chunk_kib is not None:
-            return self._chunk_kib * KIB
-        return default_chunk_bytes(self.state.size_bytes if self.state is not None else 0)
+    def preferred_chunk_bytes(self, size_bytes: int) -> int:
+        """Return the bitmap's chunk size as configured, or the default for a mirror of `size_bytes`."""
+        return default_chunk_bytes(size_bytes) if self._chunk_kib is None else self._chunk_kib * KIB
 
     def bitmap_details(self) -> dict[str, Any] | None:
         """Return `bitmap` of the kit's details, or None before the array's state is known."""
         if self.state is None:
             return None
-        return {"chunk_bytes": self.state.chunk_bytes, "preferred_chunk_bytes": self.preferred_chunk_bytes()}
+        preferred = self.preferred_chunk_bytes(self.state.size_bytes)
+        return {"chunk_bytes": self.state.chunk_bytes, "preferred_chunk_bytes": preferred}
 
     def details(self) -> list[dict[str, Any]]:
         """The legs, for people."""
@@ -189,6 +192,26 @@ class Source:
         while True:
             await asyncio.sleep(POLL_S)
             await self._look()
+
+    async def _maintain_bitmap(self) -> None:
+        """Create a bitmap whenever the array has none."""
+        reported = ""
+        while True:
+            if self.state is not None and not self.state.chunk_bytes:
+                try:
+                    await self._restore_bitmap()
+                except (OSError, CommandFailed) as error:
+                    if str(error) != reported:
+                        self._tools.log(f"the mirror has no bitmap, and creating one failed: {error}")
+                    reported = str(error)
+            await asyncio.sleep(_TRY_S)
+
+    async def _restore_bitmap(self) -> None:
+        async with self.bitmap_lock:
+            state = await self._array.state()
+            if state is not None and not state.chunk_bytes:
+                await self._array.renew_bitmap(self.preferred_chunk_bytes(state.size_bytes))
+                self._tools.log("the mirror had no bitmap; a new one was created")
 
     async def _try_disk(self) -> None:
         """Read from the disk now and then: a flush that hangs is in none of its counters."""

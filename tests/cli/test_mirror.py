@@ -12,6 +12,7 @@ from agent.api.mirror_remarks import remarks
 from agent.api.mirrors import MirrorOnNode, MirrorReport, read_details
 from agent.api.reports import AnswerReport, CopyView, StatusReport
 from agent.cli.mirror_view import mirrors_page
+from agent.cli.screen import Grid
 from agent.cli.sizes import parse_rate, show_bytes, show_seconds
 from agent.core.messages import AskKit
 from tests.api.fake_agent import FakeAgent
@@ -201,3 +202,19 @@ def test_amounts_are_short() -> None:
     shown = [show_bytes(each) for each in (0, 999, 1_000, 5 << 20, 300 << 20, 57 << 30, 5 << 50)]
     assert shown == ["0 B", "999 B", "1.0 KiB", "5.0 MiB", "300 MiB", "57.0 GiB", "5120 TiB"]
     assert [show_seconds(each) for each in (0.84, 62, 518, 90_000)] == ["0.8 s", "62 s", "9 min", "25 h"]
+
+
+def test_status_shows_unrecognised_content_apart_from_a_known_signature() -> None:
+    seen = mirrored(owner=None, phases=("stopped", "stopped"), holds={"db-02": copy("foreign")})
+    for state, shown in (("unrecognised", "unrecognised"), ("foreign", "something else")):
+        page = mirrors_page([report(seen, db_01=target(), db_02=target(state=state))])
+        (table,) = (part for part in page if isinstance(part, Grid))
+        assert table.rows[-1][3].text == shown
+
+
+@pytest.mark.parametrize(("chunk_kib", "hints"), [(64, 1), (4_096, 1), (8_192, 0), (65_536, 0), (0, 0)])
+def test_status_suggests_rebuild_bitmap_only_for_much_too_small_chunks(chunk_kib: int, hints: int) -> None:
+    bitmap = {"chunk_bytes": chunk_kib << 10, "preferred_chunk_bytes": 64 << 20}
+    owner = told(role="source", legs=[{"node": "db-02", **IN_SYNC}], bitmap=bitmap)
+    found = report(BOTH, db_01=owner, db_02=target()).remarks
+    assert [text.endswith(f"kage mirror rebuild-bitmap {TAG}") for text in found] == [True] * hints

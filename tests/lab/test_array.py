@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.lab.guest import Guest
-from tests.lab.lab import VmLab
+from tests.lab.lab import QUICK, VmLab
 from tests.machines.machine import PROJECT
 
 CHUNK = 65536
@@ -61,7 +61,7 @@ APART: tuple[Call, ...] = (  # leg 1 is written without leg 2, then leg 2 withou
 
 @pytest.fixture(scope="module")
 def guest() -> Iterator[Guest]:
-    with VmLab(nodes=("db-01",)) as lab:
+    with VmLab(nodes=("db-01",), kind=QUICK) as lab:
         lab.start()
         lab.guests["db-01"].run("modprobe", "--all", "raid1", "loop", "dm-mod")
         yield lab.guests["db-01"]
@@ -156,8 +156,8 @@ def test_a_leg_in_mid_copy_carries_nothing(node: Node) -> None:
     assert state["sync_action"] == "recover"
     assert leg["is_recovering"]
     assert "holds a mixture" in refused["error"]
-    _, reason, missing = node.do("assemble", ("rejoin", "loop2"), "idle")
-    assert (reason, missing) == ("a full copy onto it was never finished", 0)
+    _, chunks, missing = node.do("assemble", ("rejoin", "loop2"), "idle")
+    assert (chunks > 700, missing) == (True, 0)
 
 
 def test_a_copy_keeps_to_a_limit_that_is_below_what_md_grants_every_copy(node: Node) -> None:

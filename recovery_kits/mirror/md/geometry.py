@@ -3,7 +3,7 @@
 A write to a clean chunk first waits for a bitmap write to every leg, so large chunks are faster. A rejoin
 copies whole chunks, so small chunks make it shorter.
 
-Source of the limits: choose_bm_space and add_internal_bitmap1 in mdadm's super1.c.
+Source of the limits: choose_bm_space, validate_geometry1 and add_internal_bitmap1 in mdadm's super1.c.
 """
 
 from __future__ import annotations
@@ -22,6 +22,9 @@ MAX_CHUNK_BYTES: Final = GIB
 _SMALL_DISK_CHUNK_BYTES = 64 * KIB  # below 1 GiB
 _USUAL_CHUNK_BYTES = 64 * MIB
 _MIN_CHUNKS, _MAX_CHUNKS = 256, 4_096
+_DELAY_S, _MAX_DELAY_S = 5, 20  # the first is mdadm's default
+_MAX_HEADROOM_BYTES = 128 * MIB
+_SUPERBLOCK_AND_LOG_BYTES = 12 * KIB
 
 
 def default_chunk_bytes(size_bytes: int) -> int:
@@ -36,8 +39,28 @@ def default_chunk_bytes(size_bytes: int) -> int:
     return min(chunk, MAX_CHUNK_BYTES)
 
 
-def creation_space_bytes(size_bytes: int) -> int:
-    """Return the largest bitmap, with its header, that `mdadm --create` accepts for an array of this size."""
+def clear_delay_s(size_bytes: int, chunk_bytes: int) -> int:
+    """Return how long md waits before it clears the bit of a chunk that is no longer written.
+
+    Once chunks cannot grow any more, the delay grows with their number, so that scattered writes still find
+    most bits set.
+    """
+    if chunk_bytes < MAX_CHUNK_BYTES:
+        return _DELAY_S
+    return max(_DELAY_S, min(round(_DELAY_S * size_bytes / chunk_bytes / _MAX_CHUNKS), _MAX_DELAY_S))
+
+
+def min_creation_chunk_bytes(disk_bytes: int) -> int:
+    """Return the smallest chunk size that `mdadm --create` accepts on a disk of this size."""
+    headroom = _MAX_HEADROOM_BYTES
+    while headroom * 1024 > disk_bytes:
+        headroom //= 2
+    data_offset = -(-(_SUPERBLOCK_AND_LOG_BYTES + _creation_space_bytes(disk_bytes) + headroom) // MIB) * MIB
+    size_bytes = max(disk_bytes - data_offset, 0)
+    return min_chunk_bytes(size_bytes, _creation_space_bytes(size_bytes))
+
+
+def _creation_space_bytes(size_bytes: int) -> int:
     if size_bytes >= 200 * GIB + 64 * KIB:
         return 128 * KIB
     return 64 * KIB if size_bytes > 8 * GIB + 4 * KIB else 4 * KIB

@@ -82,10 +82,11 @@ class DeviceReader:
 
     async def __call__(self, offset: int, length: int) -> bytes:
         """Raises OSError; TimeoutError (an OSError) when the disk doesn't answer."""
-        return await self._blocking.do(lambda: _read_direct(self._device, offset, length))
+        return await self._blocking.do(lambda: read_direct(self._device, offset, length))
 
 
-def _read_direct(device: Path, offset: int, length: int) -> bytes:
+def read_direct(device: Path, offset: int, length: int) -> bytes:
+    """Read from a block device, bypassing the page cache. Performs blocking disk I/O."""
     assert offset % _BLOCK == 0, offset
     assert length % _BLOCK == 0, length
     descriptor = os.open(device, os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC)

@@ -43,6 +43,20 @@ def require_room(running: Leg, size_bytes: int) -> None:
         raise Refused(f"it is too small: it has {size_bytes} bytes, and the mirror {needed}")
 
 
+def require_same_sectors(found: Leg | NoLeg, own_bytes: int, peer_bytes: int | None) -> None:
+    """Raise Refused if a blank disk's logical sector size differs from that of the source's disk.
+
+    A filesystem made for one sector size may not mount on the other. A disk that already holds a leg stays
+    in use, and a server of an older release does not report its size.
+    """
+    if isinstance(found, NoLeg) and peer_bytes not in {None, own_bytes}:
+        raise Refused(
+            f"its disk has {peer_bytes}-byte logical sectors and the source's disk has {own_bytes}-byte "
+            "sectors, so the filesystem might not mount after a switchover; replace it by a disk with "
+            f"{own_bytes}-byte sectors (blockdev --getss shows the size)"
+        )
+
+
 def same_leg(running: Leg, found: Leg | NoLeg, slot: int | None) -> str:
     """Why a new connection doesn't lead to the leg in place `slot`, as it was when the old one died; or "".
 

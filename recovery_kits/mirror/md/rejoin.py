@@ -5,6 +5,9 @@ own bitmap what it wrote. What may differ is the union of both bitmaps, if no no
 only the running array's half of that: a leg that was written by itself it takes back unasked, and keeps
 its strange blocks (seen: 321 chunks of a 400 MB mirror). So the rules stand here, and md's own come after.
 
+A leg whose full copy was interrupted equals the running leg only up to its checkpoint. The same rules apply
+to that part, and everything after the checkpoint is copied whatever the bitmaps say (see resume.py).
+
 When has a note been lost?
 - md clears bits only while every leg of the array is in sync, and then notes the array's event counter
   (`events_cleared`). Events only grow along one history (but for one step back when an array falls idle).
@@ -34,6 +37,7 @@ from dataclasses import dataclass
 from recovery_kits.mirror.md.bitmap import Bitmap
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg
+from recovery_kits.mirror.md.resume import uncopied_chunks
 from recovery_kits.mirror.md.superblock import Feature, NoLeg, Superblock
 
 _UNDERSTOOD = Feature.BITMAP | Feature.RECOVERY_OFFSET | Feature.RECOVERY_BITMAP
@@ -62,7 +66,7 @@ def union(running: Leg, returning: Leg | NoLeg) -> Chunks | FullCopy:
         return FullCopy(f"the returning leg: {returning.why}")
     if reason := _lost_notes(running, running.bitmap, returning.superblock, returning.bitmap):
         return FullCopy(reason)
-    return running.bitmap.dirty | returning.bitmap.dirty
+    return running.bitmap.dirty | returning.bitmap.dirty | uncopied_chunks(returning)
 
 
 def _not_of_this_array(running: Superblock, returning: Superblock) -> str:
@@ -87,8 +91,8 @@ def _no_place(running: Superblock, returning: Superblock) -> str:
         return f"both legs say that they are leg {running.slot}"
     if strange := returning.features & ~_UNDERSTOOD:
         return f"it has {strange.name or strange:} pending"
-    if returning.is_recovering and Feature.RECOVERY_BITMAP not in returning.features:
-        return "a full copy onto it was never finished"
+    if returning.is_in_full_copy and Feature.BAD_BLOCKS in running.features:
+        return "its full copy was interrupted, and may have skipped blocks that the running leg cannot read"
     return ""
 
 

@@ -21,10 +21,12 @@ SECTOR: Final = 512
 _MAGIC = 0xA92B4EFC
 _HEADER = struct.Struct(
     "<III4x16s32sQIIQIIi"  # magic, version, features, array uuid, name, ctime, level … bitmap offset
-    "28xQQQQI4x16sB7x"  # (reshape), data offset and size, own place, recovery offset, number, uuid, flags
+    "28xQQQQI4x16sB"  # (reshape), data offset and size, own place, recovery offset, number, uuid, flags
+    "xHi"  # size and offset of the bad block log
     "QQQII32x"  # update time, events, resync offset, checksum, length of the table of roles
 )
-_CHECKSUM_AT = 216
+_FEATURES_AT, _CHECKSUM_AT, _ROLE_COUNT_AT = 8, 216, 220
+_BAD_BLOCK_LOG_BYTES = 4096
 _ROLES_AT = 256
 _MOST_ROLES = (SUPERBLOCK_BYTES - _ROLES_AT) // 2
 LAST_SLOT: Final = 0xFEFF  # above are "spare", "faulty" and "journal"
@@ -88,6 +90,7 @@ class Superblock:
     data_offset_bytes: int
     bitmap_at_bytes: int | None  # from the leg's start
     recovered_bytes: int | None  # how far a copy onto it had come; None: it isn't being copied to
+    bitmap_space_bytes: int  # between the superblock and the bad block log: the limit for a new bitmap
 
     def holder_of(self, slot: int | None) -> int | None:
         """The number of the device that had this place when this was last written, if any had it."""
@@ -97,6 +100,11 @@ class Superblock:
     def is_recovering(self) -> bool:
         """It holds a mixture of old and new: a copy onto it was begun and not finished."""
         return self.recovered_bytes is not None
+
+    @property
+    def is_in_full_copy(self) -> bool:
+        """Whether the unfinished copy onto this leg covers everything, not only the bitmap's dirty chunks."""
+        return self.is_recovering and Feature.RECOVERY_BITMAP not in self.features
 
 
 def parse_superblock(block: bytes) -> Superblock | NoLeg:
@@ -117,7 +125,7 @@ def _parse(block: bytes) -> Superblock | NoLeg:
     # fmt: off
     (
         _, _, features, array_uuid, name, created, level, _, size, _, raid_disks, bitmap_offset,
-        data_offset, data_size, place, recovery_offset, number, device_uuid, flags,
+        data_offset, data_size, place, recovery_offset, number, device_uuid, flags, log_size, log_offset,
         updated_at, events, _, checksum, count,
     ) = _HEADER.unpack_from(block)
     # fmt: on
@@ -134,6 +142,7 @@ def _parse(block: bytes) -> Superblock | NoLeg:
     roles = struct.unpack_from(f"<{count}H", block, _ROLES_AT)
     role = roles[number] if number < count else None
     feature = Feature(features)
+    log_at = SUPERBLOCK_AT + log_offset * SECTOR if log_size else data_offset * SECTOR - _BAD_BLOCK_LOG_BYTES
     return Superblock(
         array_uuid=UUID(bytes=array_uuid),
         device_uuid=UUID(bytes=device_uuid),
@@ -152,7 +161,18 @@ def _parse(block: bytes) -> Superblock | NoLeg:
         data_offset_bytes=data_offset * SECTOR,
         bitmap_at_bytes=SUPERBLOCK_AT + bitmap_offset * SECTOR if Feature.BITMAP in feature else None,
         recovered_bytes=recovery_offset * SECTOR if Feature.RECOVERY_OFFSET in feature else None,
+        bitmap_space_bytes=log_at - SUPERBLOCK_AT - SUPERBLOCK_BYTES,
     )
+
+
+def with_feature(block: bytes, feature: Feature) -> bytes:
+    """Return a valid superblock with `feature` added and the checksum corrected."""
+    changed = bytearray(block)
+    (features,) = struct.unpack_from("<I", block, _FEATURES_AT)
+    (roles,) = struct.unpack_from("<I", block, _ROLE_COUNT_AT)
+    struct.pack_into("<I", changed, _FEATURES_AT, features | feature)
+    struct.pack_into("<I", changed, _CHECKSUM_AT, superblock_checksum(bytes(changed), roles))
+    return bytes(changed)
 
 
 def superblock_checksum(block: bytes, roles: int) -> int:

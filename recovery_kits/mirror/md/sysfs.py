@@ -142,6 +142,13 @@ def device_size_bytes(device: Path) -> int:
     return int(_word(_SYS_CLASS_BLOCK / device.resolve().name / "size")) * SECTOR
 
 
+def device_sector_bytes(device: Path) -> int:
+    """Return the logical sector size of a block device, given any link to it. Raises OSError."""
+    block = (_SYS_CLASS_BLOCK / device.resolve().name).resolve()
+    disk = block.parent if (block / "partition").exists() else block
+    return int(_word(disk / "queue/logical_block_size"))
+
+
 def _chunk_bytes(md: Path) -> int:
     has_bitmap = _word(md / "bitmap/location", "none") != "none"
     return int(_word(md / "bitmap/chunksize", "0")) if has_bitmap else 0

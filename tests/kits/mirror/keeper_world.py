@@ -50,8 +50,9 @@ class FakeSession(Image):
 
     description = "sync "
 
-    def __init__(self, image: bytes, *, full: bool, size_bytes: int) -> None:
+    def __init__(self, image: bytes, *, full: bool, size_bytes: int, sector_bytes: int | None) -> None:
         super().__init__(image)
+        self.sector_bytes = sector_bytes
         self._full, self.size_bytes = full, size_bytes
 
     async def __aenter__(self) -> FakeSession:
@@ -123,6 +124,8 @@ class World:
         self.leg: dict[str, Any] | None = {"slot": 1}  # md's, None: not in the array
         self.image: bytes | None = None  # behind a new connection; None: nobody answers
         self.size_bytes = 1 << 30  # of the disk behind it
+        self.peer_sector_bytes: int | None = 512
+        self.own = DiskLeg(number=0, device=DEVICES[0])
         self.index: int | None = 0
         self.dead, self.heard_all, self.address = False, True, "10.0.6.4"
         self.cut = asyncio.Event()
@@ -159,7 +162,9 @@ class World:
     async def open(self, *, limit_s: float) -> FakeSession:
         if self.image is None:
             raise NbdError("10.0.6.4:10809/m", "Connection refused")
-        return FakeSession(self.image, full=self.full, size_bytes=self.size_bytes)
+        return FakeSession(
+            self.image, full=self.full, size_bytes=self.size_bytes, sector_bytes=self.peer_sector_bytes
+        )
 
     async def open_other(self, *, limit_s: float) -> FakeSession:
         return await self.open(limit_s=limit_s)
@@ -172,7 +177,7 @@ class World:
         self.dead, self.heard_all = False, True
         self.done.append("reconnect")
 
-    def flush(self) -> None:
+    def probe(self) -> None:
         self.answered += not self.deaf
 
     async def disconnect(self) -> None:
@@ -197,6 +202,15 @@ class World:
         self.done.append(f"re-add {device}")
         self.leg = {"slot": 1, "in_sync": False}
 
+    async def sector_bytes(self) -> int:
+        return 512
+
+    async def read_member(self, _device: str) -> Leg:
+        leg = await read_leg(Image(self.image or b""))
+        if not isinstance(leg, Leg):
+            raise OSError(errno.EIO, leg.why)
+        return leg
+
     async def make_room(self, legs: int) -> None:
         assert legs == 2
 
@@ -206,7 +220,7 @@ class World:
             raise OSError(errno.EIO, f"{device} hasn't noted 3 chunks yet that another leg lacks")
 
     async def _local(self) -> Leg:
-        leg = await read_leg(Image(DiskLeg(number=0, device=DEVICES[0]).image()))
+        leg = await read_leg(Image(self.own.image()))
         assert isinstance(leg, Leg)
         return leg
 

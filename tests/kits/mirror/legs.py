@@ -31,6 +31,7 @@ class DiskLeg:
     raid_disks: int = 2
     recovery_offset: int = 0
     device_flags: int = 0
+    bitmap_space: int = 4096
     name: bytes = b"db-01:mirror-r0"
     bitmap_events: int = 40
     cleared: int = 38
@@ -48,6 +49,7 @@ class DiskLeg:
         struct.pack_into("<IIQIIi", block, 72, self.level, 0, self.size_sectors, 0, self.raid_disks, 8)
         struct.pack_into("<QQQQ", block, 128, 2048, self.size_sectors + 8, 8, self.recovery_offset)
         struct.pack_into("<I4x16sB", block, 160, self.number, self.device.bytes, self.device_flags)
+        struct.pack_into("<Hi", block, 186, 8, 8 + self.bitmap_space // 512)  # the bad block log
         struct.pack_into("<QQQII", block, 192, 1_800_000_000, self.events, 0, 0, len(self.roles))
         struct.pack_into(f"<{len(self.roles)}H", block, 256, *self.roles)
         struct.pack_into("<I", block, 216, superblock_checksum(bytes(block), len(self.roles)))

@@ -34,6 +34,7 @@ class Disk:
     events: int = 0
     recovering: bool = False
     guided: bool = False  # by the bitmap
+    checkpoint: int = 0  # the first chunk that the unfinished copy has not passed
     bits: set[int] = field(default_factory=set)
     bitmap_events: int = 0
     cleared: int = 0
@@ -60,7 +61,8 @@ class Disk:
             size_bytes=CHUNKS * CHUNK_BYTES,
             data_offset_bytes=1 << 20,
             bitmap_at_bytes=8192,
-            recovered_bytes=0 if self.recovering else None,
+            recovered_bytes=self.checkpoint * CHUNK_BYTES if self.recovering else None,
+            bitmap_space_bytes=4096,
         )
         header = BitmapHeader(
             events=self.bitmap_events,
@@ -161,13 +163,19 @@ class Array:
         for disk in self._disks:
             disk.bits, disk.cleared = set(self.bits), self.cleared
 
+    def forget_bits(self) -> None:
+        """Clear a new bitmap's bits, as md does within seconds unless they were set explicitly."""
+        self.bits.clear()
+        for disk in self._disks:
+            disk.bits.clear()
+
     def begin_copy(self, disk: Disk, *, guided: bool) -> None:
         """Set up `disk` as a leg that is being copied to; guided: its bits are set already."""
         [taken] = self.members
         if not guided:  # mdadm takes the lowest that is free: see rejoin.py about four disks
             disk.number = disk.device
         disk.slot, disk.guided = LEGS - 1 - (taken.slot or 0), guided
-        self.copied_to = [disk]
+        disk.checkpoint, self.copied_to = 0, [disk]
         self.changed()
         disk.bits = set(self.bits)  # md writes all of its bitmap to it
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 
 import pytest
@@ -38,6 +39,7 @@ class World:
         self.keepers = {each.node: each for each in keepers}
         self.to_bytes = 2 * RUNNING.size_bytes
         self.states = [RUNNING]
+        self.bitmap_lock = asyncio.Lock()
         self.run = Table()
         self.run.answer("xfs_growfs")
         self.run.answer("resize2fs")
@@ -51,7 +53,15 @@ class World:
     async def state(self) -> ArrayState | None:
         return self.states.pop(0) if len(self.states) > 1 else self.states[0]
 
-    async def grow(self) -> None:
+    def preferred_chunk_bytes(self, size_bytes: int) -> int:
+        return size_bytes // 256
+
+    async def max_size_bytes(self) -> int:
+        return self.to_bytes
+
+    async def grow(self, chunk_bytes: int) -> None:
+        assert self.bitmap_lock.locked()
+        assert chunk_bytes == self.to_bytes // 256
         larger = replace(RUNNING, size_bytes=self.to_bytes)
         copying = replace(larger, sync_action="resync", sync_done_bytes=MIB, sync_total_bytes=4 * MIB)
         self.states = [copying, larger]

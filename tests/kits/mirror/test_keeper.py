@@ -10,6 +10,7 @@ import pytest
 from agent.core.ids import Instant
 from recovery_kits.mirror.copy_queue import Queued
 from recovery_kits.mirror.legs import Member, Usable
+from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg
 from recovery_kits.mirror.md.recognition import Refused
 from tests.kits.mirror.keeper_world import PLACE, STEP_MS, World, healthy
@@ -137,6 +138,42 @@ async def test_a_disk_that_is_too_small_is_never_connected_and_told(world: World
         assert world.keeper.details()["state"] == "refused"
         assert "it is too small" in world.keeper.details()["why"]
         assert world.done == []
+
+
+@pytest.mark.parametrize(
+    ("image", "peer_sector_bytes", "done"),
+    [
+        (bytes(MIB), 4096, []),
+        (bytes(MIB), 512, ["connect", "add nbd0"]),
+        (bytes(MIB), None, ["connect", "add nbd0"]),
+        (DiskLeg(chunk=MIB).image(), 4096, ["connect", "add nbd0"]),
+    ],
+    ids=["different", "equal", "older server", "existing leg"],
+)
+@on_loop
+async def test_blank_disk_is_refused_if_its_sector_size_differs(
+    world: World, image: bytes, peer_sector_bytes: int | None, done: list[str]
+) -> None:
+    world.leg, world.index = None, None
+    world.image, world.peer_sector_bytes = image, peer_sector_bytes
+    async with telling(world.copies):
+        await world.live(3)
+    assert world.done == done
+    assert ("4096-byte logical sectors" in world.keeper.details()["why"]) == (not done)
+
+
+@on_loop
+async def test_interrupted_full_copy_is_resumed_at_its_checkpoint(world: World) -> None:
+    world.leg, world.index = None, None
+    world.image = DiskLeg(features=1 | 2, recovery_offset=48 * MIB // 512).image()
+    async with telling(world.copies):
+        await world.live(3)
+        assert (world.done, world.chunks) == (["connect", "re-add nbd0"], Chunks(((768, 1023),)))
+        assert world.keeper.details()["percent"] == 75.0
+        world.leg = {"slot": 1}
+        await world.live(3)
+    last = world.keeper.details()["last_resync"]
+    assert (last["kind"], last["bytes"], last["resumed"]) == ("full", 16 * MIB, True)
 
 
 @on_loop

@@ -2,30 +2,51 @@
 
 from __future__ import annotations
 
+from random import Random
+
 from agent.core.ids import Instant
-from recovery_kits.mirror.progress import Progress
+from recovery_kits.mirror.md.chunks import Chunks
+from recovery_kits.mirror.progress import Extents, Progress, Resync
 
 MIB = 1 << 20
 SIZE_BYTES = 160 * MIB
 
 
 def test_a_copy_is_seen_to_go_on_between_two_words_of_md() -> None:
-    progress = Progress("full", SIZE_BYTES, Instant(0))
-    progress.look(Instant(4_000), 0.0, 2 * MIB)
+    progress = Progress("full", Extents(SIZE_BYTES), Instant(0))
+    progress.update(Instant(4_000), 0.0, 2 * MIB)
     assert progress.details() == {
         "percent": 5.0,
         "bytes_left": 152 * MIB,
         "rate_bytes_per_s": 2 * MIB,
         "seconds_left": 76.0,
     }
-    progress.look(Instant(60_000), 0.0, 2 * MIB)  # md would have said more
+    progress.update(Instant(60_000), 0.0, 2 * MIB)  # md would have said more
     assert progress.details()["percent"] == 6.2
-    progress.look(Instant(60_200), 0.5, 0)
+    progress.update(Instant(60_200), 0.5, 0)
     assert (progress.details()["percent"], progress.details()["seconds_left"]) == (50.0, None)
 
 
 def test_a_copy_that_an_agent_finds_half_done_has_the_time_to_go_that_it_needs() -> None:
-    progress = Progress("full", SIZE_BYTES, Instant(0))
-    progress.look(Instant(0), 0.5, 2 * MIB)
-    progress.look(Instant(200), 0.5, 2 * MIB)
+    progress = Progress("full", Extents(SIZE_BYTES), Instant(0))
+    progress.update(Instant(0), 0.5, 2 * MIB)
+    progress.update(Instant(200), 0.5, 2 * MIB)
     assert 39 < progress.details()["seconds_left"] < 40
+
+
+def test_resumed_full_copy_continues_its_percentage_and_reports_only_its_own_bytes() -> None:
+    extents = Extents(SIZE_BYTES, Chunks(((3, 6), (124, 159))), MIB)
+    progress = Progress("full", extents, Instant(0), resumed=True)
+    assert (progress.details()["percent"], progress.details()["bytes_left"]) == (75.0, 40 * MIB)
+    progress.update(Instant(200), 0.5, 0)  # md has skipped clean chunks
+    assert progress.details()["bytes_left"] == 36 * MIB
+    assert progress.done(Instant(9_000)) == Resync("full", 40 * MIB, 9.0, resumed=True)
+
+
+def test_bytes_after_a_position_match_a_count_of_the_chunks() -> None:
+    random = Random(1)
+    for _ in range(200):
+        dirty = {chunk for chunk in range(20) if random.random() < 0.4}
+        size, position = 200 - random.randrange(10), random.randrange(190)
+        extents = Extents(size, Chunks.of((chunk, chunk) for chunk in dirty), 10)
+        assert extents.bytes_after(position / size) == sum(at // 10 in dirty for at in range(position, size))

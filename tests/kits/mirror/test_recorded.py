@@ -11,7 +11,8 @@ import pytest
 from recovery_kits.mirror.md.array import array_uuid
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg, read_leg
-from recovery_kits.mirror.md.rejoin import FullCopy, union
+from recovery_kits.mirror.md.rejoin import union
+from recovery_kits.mirror.md.resume import uncopied_chunks
 from recovery_kits.mirror.md.superblock import Feature, Instead, NoLeg
 from tests.kits.mirror.legs import Image
 
@@ -35,6 +36,7 @@ def test_a_leg_of_md_is_read() -> None:
     assert leg.superblock.array_uuid == array_uuid("lab", "mirror-r0")
     assert (leg.superblock.name, leg.superblock.slot, leg.superblock.number) == ("r0", 0, 0)
     assert leg.superblock.size_bytes == 47 << 20
+    assert leg.superblock.bitmap_space_bytes == 4096
     assert leg.bitmap is not None
     assert leg.bitmap.dirty == Chunks(((10, 29),))
 
@@ -45,11 +47,11 @@ def test_legs_that_md_let_run_apart_need_both_bitmaps() -> None:
     assert union(new, old) == union(old, new) == Chunks(((10, 34), (200, 204)))
 
 
-def test_a_leg_in_mid_copy_is_seen_and_copied_in_full() -> None:
+def test_a_leg_in_mid_copy_has_a_checkpoint_from_which_it_resumes() -> None:
     leg = recorded("mid-copy")
     assert leg.superblock.is_recovering
     assert Feature.RECOVERY_BITMAP not in leg.superblock.features
-    assert union(recorded("new-source"), leg) == FullCopy("a full copy onto it was never finished")
+    assert uncopied_chunks(leg) == Chunks((((leg.superblock.recovered_bytes or 0) >> 16, 751),))
 
 
 @pytest.mark.parametrize("at", [4096 + 8, 4096 + 100, 4096 + 200, 4096 + 256])

@@ -61,7 +61,7 @@ def test_a_leg_that_only_left_needs_no_look_at_its_own_clearing() -> None:
         (replace(LEFT, roles=[0, FAULTY]), "it is marked as faulty"),
         (replace(LEFT, roles=[1, 0]), "both legs say that they are leg 0"),
         (replace(LEFT, features=1 | 8), "it has BAD_BLOCKS pending"),
-        (replace(LEFT, features=1 | 2), "a full copy onto it was never finished"),
+        (replace(LEFT, features=1 | 2, events=37), "the array cleared its bitmap at event 38"),
         (replace(LEFT, features=0), "the returning leg: the leg has no bitmap"),
         (replace(LEFT, bitmap_events=39), "the returning leg: the bitmap is out of date"),
         (replace(LEFT, chunk=131072), "its bitmap has chunks of 131072 bytes, not 65536"),
@@ -104,6 +104,16 @@ def test_a_blank_disk_is_copied_in_full() -> None:
 
 def test_a_guided_copy_that_was_cut_short_goes_on() -> None:
     assert answer(replace(LEFT, features=1 | 2 | 128)) == Chunks(((1, 2), (9, 9)))
+
+
+def test_interrupted_full_copy_needs_both_bitmaps_and_everything_after_its_checkpoint() -> None:
+    partial = replace(LEFT, features=1 | 2, recovery_offset=600 * 128 + 5)
+    assert answer(partial) == Chunks(((1, 2), (9, 9), (600, 1023)))
+
+
+def test_interrupted_full_copy_restarts_if_the_source_has_bad_blocks() -> None:
+    partial = replace(LEFT, features=1 | 2, recovery_offset=600 * 128)
+    assert isinstance(answer(partial, replace(HERE, features=1 | 8)), FullCopy)
 
 
 class Lost(Exception):
@@ -216,6 +226,8 @@ class Life:
             array.renew_bitmap()
             array.begin_copy(disk, guided=False)
             chunks = set(range(CHUNKS))
+            if self._random.random() < 0.5:  # as the release at 7f8967e2, which sets no bits for the copy
+                array.forget_bits()
         else:
             self.partial += 1
             chunks = {chunk for first, last in todo.ranges for chunk in range(first, last + 1)}
@@ -227,7 +239,9 @@ class Life:
             running.bits |= chunks
             array.begin_copy(disk, guided=True)
         if self._random.random() < 0.2:
-            array.copy({chunk for chunk in chunks if self._random.random() < 0.5})
+            position = self._random.randrange(CHUNKS)
+            array.copy({chunk for chunk in chunks if chunk < position})
+            disk.checkpoint = self._random.randint(0, position)
             return
         array.copy(chunks)
         array.end_copy()
@@ -249,6 +263,12 @@ def test_a_rule_left_out_loses_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rejoin, "_lost_notes", lambda *_: "")
     with pytest.raises((Lost, AssertionError)):
         live_all(range(1_000), union)
+
+
+def test_resuming_without_the_checkpoint_loses_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rejoin, "uncopied_chunks", lambda _leg: Chunks())
+    with pytest.raises(Lost):
+        live_all(range(200), union)
 
 
 def test_md_alone_would_lose_chunks() -> None:

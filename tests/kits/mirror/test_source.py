@@ -89,7 +89,7 @@ class Kernel:
 
     async def state(self) -> ArrayState:
         self.looks += 1
-        return replace(RUNNING, members=tuple(self._members))
+        return replace(RUNNING, members=tuple(self._members), chunk_bytes=65536)
 
     async def fail(self, device: str) -> None:
         self.done.append(f"fail {device}")

@@ -13,8 +13,11 @@ import pytest
 from recovery_kits.blocking import Blocking
 from recovery_kits.mirror.md.array import Array, array_uuid
 from recovery_kits.mirror.md.chunks import Chunks
+from recovery_kits.mirror.md.leg import Leg, read_leg
+from recovery_kits.mirror.md.superblock import NoLeg
 from recovery_kits.mirror.md.sysfs import InFlight, find, read_state
 from tests.kits.fakes import Table
+from tests.kits.mirror.legs import DiskLeg, Image
 
 OURS = array_uuid("garoon", "mirror-r0")
 STARTED = {
@@ -139,18 +142,18 @@ def test_a_running_array_is_found_by_its_uuid_alone(tmp_path: Path) -> None:
     assert find(OURS, "vda", tmp_path) == block
 
 
-def test_bits_that_could_not_be_read_back_keep_a_leg_out_and_md_goes_on(tmp_path: Path) -> None:
-    block = add_array(tmp_path, "md127", OURS, {**STARTED, "sync_action": "idle", "bitmap_set_bits": ""})
-    run = Table()
-    array = Array(
-        "/dev/md/r0",
-        OURS,
-        str(tmp_path / "none"),
-        run=run,
-        blocking=Blocking("r0", limit_s=10),
-        sys_block=tmp_path,
-    )
-    with pytest.raises(OSError, match="No such file"):
+def test_bits_that_could_not_be_read_back_keep_a_leg_out_and_md_goes_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    idle = {"sync_action": "idle", "bitmap_set_bits": "", "resync_start": "0"}
+    block, run = add_array(tmp_path, "md127", OURS, STARTED | idle), Table()
+    array = array_in(tmp_path, run)
+
+    async def read_clean_leg(_device: Path) -> Leg | NoLeg:
+        return await read_leg(Image(DiskLeg(array=OURS).image()))
+
+    monkeypatch.setattr(array, "_look", read_clean_leg)
+    with pytest.raises(OSError, match="7 of 7 chunks weren't marked"):
         asyncio.run(array.re_add("nbd0", Chunks(((3, 9),))))
     assert (block / "md/bitmap_set_bits").read_text().startswith("3-9")
     assert (block / "md/sync_action").read_text().startswith("idle")
@@ -174,7 +177,7 @@ def test_a_mirror_gets_as_many_places_as_it_has_nodes(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("limit_bytes_per_s", "least", "most"),
-    [(200 * 1024, "1", "200"), (500, "1", "1"), (None, "system", "system")],
+    [(200 * 1024, "1", "200"), (500, "1", "1"), (1 << 50, "1", "2147483647"), (None, "system", "2147483647")],
 )
 def test_a_limit_holds_below_the_speed_from_which_md_heeds_one(
     tmp_path: Path, limit_bytes_per_s: int | None, least: str, most: str

@@ -1,0 +1,70 @@
+"""Turn an interrupted full copy into a bitmap-guided one, which md can continue.
+
+md restarts the recovery of a re-added leg from the beginning unless the leg's superblock has the feature
+RECOVERY_BITMAP (super_1_validate in drivers/md/md.c). With that feature md copies only dirty chunks.
+
+Invariants:
+- A leg gets the feature only after its own bitmap durably names every chunk from its checkpoint to the end.
+  The feature alone would make md skip data that was never copied.
+- The feature and the checksum are in one sector, so a power cut cannot tear the superblock.
+"""
+
+from __future__ import annotations
+
+import errno
+import mmap
+import os
+from pathlib import Path
+
+from recovery_kits.mirror.md.bitmap import HEADER_BYTES
+from recovery_kits.mirror.md.chunks import Chunks
+from recovery_kits.mirror.md.leg import Leg, read_direct
+from recovery_kits.mirror.md.superblock import (
+    SUPERBLOCK_AT,
+    SUPERBLOCK_BYTES,
+    Feature,
+    parse_superblock,
+    with_feature,
+)
+
+_BLOCK = 4096
+
+
+def uncopied_chunks(leg: Leg) -> Chunks:
+    """Return the chunks from the checkpoint of an interrupted full copy to the end; none for other legs.
+
+    md writes the checkpoint to the leg after the leg has acknowledged all data before it.
+    """
+    if leg.bitmap is None or not leg.superblock.is_in_full_copy:
+        return Chunks()
+    header = leg.bitmap.header
+    first = min((leg.superblock.recovered_bytes or 0) // header.chunk_bytes, header.chunks - 1)
+    return Chunks(((first, header.chunks - 1),))
+
+
+def mark_resumable(device: Path, leg: Leg) -> None:
+    """Give `leg`, which was read from `device` and is in no array, the feature RECOVERY_BITMAP.
+
+    Performs blocking disk I/O. Raises OSError.
+    """
+    start = leg.superblock.bitmap_at_bytes
+    block = read_direct(device, SUPERBLOCK_AT, SUPERBLOCK_BYTES)
+    if leg.bitmap is None or start is None or parse_superblock(block) != leg.superblock:
+        raise OSError(errno.ESTALE, f"the leg on {device} has changed since it was read")
+    length = -(-(HEADER_BYTES + leg.bitmap.header.bits_bytes) // _BLOCK) * _BLOCK
+    bitmap = int.from_bytes(read_direct(device, start, length), "little")
+    for first, last in uncopied_chunks(leg).ranges:
+        bitmap |= ((1 << (last - first + 1)) - 1) << (HEADER_BYTES * 8 + first)
+    _write_durably(device, start, bitmap.to_bytes(length, "little"))
+    _write_durably(device, SUPERBLOCK_AT, with_feature(block, Feature.RECOVERY_BITMAP))
+
+
+def _write_durably(device: Path, offset: int, data: bytes) -> None:
+    descriptor = os.open(device, os.O_WRONLY | os.O_DIRECT | os.O_DSYNC | os.O_CLOEXEC)
+    try:
+        with mmap.mmap(-1, len(data)) as buffer:  # O_DIRECT needs aligned memory
+            buffer[:] = data
+            if os.pwrite(descriptor, buffer, offset) != len(data):
+                raise OSError(errno.EIO, f"a write to {device} at byte {offset} was incomplete")
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,67 @@
+"""The preconditions and results of `rebuild-bitmap`."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from recovery_kits.contract import KitError
+from recovery_kits.mirror.bitmap_rebuild import BitmapRebuild
+from recovery_kits.mirror.md.geometry import KIB, MIB
+from recovery_kits.mirror.md.sysfs import ArrayState
+from tests.kits.mirror.test_kit import RUNNING
+
+
+class FakeMirror:
+    """The array and the source of a mirror that has chunks of 64 KiB."""
+
+    def __init__(self, *, wanted_bytes: int = 4 * MIB, in_sync: bool = True, action: str = "idle") -> None:
+        self.keepers = {"db-02": SimpleNamespace(node="db-02", whole=in_sync)}
+        self.bitmap_lock = asyncio.Lock()
+        self.renewals: list[int] = []
+        self._wanted_bytes, self._action = wanted_bytes, action
+
+    def rebuild(self) -> str:
+        return asyncio.run(BitmapRebuild("m", self, self).run(print))  # type: ignore[arg-type]
+
+    def preferred_chunk_bytes(self, _size_bytes: int) -> int:
+        return self._wanted_bytes
+
+    async def state(self) -> ArrayState:
+        return replace(RUNNING, chunk_bytes=64 * KIB, sync_action=self._action)
+
+    async def min_chunk_bytes(self, _size_bytes: int) -> int:
+        return 32 * KIB
+
+    async def renew_bitmap(self, chunk_bytes: int) -> None:
+        assert self.bitmap_lock.locked()
+        self.renewals.append(chunk_bytes)
+
+
+def test_rebuild_replaces_the_bitmap_with_the_preferred_one() -> None:
+    mirror = FakeMirror()
+    assert mirror.rebuild() == "the bitmap's chunks changed from 64 KiB to 4096 KiB"
+    assert mirror.renewals == [4 * MIB]
+
+
+def test_rebuild_keeps_a_bitmap_that_has_the_preferred_size() -> None:
+    mirror = FakeMirror(wanted_bytes=64 * KIB)
+    assert "nothing was changed" in mirror.rebuild()
+    assert mirror.renewals == []
+
+
+@pytest.mark.parametrize(
+    ("mirror", "reason"),
+    [
+        (FakeMirror(in_sync=False), "the copy of db-02 is not in sync"),
+        (FakeMirror(action="check"), r"md is busy \(check\)"),
+        (FakeMirror(wanted_bytes=16 * KIB), "set bitmap_chunk_kib to at least 32"),
+    ],
+)
+def test_refused_rebuild_keeps_the_bitmap(mirror: FakeMirror, reason: str) -> None:
+    with pytest.raises(KitError, match=reason):
+        mirror.rebuild()
+    assert mirror.renewals == []
