@@ -64,6 +64,7 @@ from agent.runtime.pretences import Pretences
 from agent.runtime.readiness import Readiness
 from agent.runtime.replicas import Agreements
 from agent.runtime.requests import Requests
+from agent.runtime.standby_records import StandbyRecords
 from agent.runtime.stepping import Steps
 from agent.runtime.store import Store, StoreError
 from agent.runtime.whichmachine import machine_id, watch_addresses
@@ -115,6 +116,7 @@ class Agent:
         self.pretences = Pretences()
         self._agreements = Agreements(self.feed, boottime_ms)
         self._kits = self._make_kits(runtime_dir)
+        self._standbys = StandbyRecords(runtime_dir / "standby", lambda: self.config)
         self.readiness = self._make_readiness()
         self.outside = Outside(me, config, boottime_ms, self.feed)
         self.lifeline = Lifeline(config, runtime_dir, boottime_ms, self.tell)
@@ -201,8 +203,9 @@ class Agent:
             async with asyncio.TaskGroup() as group:
                 self._tasks = group
                 warn = partial(self._warn_of, Kind.DUTY_BROKE)
-                self._work = work = KitWork(group, self.feed, warn, self.pretences)
+                self._work = work = KitWork(group, self.feed, warn, self._standbys, pretences=self.pretences)
                 work.use(self._kits.made)
+                work.duties.withdraw_removed(self._standbys.removed_kits(self.me, self._kits))
                 self._steps.begin(self.node)
                 workers = [
                     group.create_task(worker, name=name)

@@ -17,6 +17,7 @@ from agent.core.hierarchy import HierarchyMachine
 from agent.core.ids import Tag
 from agent.core.parts import Parts
 from agent.core.state import Activity, Goal, ResourceLife
+from agent.runtime.standby_records import StandbyRecords
 from recovery_kits.contract import Kit, KitError
 
 PAUSES_S = (1.0, 2.0, 5.0, 10.0, 30.0)  # after each break in a row; the last one then stays
@@ -37,11 +38,16 @@ class Duty(Enum):
     WITHDRAW = "withdraw"  # it is gone from this node's configuration
 
 
+_OUT_OF_SERVICE = frozenset({Duty.WAIT, Duty.STAND_BY})
+
+
 class Duties:
     """One task for each resource whose kit has such duties."""
 
-    def __init__(self, group: asyncio.TaskGroup, broken: Callable[[Tag, str], None]) -> None:
-        self._group, self._broken = group, broken
+    def __init__(
+        self, group: asyncio.TaskGroup, broken: Callable[[Tag, str], None], records: StandbyRecords
+    ) -> None:
+        self._group, self._broken, self._records = group, broken, records
         self._kits: dict[Tag, Kit[Any]] = {}
         self._now: dict[_Resource, tuple[Duty, Kit[Any]]] = {}
         self._tasks: dict[_Resource, asyncio.Task[None]] = {}
@@ -50,6 +56,10 @@ class Duties:
     def use(self, kits: Mapping[Tag, Kit[Any]]) -> None:
         """From now on these kits; those in progress end with the next `see`."""
         self._kits = {tag: kit for tag, kit in kits.items() if _has_duties(kit)}
+
+    def withdraw_removed(self, kits: Mapping[Tag, Kit[Any]]) -> None:
+        """Have the next `see` withdraw resources that stood by in the previous run and are not configured."""
+        self._now |= {(tag, kit.kind): (Duty.STAND_BY, kit) for tag, kit in kits.items()}
 
     def see(self, parts: Parts) -> None:
         """The core has taken a step: begin and end what follows from it."""
@@ -81,11 +91,17 @@ class Duties:
         if (before := self._tasks.pop(resource, None)) is not None and before.cancel():
             ending.add(before)
             before.add_done_callback(ending.discard)
+        is_first = resource not in self._now
         if now is None:
             last, kit = self._now.pop(resource)
-            duty = Duty.WITHDRAW if last in {Duty.WAIT, Duty.STAND_BY} else Duty.NONE
+            duty = Duty.WITHDRAW if last in _OUT_OF_SERVICE else Duty.NONE
         else:
             duty, kit = self._now[resource] = now
+        if duty in _OUT_OF_SERVICE:
+            self._records.add(tag, kit)
+        elif duty is Duty.ATTEND or (duty is Duty.NONE and not is_first):
+            # The previous run's record stays valid until the first check has a result.
+            self._records.discard(tag, kit)
         if duty not in {Duty.NONE, Duty.WAIT}:
             follow = self._follow(tag, duty, kit, set(ending))
             self._tasks[resource] = self._group.create_task(follow, name=f"{duty.value} {tag}")
@@ -104,6 +120,8 @@ class Duties:
                     self._broken(tag, f"{duty.value}: {why}")
                 await asyncio.sleep(PAUSES_S[min(breaks, len(PAUSES_S) - 1)])
             else:
+                if duty is Duty.WITHDRAW:
+                    self._records.discard(tag, kit)
                 return
 
 

@@ -16,6 +16,7 @@ from agent.runtime.deaths import Deaths
 from agent.runtime.duties import Duties
 from agent.runtime.pretences import Pretences
 from agent.runtime.reaching import Reaching
+from agent.runtime.standby_records import StandbyRecords
 from recovery_kits.contract import Kit
 
 
@@ -27,11 +28,13 @@ class KitWork:
         group: asyncio.TaskGroup,
         feed: Callable[[Event], None],
         duty_broke: Callable[[Tag, str], None],
+        standbys: StandbyRecords,
+        *,
         pretences: Pretences | None = None,
     ) -> None:
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._deaths = Deaths(lambda: self._kits, lambda tag: feed(Suspected(boottime_ms(), tag)))
-        self.duties = Duties(group, duty_broke)
+        self.duties = Duties(group, duty_broke, standbys)
         self.actions = Actions(
             group,
             boottime_ms,
