@@ -15,7 +15,8 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from agent.config.model import Config
+from agent.config.model import Config, ResourceSetup
+from agent.config.replication_path import without_replication_path
 from agent.config.tables import PRESETS
 from agent.config.voters import implied_region
 from agent.core.enums import Quorum
@@ -105,6 +106,12 @@ def unlike(theirs: Cluster, mine: Cluster) -> tuple[HierarchyId, ...]:
 def _is_another(before: Resource, now: Resource) -> bool:
     """It would have to be stopped and started. One that touches more than before goes on."""
     return before.kit != now.kit or not set(now.touches) >= set(before.touches)
+
+
+def _only_comm_path_differs(before: ResourceSetup, after: ResourceSetup, node: NodeId) -> bool:
+    """Return whether a replicated resource changes in nothing but the comm path that it prefers."""
+    same = without_replication_path(before, node) == without_replication_path(after, node)
+    return before.kit == after.kit and bool(same)
 
 
 def _preset(config: Config) -> str | None:
@@ -226,7 +233,7 @@ class _Comparison:
         was, will_be = self._old.resources[tag], self._new.resources[tag]
         if (was.kit, was.parameters.get(node)) == (will_be.kit, will_be.parameters.get(node)):
             return
-        if before.replicated:
+        if before.replicated and not _only_comm_path_differs(was, will_be, node):
             self._refuse(tag, "it holds data: its parameters can't change while it runs")
         elif _is_another(before, now):
             self.replaced.append(tag)

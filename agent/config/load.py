@@ -23,6 +23,7 @@ from agent.config.lines import Where, find_lines, show_key
 from agent.config.model import AwsSetup, Config, PathAddresses, SelfFence, SelfFenceTable
 from agent.config.notify import NotifySetup, read_notify
 from agent.config.reader import Table, read, refuse_unknown, subtable
+from agent.config.replication_path import check_replication_paths
 from agent.config.resources import Kits
 from agent.config.tables import ClusterTable
 from agent.config.things import clash_text, find_clashes
@@ -230,6 +231,7 @@ def _read_all(document: Table, kits: Kits, problems: Problems) -> _Draft:
         placed=instances.run_here(document),
     )
     order.check_order(drafts, problems)
+    check_replication_paths(document, drafts, [path.name for path in paths], problems)
     running = {node for draft in drafts for node in draft.nodes}
     fencing = read_fencing(document, nodes, running, problems)
     authority.check_votes(voting, document, nodes, fencing=fencing, problems=problems)

@@ -1,0 +1,53 @@
+"""`kage config apply` changes a mirror's comm path while the service keeps running."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.lab.lab import QUICK
+from tests.lab.replicated import TAG, WITHIN_S, Replicated
+from tests.logs import LOGS
+from tests.machines.machine import CommandFailed
+from tests.machines.reference import NODES, RESOURCE
+from tests.machines.settings import overlay
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+
+SOURCE, TARGET = NODES
+TARGET_ADDRESSES = {"eni-0": "10.0.6.4", "eni-1": "10.0.14.4"}
+
+
+def apply_comm_path(cluster: Replicated, name: str) -> None:
+    text = overlay(cluster.api(SOURCE).config().text, {f"{RESOURCE}.{TAG}.comm_path": name})
+    cluster.machines[SOURCE].write("/run/new.toml", text, 0o644)
+    cluster.kage_text(SOURCE, "config", "apply", "/run/new.toml", within_s=WITHIN_S)
+
+
+def wait_replicating_over(cluster: Replicated, name: str) -> None:
+    def replicates() -> bool:
+        leg = cluster.mirror(SOURCE).leg(TARGET)
+        return leg is not None and (leg.state, leg.address) == ("in-sync", TARGET_ADDRESSES[name])
+
+    cluster.wait_until(replicates, WITHIN_S, f"the mirror replicates over {name}")
+
+
+@pytest.mark.usefixtures("built")
+def test_new_comm_path_restarts_nothing_and_is_used_by_the_next_connection(
+    request: pytest.FixtureRequest,
+) -> None:
+    with Replicated(kind=QUICK) as cluster:
+        request.node.stash[LOGS] = cluster.log_tails
+        cluster.begin()
+        wait_replicating_over(cluster, "eni-0")
+        actions = cluster.events(SOURCE, "action-finished")
+
+        with pytest.raises(CommandFailed, match=r'new.toml:\d+: .*no comm path is called "eni-2"'):
+            apply_comm_path(cluster, "eni-2")
+        apply_comm_path(cluster, "eni-1")
+        assert all('comm_path = "eni-1"' in cluster.api(node).config().text for node in NODES)
+        wait_replicating_over(cluster, "eni-0")
+
+        cluster.kage_text(SOURCE, "mirror", "resync", TAG, TARGET)
+        wait_replicating_over(cluster, "eni-1")
+        assert cluster.in_service(SOURCE)
+        assert cluster.events(SOURCE, "action-finished") == actions
