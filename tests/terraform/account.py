@@ -98,7 +98,12 @@ class Account:
         found = self.ec2.describe_volumes(Filters=[{"Name": "tag:Name", "Values": ["shop-*-data"]}])[
             "Volumes"
         ]
-        return {each["Tags"][0]["Value"]: each["VolumeId"] for each in found}
+        return {
+            tag["Value"]: volume["VolumeId"]
+            for volume in found
+            for tag in volume["Tags"]
+            if tag["Key"] == "Name"
+        }
 
     def snapshots(self) -> set[str]:
         """The volumes that a snapshot was made of."""

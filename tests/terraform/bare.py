@@ -23,7 +23,7 @@ BROUGHT = {
     SSM: ("usr/lib/systemd/system/amazon-ssm-agent.service", "[Unit]\n"),
     AGENT: ("opt/kagemusha/bin/python", '#!/bin/sh\nexec /usr/bin/python3 "$@"\n'),
 }
-FETCHED = "gpgv mdadm nbdkit xfsprogs python3-boto3"  # the last is in the agent's own package
+FETCHED = "gpgv mdadm xfsprogs python3-boto3"  # the last is in the agent's own package
 # $1: the bare tree. What the first boot will ask for is fetched while there is a way out.
 FETCH = (
     f'chroot "$1" apt-get install --download-only --yes --quiet --no-install-recommends {FETCHED} >/dev/null'
@@ -80,7 +80,7 @@ def red_hat(folder: Path) -> Bare:
     """A Debian with dnf that says that it is RHEL, hardened so that it wants packages signed."""
     tree, world, specs = folder / "root", folder / "world", folder / "specs"
     specs.mkdir()
-    others = {each: (f"usr/share/{each}", "") for each in ("mdadm", "nbdkit", "xfsprogs")}
+    others = {each: (f"usr/share/{each}", "") for each in ("mdadm", "xfsprogs")}
     for name, (brings, content) in (BROUGHT | others).items():
         text = SPEC.format(name=Path(name).name, brings=brings, content=content)
         (specs / f"{Path(name).name}.spec").write_text(text)

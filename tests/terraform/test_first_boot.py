@@ -59,6 +59,7 @@ class FirstBoot:
         key.write_bytes(base64.b64decode(KEY))
         monkeypatch.setattr(self.program, "SSM_KEY", str(key))
         self.asked: list[str] = []
+        self.suggests = "mdadm, fence-agents"  # the agent's package
         self.fails = ""  # a command that begins so
         self.program.FOLDER, self.program.ACCEPTED = place, place / "accepted.json"
         self.program.Apt.mdadm, self.program.CHECKS = place / "mdadm.conf", place / "mdadm"
@@ -76,9 +77,11 @@ class FirstBoot:
         if command[0] == "gpgv" and subprocess.run(command, capture_output=True, check=False).returncode:
             raise self.program.Missing("it isn't signed")
         if command[:2] == ("apt-get", "install"):
-            self.installed |= {each for each in command if each in self.program.MIRROR}
+            self.installed |= {each for each in command if each in (*self.program.MIRROR, "nbdkit")}
 
     def told(self, *command: str) -> str:
+        if command[:-1] == self.program.Apt.suggestions:
+            return self.suggests
         return "installed" if command[-1].removesuffix(".service") in self.installed else ""
 
     def fetch(self, source: str, region: str, domain: str) -> bytes:
@@ -134,7 +137,7 @@ def test_the_way_in_comes_first_and_a_second_boot_installs_nothing_again(
     installs = "apt-get install package.deb"
     assert machine.boot() == (
         f"fetch {SSM}\nfetch {SSM}.sig\ngpgv package.deb\n{installs}\n"
-        "systemctl enable amazon-ssm-agent.service\napt-get update\napt-get install mdadm nbdkit xfsprogs\n"
+        "systemctl enable amazon-ssm-agent.service\napt-get update\napt-get install mdadm xfsprogs\n"
         + end.format(f"fetch {PACKAGE['source']}\n{installs}\n")
     )
     assert (tmp_path / "mdadm.conf").read_text() == "AUTO -all\n"
@@ -142,6 +145,15 @@ def test_the_way_in_comes_first_and_a_second_boot_installs_nothing_again(
     machine.installed |= {"kagemusha", "amazon-ssm-agent"}
     assert machine.boot() == end.format("")
     assert (tmp_path / "mdadm.conf").read_text() == "AUTO -all\n"
+
+
+def test_nbdkit_is_installed_only_for_a_package_that_suggests_it(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    machine = FirstBoot(monkeypatch, tmp_path)
+    assert "nbdkit" not in machine.boot()
+    machine.suggests = "mdadm, nbdkit, fence-agents, nftables"
+    assert "apt-get install nbdkit\nkagemusha-configure" in machine.boot()
 
 
 def test_a_configuration_is_fetched_until_an_agent_accepts_it_and_an_images_own_counts_as_none(
@@ -161,7 +173,7 @@ def test_what_is_missing_is_said_and_holds_up_only_what_needs_it(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """An image that brings all but shells, without a way out: the agent runs, and the unit tries again."""
-    machine = FirstBoot(monkeypatch, tmp_path, "mdadm", "nbdkit", "xfsprogs", "kagemusha")
+    machine = FirstBoot(monkeypatch, tmp_path, "mdadm", "xfsprogs", "kagemusha")
     machine.reached = {}
     asked = machine.boot(package=None).splitlines()
     assert "systemctl enable kagemusha.service" in asked
@@ -179,7 +191,7 @@ def test_what_is_missing_is_said_and_holds_up_only_what_needs_it(
 def test_a_package_is_installed_only_if_it_is_the_one_that_was_named(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    machine = FirstBoot(monkeypatch, tmp_path, "mdadm", "nbdkit", "xfsprogs", "amazon-ssm-agent")
+    machine = FirstBoot(monkeypatch, tmp_path, "mdadm", "xfsprogs", "amazon-ssm-agent")
     machine.reached[PACKAGE["source"]] = b"another"
     assert machine.boot().endswith(f"{PACKAGE['source']} isn't the file whose SHA-256 is {PACKAGE['sha256']}")
     assert not [each for each in machine.asked if "install" in each]
@@ -207,7 +219,7 @@ def test_an_rpm_s_distribution_is_asked_only_for_what_the_rpm_needs_besides(
 def test_an_ssm_agent_without_a_digest_is_installed_only_if_aws_signed_it(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    machine = FirstBoot(monkeypatch, tmp_path, "mdadm", "nbdkit", "xfsprogs", "kagemusha")
+    machine = FirstBoot(monkeypatch, tmp_path, "mdadm", "xfsprogs", "kagemusha")
     assert "apt-get install package.deb" in machine.boot()
     machine.reached[SSM] = b"another"
     asked = machine.boot()
@@ -223,7 +235,7 @@ def test_without_gpgv_the_ssm_agent_still_comes_first_or_the_node_says_at_once_w
     monkeypatch.setattr("shutil.which", lambda _: None)
     assert machine.boot().startswith(f"apt-get update\napt-get install gpgv\nfetch {SSM}\n")
     machine.fails = "apt-get update"
-    machine.installed = {"mdadm", "nbdkit", "xfsprogs", "kagemusha"}
+    machine.installed = {"mdadm", "xfsprogs", "kagemusha"}
     said = machine.boot().splitlines()[-1]
     assert said.startswith("the agent runs, but there is no shell by Session Manager: gpgv is missing")
     assert said.endswith("take an image that has it, or name `ssm_agent` with its SHA-256")

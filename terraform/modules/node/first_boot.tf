@@ -43,6 +43,7 @@ locals {
       package   = var.package
       ssm_agent = var.ssm_agent
       folders   = var.folders
+      new_disk  = local.new_disk
     })
     "/etc/kagemusha/parameters.json" = jsonencode({
       region        = data.aws_region.current.id

@@ -2,6 +2,14 @@
 
 locals {
   interface_ids = [aws_network_interface.first.id, aws_network_interface.second.id]
+  data_disk     = "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_${replace(aws_ebs_volume.data.id, "-", "")}"
+
+  # The first boot may initialise the data volume only if the same plan created it, empty, and the instance. A volume
+  # that an earlier plan created, or that was imported, may hold data.
+  new_disk = alltrue([
+    try(aws_ebs_volume.data.tags["kagemusha:planned"], "") == plantimestamp(),
+    length(compact([aws_ebs_volume.data.snapshot_id])) == 0,
+  ]) ? local.data_disk : null
 }
 
 # Interfaces of their own, not the instance's: routes may lead to the first before the instance is there, and after it.
@@ -94,7 +102,9 @@ resource "aws_ebs_volume" "data" {
   encrypted         = true
   kms_key_id        = var.kms_key_id
   final_snapshot    = var.final_snapshot
-  tags              = { Name = "${var.cluster}-${var.name}-data" }
+  iops              = var.data_volume_iops
+  throughput        = var.data_volume_throughput
+  tags              = { Name = "${var.cluster}-${var.name}-data", "kagemusha:planned" = plantimestamp() }
 
   timeouts {
     delete = "24h" # the snapshot before it may take hours
@@ -102,7 +112,8 @@ resource "aws_ebs_volume" "data" {
 
   lifecycle {
     # All that would replace it: no plan takes a copy of the data away.
-    ignore_changes = [availability_zone, encrypted, kms_key_id, snapshot_id]
+    # The tag keeps the time of the plan that created the volume (see `new_disk`).
+    ignore_changes = [availability_zone, encrypted, kms_key_id, snapshot_id, tags["kagemusha:planned"]]
   }
 }
 

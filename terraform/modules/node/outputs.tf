@@ -15,7 +15,12 @@ output "addresses" {
 
 output "data_disk" {
   description = "What the node calls its data volume, after every boot: the mirror's disk."
-  value       = "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_${replace(aws_ebs_volume.data.id, "-", "")}"
+  value       = local.data_disk
+}
+
+output "data_volume_id" {
+  description = "The data volume."
+  value       = aws_ebs_volume.data.id
 }
 
 output "role_name" {

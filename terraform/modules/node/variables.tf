@@ -115,6 +115,38 @@ variable "data_volume_gib" {
   }
 }
 
+variable "data_volume_iops" {
+  description = "The provisioned IOPS of the data volume (gp3), at most 500 per GiB. null: 3000 for a new volume, and no change to an existing one."
+  type        = number
+  default     = null
+
+  validation {
+    condition     = var.data_volume_iops == null || try(var.data_volume_iops >= 3000 && var.data_volume_iops <= 80000 && floor(var.data_volume_iops) == var.data_volume_iops, false)
+    error_message = "data_volume_iops is null, or a whole number from 3000 to 80000."
+  }
+
+  validation {
+    condition     = var.data_volume_iops == null || try(var.data_volume_iops <= max(3000, 500 * var.data_volume_gib), false)
+    error_message = "data_volume_iops is at most 500 for each GiB of data_volume_gib: enlarge the volume, or lower the IOPS."
+  }
+}
+
+variable "data_volume_throughput" {
+  description = "The provisioned throughput of the data volume in MiB/s, at most a quarter of its IOPS. null: 125 for a new volume, and no change to an existing one."
+  type        = number
+  default     = null
+
+  validation {
+    condition     = var.data_volume_throughput == null || try(var.data_volume_throughput >= 125 && var.data_volume_throughput <= 2000 && floor(var.data_volume_throughput) == var.data_volume_throughput, false)
+    error_message = "data_volume_throughput is null, or a whole number of MiB/s from 125 to 2000."
+  }
+
+  validation {
+    condition     = var.data_volume_throughput == null || try(4 * var.data_volume_throughput <= coalesce(var.data_volume_iops, 3000), false)
+    error_message = "data_volume_throughput is at most a quarter of data_volume_iops (750 MiB/s at the default of 3000): raise the IOPS, or lower the throughput."
+  }
+}
+
 variable "kms_key_id" {
   description = "The ARN of the KMS key that both volumes are made with; null: the account's own key for EBS. A new one changes no volume that there is."
   type        = string

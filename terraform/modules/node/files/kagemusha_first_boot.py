@@ -11,6 +11,7 @@ but dpkg's lock: it says what is missing, and ends. It needs Python 3.9 alone, f
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import hmac
 import json
@@ -25,6 +26,7 @@ import time
 import urllib.error
 import urllib.parse
 import urllib.request
+import zlib
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +40,8 @@ SUPPORTED = {  # ID of /etc/os-release -> VERSION_ID, or what it begins with
     "rhel": ("9", "10"),
 }
 NOT_HERE = 78  # the unit doesn't try again
-MIRROR = ("mdadm", "nbdkit", "xfsprogs")
+MIRROR = ("mdadm", "xfsprogs")
+MIB, SECTOR = 1 << 20, 512
 CHECKS = Path("/etc/default/mdadm")  # Debian's
 SECOND = "kagemusha-second"  # what NetworkManager calls the second interface's settings
 SSM_VERSION = "3.3.5390.0"  # what AWS signed with this key; it takes another one every year or two
@@ -65,6 +68,7 @@ def main(arguments: list[str]) -> None:
             offer_shells(packages, wanted)
         elif arguments:
             install(packages, arguments[0], arguments[1], wanted)
+            install_nbdkit_if_needed(packages)
         else:
             first_boot(packages, wanted)
     except Missing as error:
@@ -72,11 +76,12 @@ def main(arguments: list[str]) -> None:
 
 
 def first_boot(packages: Apt | Dnf, wanted: dict[str, Any]) -> None:
-    """Each step needs the ones before it; the network and the shell come first, and hold nothing up."""
+    """Run all steps. The agent is started even if the network, the shell or the data volume fails."""
     lacking = []
     for what, step in (
         ("second comm path", set_up_network),
         ("shell by Session Manager", lambda: offer_shells(packages, wanted)),
+        ("initialised data volume", lambda: initialise(wanted.get("new_disk"))),
     ):
         try:
             step()
@@ -94,22 +99,80 @@ def first_boot(packages: Apt | Dnf, wanted: dict[str, Any]) -> None:
 
 def bring_agent(packages: Apt | Dnf, wanted: dict[str, Any]) -> None:
     """With what a mirror needs, its configuration and its key; then start it."""
-    if lacking := [each for each in MIRROR if not packages.has(each)]:
-        say(f"installs {', '.join(lacking)}")
-        packages.install(*lacking)
-        if lacking := [each for each in lacking if not packages.has(each)]:
-            say(f"the distribution has no {', '.join(lacking)}: a mirror needs it")
+    install_for_mirrors(packages, *MIRROR)
     prepare_mirrors(packages.mdadm)
     if not packages.has("kagemusha"):
         if not wanted["package"]:
             raise Missing("the image has no package kagemusha, and `package` names none")
         install(packages, wanted["package"]["source"], wanted["package"]["sha256"], wanted)
+    install_nbdkit_if_needed(packages)
     if not has_configuration():
         say("fetches cluster.toml and the cluster key")
         run("kagemusha-configure")
     # A node where this fails serves all the same, and `kage doctor` says what is missing.
     succeeds("systemctl", "enable", "--now", "kagemusha-softdog.service", "kagemusha-metadata.service")
     run("systemctl", "enable", "--now", "kagemusha.service")
+
+
+def install_for_mirrors(packages: Apt | Dnf, *names: str) -> None:
+    """Install those of the distribution's packages that are missing."""
+    if lacking := [name for name in names if not packages.has(name)]:
+        say(f"installs {', '.join(lacking)}")
+        packages.install(*lacking)
+        if lacking := [name for name in lacking if not packages.has(name)]:
+            say(f"the distribution has no {', '.join(lacking)}: a mirror needs it")
+
+
+def install_nbdkit_if_needed(packages: Apt | Dnf) -> None:
+    """Install nbdkit for an earlier release of the agent, whose package suggests it."""
+    if "nbdkit" in told(*packages.suggestions, "kagemusha"):
+        install_for_mirrors(packages, "nbdkit")
+
+
+def initialise(disk: str | None) -> None:
+    """Zero the first MiB of a new encrypted volume, which may read as random bytes. Decide only once.
+
+    Terraform names the disk only if it created the volume, empty, together with this instance.
+    """
+    done = FOLDER / "data-volume-checked"
+    if not disk or (done.exists() and done.read_text() == disk):
+        return
+    try:
+        say(f"{disk}: {zero_head_if_random(disk)}")
+        done.write_text(disk)
+    except (OSError, subprocess.SubprocessError) as error:  # the volume may not be attached yet
+        raise Missing(f"{disk}: {error}") from error
+
+
+def zero_head_if_random(disk: str) -> str:
+    """Zero the first MiB of an unused disk that holds only noise there. Return the outcome for the log."""
+    try:
+        descriptor = os.open(disk, os.O_RDWR | os.O_EXCL)
+    except OSError as error:
+        if error.errno == errno.EBUSY:  # it is mounted, belongs to an array, or the agent serves it
+            return "left unchanged, because it is in use"
+        raise
+    with os.fdopen(descriptor, "r+b") as device:
+        wipefs = ("wipefs", "--no-act", "--", disk)
+        if subprocess.run(wipefs, stdout=subprocess.PIPE, timeout=ANSWER_S, check=True).stdout:
+            return "left unchanged, because wipefs finds a signature"
+        head = device.read(MIB)
+        if not looks_random(head):
+            return "left unchanged, because it may hold data" if any(head) else "blank"
+        device.seek(0)
+        device.write(bytes(MIB))
+        device.flush()
+        os.fsync(descriptor)
+    return "initialised as a new volume"
+
+
+def looks_random(head: bytes) -> bool:
+    """Return whether this is one MiB of noise, without a single sector of structured data.
+
+    A random sector has 221 distinct byte values, with a standard deviation of 4.5.
+    """
+    varied = all(len(set(head[at : at + SECTOR])) >= 180 for at in range(0, MIB, SECTOR))
+    return varied and len(zlib.compress(head)) >= MIB
 
 
 def has_configuration() -> bool:
@@ -172,6 +235,7 @@ class Apt:
 
     suffix, ssm, gpgv = ".deb", "debian_{}/amazon-ssm-agent.deb", "gpgv"
     mdadm = Path("/etc/mdadm/mdadm.conf")
+    suggestions = ("dpkg-query", "--show", "--showformat=${Suggests}")
     _install = (
         "apt-get",
         "install",
@@ -201,6 +265,7 @@ class Dnf:
 
     suffix, ssm, gpgv = ".rpm", "linux_{}/amazon-ssm-agent.rpm", "gnupg2"
     mdadm = Path("/etc/mdadm.conf")
+    suggestions = ("rpm", "--query", "--suggests")
     _install = ("dnf", "install", "--assumeyes", "--setopt=install_weak_deps=0")
 
     def has(self, package: str) -> bool:

@@ -227,3 +227,32 @@ run "wrong_values_are_refused" {
     var.kms_key_id, var.files, var.parameters, var.package, var.ssm_agent, var.proxy, var.policy, var.interfaces, var.security_group_ids,
   ]
 }
+
+run "iops_and_throughput_reach_the_data_volume" {
+  variables {
+    data_volume_gib        = 100
+    data_volume_iops       = 16000
+    data_volume_throughput = 1000
+  }
+  assert {
+    condition     = aws_ebs_volume.data.iops == 16000 && aws_ebs_volume.data.throughput == 1000
+    error_message = "The volume has the requested IOPS and throughput."
+  }
+}
+
+run "iops_beyond_500_per_gib_are_refused" {
+  command = plan
+  variables {
+    data_volume_gib  = 20
+    data_volume_iops = 10001
+  }
+  expect_failures = [var.data_volume_iops]
+}
+
+run "throughput_beyond_a_quarter_of_the_iops_is_refused" {
+  command = plan
+  variables {
+    data_volume_throughput = 751
+  }
+  expect_failures = [var.data_volume_throughput]
+}
