@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import base64
+import gzip
 import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml  # type: ignore[import-untyped]
 
 from agent.cli.main import main
-from tests.aws_server import AwsServer
+from tests.aws_server import REGION, AwsServer
 from tests.terraform import tool
 from tests.terraform.account import Account
 
@@ -22,6 +25,7 @@ OTHER: dict[str, Any] = IMAGE | {
     "device": "enp39s0",
     "package": {"source": "s3://example-packages/kagemusha.deb", "sha256": "1" * 64},
 }
+BACKUPS = {"snapshots": True}
 PENDING = 'resource "terraform_data" "pending" {}\n'
 
 
@@ -34,7 +38,7 @@ def account(modules: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         made = Account(server, folder)
         image = made.images["amd64"]
         (folder / "image.tf").write_text(f'locals {{\n  image = sensitive("{image}")\n}}\n')
-        made.set({"db-01": LARGER, "db-02": LARGER | OTHER}, deletion_protection=False, **IMAGE)
+        made.set({"db-01": LARGER, "db-02": LARGER | OTHER}, deletion_protection=False, **IMAGE, **BACKUPS)
         made.applied()
         yield made
         made.ec2.close()
@@ -48,6 +52,70 @@ def test_each_node_has_its_own_device_and_may_read_its_own_package(account: Acco
     assert main(["check", "--offline", str(file)]) == 0
     assert file.read_text().count('node.db-02.device = "enp39s0"') == 2  # the address's and the route's
     assert "arn:aws:s3:::example-packages/kagemusha.deb" in cluster["policies"]["first_boot"]
+
+
+def _state(account: Account) -> dict[str, Any]:
+    state: dict[str, Any] = json.loads((account.folder / "terraform.tfstate").read_text())
+    return state
+
+
+def _planned(account: Account, *arguments: str) -> dict[str, Any]:
+    """Return the changes of a plan, by resource address."""
+    tool.terraform(account.folder, "plan", "-refresh=false", "-out=planned", *arguments)
+    shown = json.loads(tool.terraform(account.folder, "show", "-json", "planned").splitlines()[-1])
+    return {item["address"]: item["change"] for item in shown["resource_changes"]}
+
+
+def _new_disk(user_data: str) -> str | None:
+    files = yaml.safe_load(gzip.decompress(base64.b64decode(user_data)))["write_files"]
+    (settings,) = [file["content"] for file in files if file["path"] == "/etc/kagemusha/first-boot.json"]
+    disk: str | None = json.loads(settings)["new_disk"]
+    return disk
+
+
+def test_snapshot_policy_equals_what_kage_prints(
+    account: Account, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def grants(*policies: str) -> set[str]:
+        return {
+            json.dumps([action, resource, statement.get("Condition")])
+            for policy in policies
+            for statement in json.loads(policy)["Statement"]
+            for action in statement["Action"]
+            for resource in statement["Resource"]
+        }
+
+    cluster, file = _state(account)["outputs"]["cluster"]["value"], tmp_path / "cluster.toml"
+    file.write_text(cluster["cluster_toml"])
+    place = ("--account", "123456789012", "--region", REGION)
+    assert main(["--config", str(file), "iam-policy", "--with-snapshots", *place]) == 0
+    assert grants(cluster["policy"], cluster["policies"]["snapshots"]) == grants(capsys.readouterr().out)
+
+
+def test_first_boot_may_initialise_a_volume_only_with_its_first_instance(account: Account) -> None:
+    cluster = _state(account)["outputs"]["cluster"]["value"]
+    instance = cluster["nodes"]["db-02"]["instance_id"]
+    first = account.ec2.describe_instance_attribute(InstanceId=instance, Attribute="userData")
+    disk = _new_disk(first["UserData"]["Value"])
+    assert f'node.db-02.disk = "{disk}"' in cluster["cluster_toml"]
+    address = 'module.cluster.module.node["db-02"].aws_instance.this'
+    assert _new_disk(_planned(account, f"-replace={address}")[address]["after"]["user_data_base64"]) is None
+
+
+def test_only_a_new_cluster_replicates_over_the_second_interface(account: Account) -> None:
+    """The state of an earlier version lacks the tags that this one sets at creation, and the TOML key."""
+    state, key = _state(account), 'comm_path = "replication"\n'
+    assert key in state["outputs"]["cluster"]["value"]["cluster_toml"]
+    for resource in state["resources"]:
+        for attributes in (instance["attributes"] for instance in resource["instances"]):
+            for tags in filter(None, map(attributes.get, ("tags", "tags_all"))):
+                tags.pop("kagemusha:replication-path", None)
+                tags.pop("kagemusha:planned", None)
+            if resource["name"] == "config":
+                attributes["value"] = attributes["value"].replace(key, "")
+    (account.folder / "earlier.tfstate").write_text(json.dumps(state))
+    planned = _planned(account, "-state=earlier.tfstate")
+    assert [address for address, change in planned.items() if change["actions"] != ["no-op"]] == []
 
 
 def test_a_pending_change_that_the_cluster_waits_for_and_a_common_type_touch_no_node(

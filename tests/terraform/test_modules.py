@@ -24,6 +24,8 @@ WRONG = {
     "device": "first interface",
     "preset": "eager",
     "data_volume_gib": 0,
+    "data_volume_iops": 100,
+    "data_volume_throughput": 125.5,
     "private_zone": "groupware",
     "endpoint": "http://aws.example.com",
 }

@@ -16,6 +16,10 @@ module "cluster" {
   client_ports    = [5432]
   package         = var.package
 
+  data_volume_gib        = var.data_volume_gib
+  data_volume_iops       = var.data_volume_iops
+  data_volume_throughput = var.data_volume_throughput
+
   hierarchy = "shop"
   data      = { name = "data", mount_point = "/mnt/data" }
   top       = var.database ? "db" : null

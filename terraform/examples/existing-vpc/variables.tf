@@ -34,6 +34,34 @@ variable "package" {
   type        = object({ source = string, sha256 = string })
 }
 
+variable "data_volume_gib" {
+  description = "The size of each node's data volume."
+  type        = number
+  default     = 20
+}
+
+variable "data_volume_iops" {
+  description = "The provisioned IOPS of each node's data volume (gp3), at most 500 per GiB. null: 3000 for a new volume, and no change to an existing one."
+  type        = number
+  default     = null
+
+  validation {
+    condition     = var.data_volume_iops == null || try(var.data_volume_iops >= 3000 && var.data_volume_iops <= 80000 && floor(var.data_volume_iops) == var.data_volume_iops, false)
+    error_message = "data_volume_iops is null, or a whole number from 3000 to 80000."
+  }
+}
+
+variable "data_volume_throughput" {
+  description = "The provisioned throughput of each node's data volume in MiB/s, at most a quarter of its IOPS. null: 125 for a new volume, and no change to an existing one."
+  type        = number
+  default     = null
+
+  validation {
+    condition     = var.data_volume_throughput == null || try(var.data_volume_throughput >= 125 && var.data_volume_throughput <= 2000 && floor(var.data_volume_throughput) == var.data_volume_throughput, false)
+    error_message = "data_volume_throughput is null, or a whole number of MiB/s from 125 to 2000."
+  }
+}
+
 variable "database" {
   description = "Whether there is a database in /mnt/data/postgresql: the cluster protects it from then on."
   type        = bool

@@ -1,6 +1,7 @@
 # cluster.toml, which the nodes fetch at their first boot, and what their agents may do.
 
 locals {
+  replication_path = coalesce(var.replication_path, try(aws_security_group.nodes.tags["kagemusha:replication-path"], "cluster"))
   cluster_toml = templatefile("${path.module}/cluster.toml.tftpl", {
     name             = var.name
     region           = data.aws_region.current.id
@@ -17,6 +18,7 @@ locals {
     arbiter          = module.arbiter.table
     route_tables     = values(var.route_table_ids)
     disks            = { for name, each in module.node : name => each.data_disk }
+    replication_path = local.replication_path
     topic            = module.observability.topic_arn
     metric_namespace = module.observability.namespace
   })

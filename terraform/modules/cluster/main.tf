@@ -102,6 +102,8 @@ module "node" {
   instance_type                 = local.types[each.key]
   root_volume_gib               = var.root_volume_gib
   data_volume_gib               = coalesce(each.value.data_volume_gib, var.data_volume_gib)
+  data_volume_iops              = var.data_volume_iops
+  data_volume_throughput        = var.data_volume_throughput
   kms_key_id                    = try(coalesce(each.value.kms_key_id, var.kms_key_id), null)
   final_snapshot                = var.final_snapshot
   policy                        = local.policy
@@ -177,6 +179,7 @@ resource "terraform_data" "protection" {
 
   depends_on = [
     module.node, module.arbiter, module.cluster_key, module.observability, aws_route.virtual_ip, aws_ssm_parameter.config,
+    aws_iam_role_policy.snapshots,
   ]
 
   provisioner "local-exec" {

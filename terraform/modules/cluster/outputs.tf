@@ -10,7 +10,7 @@ output "policy" {
 
 output "policies" {
   description = "All that a node's role must allow, by purpose: for an instance profile of yours."
-  value = merge(module.node[local.names[0]].policies, {
+  value = merge(module.node[local.names[0]].policies, var.snapshots ? { snapshots = local.snapshot_policy } : {}, {
     # What differs from node to node: its package, and its time for the key.
     for purpose in ["first_boot", "first_key"] : purpose => jsonencode({
       Version = "2012-10-17"

@@ -17,7 +17,13 @@ resource "aws_security_group" "nodes" {
   name        = "${var.name}-nodes"
   description = "Between the nodes, and from the clients of the virtual IP"
   vpc_id      = var.vpc_id
-  tags        = { Name = "${var.name}-nodes" }
+  tags        = { Name = "${var.name}-nodes", "kagemusha:replication-path" = "replication" }
+
+  lifecycle {
+    # Only a new cluster gets this tag. It records the default of replication_path, so that a later default does not
+    # change the cluster.toml of an existing cluster.
+    ignore_changes = [tags["kagemusha:replication-path"]]
+  }
 
   dynamic "ingress" {
     for_each = local.between

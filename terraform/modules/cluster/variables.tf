@@ -165,6 +165,45 @@ variable "data_volume_gib" {
   default     = 20
 }
 
+variable "data_volume_iops" {
+  description = "The provisioned IOPS of each node's data volume (gp3), at most 500 per GiB. null: 3000 for a new volume, and no change to an existing one."
+  type        = number
+  default     = null
+
+  validation {
+    condition     = var.data_volume_iops == null || try(var.data_volume_iops >= 3000 && var.data_volume_iops <= 80000 && floor(var.data_volume_iops) == var.data_volume_iops, false)
+    error_message = "data_volume_iops is null, or a whole number from 3000 to 80000."
+  }
+}
+
+variable "data_volume_throughput" {
+  description = "The provisioned throughput of each node's data volume in MiB/s, at most a quarter of its IOPS. null: 125 for a new volume, and no change to an existing one."
+  type        = number
+  default     = null
+
+  validation {
+    condition     = var.data_volume_throughput == null || try(var.data_volume_throughput >= 125 && var.data_volume_throughput <= 2000 && floor(var.data_volume_throughput) == var.data_volume_throughput, false)
+    error_message = "data_volume_throughput is null, or a whole number of MiB/s from 125 to 2000."
+  }
+}
+
+variable "replication_path" {
+  description = "The comm path that the mirror uses while it works: replication (the second interface) or cluster (the first). null: replication for a new cluster; an existing cluster keeps its cluster.toml."
+  type        = string
+  default     = null
+
+  validation {
+    condition     = contains(["cluster", "replication"], coalesce(var.replication_path, "cluster"))
+    error_message = "replication_path is null, cluster or replication."
+  }
+}
+
+variable "snapshots" {
+  description = "Allow the nodes to run `kage mirror snapshot` for the mirror of data."
+  type        = bool
+  default     = false
+}
+
 variable "kms_key_id" {
   description = "The ARN of the KMS key that a node's volumes are made with; null: the account's own key for EBS. A new one changes no volume that there is."
   type        = string

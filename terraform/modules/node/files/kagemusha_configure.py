@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
 KEY = "cluster.key"
+REPLICATION_PATH = '\ncomm_path = "replication"\n'
 CONFIG = Config(connect_timeout=5, read_timeout=10, retries={"mode": "standard", "total_max_attempts": 3})
 WHY = {
     "ParameterNotFound": "it isn't there yet. Terraform writes it once all that it names is made",
@@ -39,7 +41,8 @@ def main() -> None:
     ssm = boto3.client("ssm", region_name=wanted.pop("region"), config=CONFIG)
     for file, parameter in wanted.items():
         if file != KEY or not (folder / KEY).exists():
-            put(folder / file, fetch(ssm, parameter))
+            text = fetch(ssm, parameter)
+            put(folder / file, text if file == KEY else for_installed_release(text))
 
 
 def fetch(ssm: Any, parameter: str) -> str:
@@ -52,6 +55,22 @@ def fetch(ssm: Any, parameter: str) -> str:
         sys.exit(f"kagemusha-configure: {parameter}: {WHY.get(code, error)}{hint}")
     except (BotoCoreError, RuntimeError) as error:  # the last: the clock isn't right yet
         sys.exit(f"kagemusha-configure: {parameter}: {error}")
+
+
+def for_installed_release(config: str) -> str:
+    """Remove the mirror's `comm_path` if the installed agent is of a release that would reject the key."""
+    if REPLICATION_PATH not in config or agent_knows_comm_path():
+        return config
+    print("kagemusha-configure: this release has no comm_path; the mirror uses the first comm path")
+    return config.replace(REPLICATION_PATH, "\n")
+
+
+def agent_knows_comm_path() -> bool:
+    """Inspect the agent that is installed for this interpreter."""
+    try:
+        return hasattr(import_module("recovery_kits.mirror.parameters").MirrorParameters, "comm_path")
+    except (ImportError, AttributeError):  # a release that has moved the class
+        return True
 
 
 def put(path: Path, text: str) -> None:

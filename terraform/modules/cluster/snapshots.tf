@@ -1,0 +1,45 @@
+# What `kage iam-policy --with-snapshots` adds for the mirror; a test compares the two. It is a separate policy because
+# it names the volumes of all nodes, which the module node cannot take as an input without a cycle.
+
+locals {
+  any_snapshot = "arn:${data.aws_partition.current.partition}:ec2:${data.aws_region.current.id}::snapshot/*"
+  snapshot_policy = jsonencode({
+    Version = "2012-10-17"
+    Statement = [
+      {
+        Sid      = "Backup"
+        Effect   = "Allow"
+        Action   = ["ec2:CreateSnapshot"]
+        Resource = sort(concat([local.any_snapshot], [for node in module.node : "${local.own_arn.ec2}:volume/${node.data_volume_id}"]))
+      },
+      {
+        Sid       = "KeepBackup"
+        Effect    = "Allow"
+        Action    = ["ec2:CreateTags", "ec2:DeleteSnapshot"]
+        Resource  = [local.any_snapshot]
+        Condition = { StringEquals = { "aws:ResourceTag/kagemusha:cluster" = var.name } }
+      },
+      {
+        Sid      = "ListBackups"
+        Effect   = "Allow"
+        Action   = ["ec2:DescribeSnapshots"]
+        Resource = ["*"]
+      },
+      {
+        Sid       = "TagBackup"
+        Effect    = "Allow"
+        Action    = ["ec2:CreateTags"]
+        Resource  = [local.any_snapshot]
+        Condition = { StringEquals = { "ec2:CreateAction" = "CreateSnapshot" } }
+      },
+    ]
+  })
+}
+
+resource "aws_iam_role_policy" "snapshots" {
+  for_each = toset(var.snapshots && var.iam_instance_profile == null ? local.names : [])
+
+  name   = "kagemusha-snapshots"
+  role   = module.node[each.key].role_name
+  policy = local.snapshot_policy
+}
