@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import base64
 import gzip
 import json
@@ -14,6 +15,7 @@ import yaml  # type: ignore[import-untyped]
 
 from agent.cli.main import main
 from tests.aws_server import REGION, AwsServer
+from tests.machines.machine import PROJECT
 from tests.terraform import tool
 from tests.terraform.account import Account
 
@@ -66,11 +68,35 @@ def _planned(account: Account, *arguments: str) -> dict[str, Any]:
     return {item["address"]: item["change"] for item in shown["resource_changes"]}
 
 
-def _new_disk(user_data: str) -> str | None:
+def _user_data(account: Account, node: str) -> str:
+    instance = _state(account)["outputs"]["cluster"]["value"]["nodes"][node]["instance_id"]
+    attribute = account.ec2.describe_instance_attribute(InstanceId=instance, Attribute="userData")
+    return str(attribute["UserData"]["Value"])
+
+
+def _files(user_data: str) -> dict[str, str]:
     files = yaml.safe_load(gzip.decompress(base64.b64decode(user_data)))["write_files"]
-    (settings,) = [file["content"] for file in files if file["path"] == "/etc/kagemusha/first-boot.json"]
-    disk: str | None = json.loads(settings)["new_disk"]
+    return {file["path"]: file["content"] for file in files}
+
+
+def _new_disk(user_data: str) -> str | None:
+    disk: str | None = json.loads(_files(user_data)["/etc/kagemusha/first-boot.json"])["new_disk"]
     return disk
+
+
+@pytest.mark.parametrize("name", ["configure", "first_boot"])
+def test_programs_in_user_data_lack_only_docstrings(account: Account, name: str) -> None:
+    def code(text: str) -> str:
+        tree = ast.parse(text)
+        for node in ast.walk(tree):
+            if isinstance(node, ast.FunctionDef) and ast.get_docstring(node):
+                del node.body[0]
+        return ast.dump(tree)
+
+    source = (PROJECT / f"terraform/modules/node/files/kagemusha_{name}.py").read_text()
+    shipped = _files(_user_data(account, "db-01"))[f"/usr/local/sbin/kagemusha-{name.replace('_', '-')}"]
+    assert len(shipped) < len(source)
+    assert code(shipped) == code(source)
 
 
 def test_snapshot_policy_equals_what_kage_prints(
@@ -94,9 +120,7 @@ def test_snapshot_policy_equals_what_kage_prints(
 
 def test_first_boot_may_initialise_a_volume_only_with_its_first_instance(account: Account) -> None:
     cluster = _state(account)["outputs"]["cluster"]["value"]
-    instance = cluster["nodes"]["db-02"]["instance_id"]
-    first = account.ec2.describe_instance_attribute(InstanceId=instance, Attribute="userData")
-    disk = _new_disk(first["UserData"]["Value"])
+    disk = _new_disk(_user_data(account, "db-02"))
     assert f'node.db-02.disk = "{disk}"' in cluster["cluster_toml"]
     address = 'module.cluster.module.node["db-02"].aws_instance.this'
     assert _new_disk(_planned(account, f"-replace={address}")[address]["after"]["user_data_base64"]) is None

@@ -3,6 +3,8 @@
 
 locals {
   programs = "${path.module}/files"
+  # Functions lose their docstrings in the user data, which leaves 1 KiB more of its 16 KiB to `files`.
+  docstring = "/(?s)(\\n *def [^\\n]*:\\n) +\"\"\".*?\"\"\"\\n/"
   user_data = join("\n", ["#cloud-config", yamlencode({
     hostname          = var.name
     preserve_hostname = false
@@ -12,7 +14,7 @@ locals {
       [for name in ["configure", "first_boot"] : {
         path        = "/usr/local/sbin/kagemusha-${replace(name, "_", "-")}"
         permissions = "0755"
-        content     = file("${local.programs}/kagemusha_${name}.py")
+        content     = replace(file("${local.programs}/kagemusha_${name}.py"), local.docstring, "$1")
       }],
       [{
         path        = "/usr/local/share/keyrings/amazon-ssm-agent.gpg"
