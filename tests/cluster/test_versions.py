@@ -8,12 +8,11 @@ from contextlib import contextmanager
 import pytest
 
 from tests.cluster.cluster import STANDSTILL_S, WITHIN_S, Cluster, now_ms
-from tests.machines.lab import HIERARCHY, NODES
-from tests.released.checkout import RELEASED
+from tests.machines.lab import CONFIG, HIERARCHY, NODES
+from tests.machines.settings import overlay
+from tests.released.checkout import FIRST_RELEASE, RELEASED
 
 pytestmark = pytest.mark.cluster
-
-OLD = RELEASED[-1]  # neighbours work together
 
 
 @contextmanager
@@ -71,9 +70,33 @@ def cut_power(cluster: Cluster, node: str, other: str) -> None:
     cluster.wait_eligible(node)
 
 
-def test_a_cluster_is_upgraded_node_by_node_in_either_order_while_its_service_goes_on(dark: Cluster) -> None:
+def check_peer_rpc(cluster: Cluster, node: str) -> None:
+    """Run the commands for which the agent of `node` needs a response from its peer."""
+    assert {event["node"] for event in cluster.kage(node, "events")} == set(NODES)
+    explanations = cluster.api(node).explain(HIERARCHY)
+    assert {explanation.node for explanation in explanations if explanation.reason} == set(NODES)
+    assert cluster.kage(node, "tasks")["silent"] == {}
+    assert cluster.kage(node, "drill", "reports")["silent"] == {}
+    (readiness,) = cluster.api(node).ready()
+    assert [standby.compared_with for standby in readiness.standbys] == ["db-01"]
+    cluster.kage(node, "plan", "node-lost", "db-01")  # fails without the peer's snapshot
+
+
+def apply_change(cluster: Cluster, node: str, failure_timeout: str) -> None:
+    """Apply a configuration change on `node`, and check that both nodes activate it."""
+    key = f"hierarchy.{HIERARCHY}.failure_timeout"
+    text = overlay(cluster.kage(node, "config", "show")["text"], {key: failure_timeout})
+    cluster.write_config(text, node)
+    cluster.kage(node, "config", "apply", CONFIG)
+    assert {cluster.kage(peer, "config", "show")["text"] for peer in NODES} == {text}
+
+
+@pytest.mark.parametrize("release", RELEASED)
+def test_a_cluster_is_upgraded_node_by_node_in_either_order_while_its_service_goes_on(
+    dark: Cluster, release: str
+) -> None:
     for node in NODES:
-        dark.install(node, OLD)
+        dark.install(node, release)
     dark.start()
     dark.begin_on("db-01")
     dark.wait_connected()
@@ -81,10 +104,15 @@ def test_a_cluster_is_upgraded_node_by_node_in_either_order_while_its_service_go
         install(dark, None, "db-02")
 
     told = versions(dark)
-    assert told["db-01"] == f"0+{OLD}" != told["db-02"]
+    assert told["db-01"] == f"0+{release}" != told["db-02"]
     assert dark.peer("db-02").version == told["db-01"]
     dark.wait_until(lambda: not warnings(dark), WITHIN_S, "neither takes the other's file for another one")
-    assert {each["node"] for each in dark.kage("db-02", "events")} == {"db-02"}, "an older one isn't asked"
+    if release == FIRST_RELEASE:
+        assert {event["node"] for event in dark.kage("db-02", "events")} == {"db-02"}, "it has no peer RPC"
+    else:
+        for node, failure_timeout in (("db-01", "21min"), ("db-02", "22min")):
+            check_peer_rpc(dark, node)
+            apply_change(dark, node, failure_timeout)
     assert "unreadable" not in dark.status("db-01").counters.dropped
     for to, asked_at in (("db-02", "db-02"), ("db-01", "db-01"), ("db-02", "db-01"), ("db-01", "db-02")):
         move(dark, to, asked_at)
@@ -93,8 +121,8 @@ def test_a_cluster_is_upgraded_node_by_node_in_either_order_while_its_service_go
 
     with untouched(dark):
         install(dark, None, "db-01")
-        assert f"0+{OLD}" not in versions(dark).values()
-        install(dark, OLD, "db-02", "db-01")  # an upgrade can be taken back
+        assert f"0+{release}" not in versions(dark).values()
+        install(dark, release, "db-02", "db-01")  # an upgrade can be taken back
         install(dark, None, "db-01", "db-02")
-    assert f"0+{OLD}" not in versions(dark).values()
+    assert f"0+{release}" not in versions(dark).values()
     move(dark, "db-02", asked_at="db-01")

@@ -11,7 +11,9 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).parents[2]
-RELEASED = ("cb45064",)  # commits, oldest first; a folder of recordings beside this file for each
+# Commits, oldest first. Each has a folder of recordings beside this file.
+RELEASED = ("cb45064", "7f8967e2")
+FIRST_RELEASE, *LATER_RELEASES = RELEASED  # the first has no peer RPC, pools or configuration history
 _PARTS = (".", ":(exclude)tests")  # `tests.released` is of this version, also where older code runs it
 
 

@@ -29,6 +29,7 @@ from agent.core.effects import Kind, Severity
 from agent.core.enums import Action, Outcome, PathState, PeerStanding, Phase, Reason, ResourceState
 from recovery_kits import contract
 from tests.api.fake_agent import FakeAgent
+from tests.released.class_names import released_name
 from tests.released.plain import plain
 from tests.released.recorders.files import FIXED
 from tests.released.samples import filled
@@ -60,9 +61,9 @@ def offered(root: Path) -> Tree:
         "contract": {name: _members(value) for name, value in _public(contract)},
         "entry points": _entry_points(root),
         "cluster.toml": {
-            f"{table} {kind.__name__}": _keys(kind) for table, kinds in FIXED.items() for kind in kinds
+            f"{table} {released_name(kind)}": _keys(kind) for table, kinds in FIXED.items() for kind in kinds
         },
-        "words": {kind.__name__: {each.name: each.value for each in kind} for kind in WORDS},
+        "words": {released_name(kind): {each.name: each.value for each in kind} for kind in WORDS},
     }
 
 

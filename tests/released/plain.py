@@ -9,6 +9,8 @@ from typing import Any
 
 import msgspec
 
+from tests.released.class_names import released_name
+
 
 def plain(value: Any) -> Any:
     """Dataclasses and structs by their fields, enums by their members' names: the values are for the wire.
@@ -19,7 +21,10 @@ def plain(value: Any) -> Any:
         case Enum():
             return value.name
         case msgspec.Struct():
-            return {name: plain(getattr(value, name)) for name in value.__struct_fields__}
+            return {
+                field.encode_name: plain(getattr(value, field.name))
+                for field in msgspec.structs.fields(value)
+            }
         case bytes():
             return value.hex()
         case Mapping():
@@ -32,7 +37,7 @@ def plain(value: Any) -> Any:
             return value
         case _ if is_dataclass(value):
             content = {each.name: plain(getattr(value, each.name)) for each in fields(value)}
-            return {"kind": type(value).__name__, **content}
+            return {"kind": released_name(type(value)), **content}
         case _:
             return str(value)
 

@@ -2,7 +2,8 @@
 
 Every module of `recorders` is run with that commit's code and writes into the folder of its name. Say the
 commit in `RELEASED` (checkout.py) too, and commit the folder: from then on each later version is held to it.
-A recorder follows the code, so it may not fit an older commit any more; what was recorded of that one stays.
+A recorder imports the module paths and names of the newest release, not those of the current code. It may not
+fit an older commit; the recordings of that commit stay. `modules` and `python_api` fit every release.
 """
 
 from __future__ import annotations

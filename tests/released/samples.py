@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import types
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from pathlib import Path
@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal, NewType, Union, get_args, get_origin
 import msgspec
 
 
-def samples(hint: Any, name: str = "it") -> Iterator[Any]:  # noqa: C901 (one line for each kind of type)
+def samples(hint: Any, name: str = "it") -> Iterator[Any]:  # noqa: C901, PLR0912 (one case for each type)
     """For a union one of each kind, for an enumeration each member; else one. None only where that is all."""
     if isinstance(hint, NewType):
         hint = hint.__supertype__
@@ -29,12 +29,16 @@ def samples(hint: Any, name: str = "it") -> Iterator[Any]:  # noqa: C901 (one li
         yield tuple(next(samples(each, name)) for each in inner)
     elif origin in {tuple, list, set, frozenset}:
         yield origin(samples(inner[0], name))
-    elif origin is dict:
+    elif origin is Sequence:
+        yield list(samples(inner[0], name))
+    elif origin in {dict, Mapping}:
         yield dict(zip(samples(inner[0], name), samples(inner[1], name), strict=False))
     elif isinstance(hint, type) and issubclass(hint, Enum):
         yield from hint
-    elif is_dataclass(hint) or (isinstance(hint, type) and issubclass(hint, msgspec.Struct)):
+    elif is_dataclass(hint) or (isinstance(hint, type) and issubclass(hint, msgspec.Struct | tuple)):
         yield filled(hint)
+    elif hint is msgspec.Raw:
+        yield msgspec.Raw(b"{}")
     else:
         yield {Any: name, str: name, int: 7, float: 0.5, bool: True, bytes: b"bytes", Path: Path("/path")}[
             hint
@@ -42,7 +46,10 @@ def samples(hint: Any, name: str = "it") -> Iterator[Any]:  # noqa: C901 (one li
 
 
 def filled(kind: Any) -> Any:
-    """One of a dataclass or struct, by the first sample of each of its fields."""
+    """Build a dataclass, struct or named tuple from the first sample of each of its fields."""
     hints = get_type_hints(kind, include_extras=True)
-    names = [each.name for each in fields(kind)] if is_dataclass(kind) else kind.__struct_fields__
+    if is_dataclass(kind):
+        names = [field.name for field in fields(kind)]
+    else:
+        names = kind._fields if issubclass(kind, tuple) else kind.__struct_fields__
     return kind(**{name: next(samples(hints[name], name)) for name in names})

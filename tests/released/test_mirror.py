@@ -28,7 +28,6 @@ from tests.released.checkout import RELEASED, ROOT, checkout, on_path
 
 LEG = UUID("5f3d2c1b-0a09-4807-8605-040302010000")
 released = pytest.mark.parametrize("commit", RELEASED)
-with_nbdkit = pytest.mark.parametrize("commit", dict.fromkeys((*RELEASED, "7f8967e2")))
 
 SOURCE = """
 import asyncio, sys
@@ -170,7 +169,7 @@ def serve(place: Place, leg: Export, commit: str | None) -> Server:
     return server
 
 
-@with_nbdkit
+@released
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_either_versions_source_opens_what_the_others_target_serves(
     commit: str, mode: str, place: Place
@@ -182,14 +181,14 @@ def test_either_versions_source_opens_what_the_others_target_serves(
         asyncio.run(serving.stop())
 
 
-@with_nbdkit
+@released
 def test_its_source_opens_what_this_version_serves_by_default(commit: str, place: Place) -> None:
     leg = replace(place.export(), note=str(place.image.with_name("dir1.tls")))
     serve(place, leg, None)
     assert run(SOURCE, str(leg.port), commit=commit) == f"{IMAGE_BYTES} sync  00000001\n"
 
 
-@with_nbdkit
+@released
 def test_either_version_speaks_tls_with_the_other(commit: str, place: Place) -> None:
     for server, source in ((commit, None), (None, commit)):
         leg = place.export(tls=True)
@@ -199,7 +198,7 @@ def test_either_version_speaks_tls_with_the_other(commit: str, place: Place) -> 
         asyncio.run(serving.stop())
 
 
-@with_nbdkit
+@released
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("released_end", ["source", "target"])
 def test_writes_replicate_between_a_released_node_and_a_current_one(
@@ -211,7 +210,7 @@ def test_writes_replicate_between_a_released_node_and_a_current_one(
     assert place.image.read_bytes()[: 16 * 4_096] == bytes([20]) * 16 * 4_096
 
 
-@with_nbdkit
+@released
 def test_idle_released_server_is_replaced_after_an_upgrade_in_place(
     commit: str, place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -229,7 +228,7 @@ def test_idle_released_server_is_replaced_after_an_upgrade_in_place(
     assert new.is_current
 
 
-@with_nbdkit
+@released
 def test_its_server_is_left_alone_while_somebody_is_connected_to_it(commit: str, place: Place) -> None:
     leg = place.export(tls=True)
     serving = serve(place, leg, commit)
@@ -257,7 +256,7 @@ def test_its_server_gives_way_when_a_node_leaves_for_it_can_not_be_told(commit: 
     asyncio.run(scenario())
 
 
-@with_nbdkit
+@released
 def test_it_finds_this_versions_server_and_ends_all_of_it(commit: str, place: Place) -> None:
     leg = place.export()
     serve(place, leg, None)
@@ -271,7 +270,7 @@ def test_it_finds_this_versions_server_and_ends_all_of_it(commit: str, place: Pl
     assert list(place.runtime.iterdir()) == []
 
 
-@released
+@pytest.mark.parametrize("commit", RELEASED[:1])  # KEEPER uses the first release's module paths
 def test_its_notes_can_be_given_back_to_the_released_version(commit: str, tmp_path: Path) -> None:
     """An upgrade can be taken back: what is paused stays so, and no copy that may lack writes counts."""
 

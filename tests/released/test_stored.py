@@ -28,7 +28,7 @@ from recovery_kits.mirror.operator_settings import OperatorSettings
 from recovery_kits.mirror.unsent import Unsent
 from recovery_kits.route.memory import SearchMemory as Tables
 from recovery_kits.route53.records import DnsRecord, Reading
-from tests.released.checkout import RELEASED, on_path, recorded
+from tests.released.checkout import FIRST_RELEASE, LATER_RELEASES, RELEASED, on_path, recorded
 from tests.released.plain import missing, plain
 from tests.released.recorders.found import names
 
@@ -95,7 +95,7 @@ def test_state_db_can_be_given_back_to_the_released_version(commit: str, state: 
 
     asyncio.run(write())
     argv = [sys.executable, "-P", "-c", OLD_AGENT, str(state / "state.db")]
-    if commit != "cb45064":  # later ones write down who they are
+    if commit != FIRST_RELEASE:  # later ones write down who they are
         argv.append("its version")
     done = subprocess.run(argv, env=on_path(commit), capture_output=True, text=True, timeout=60, check=False)
     assert (done.stdout, done.stderr) == ("1 1\n", "")
@@ -110,23 +110,28 @@ def test_state_db_can_be_given_back_to_the_released_version(commit: str, state: 
     assert asyncio.run(load()) == "its boot"
 
 
-def test_a_journal_of_every_event_is_read(state: Path, meant: dict[str, Any]) -> None:
+def test_a_journal_of_every_event_is_read(commit: str, state: Path, meant: dict[str, Any]) -> None:
     header, *entries = (state / "journal" / "every-event.jsonl").read_bytes().splitlines()
     found = plain(decode_header(header).state)
-    for life in found["hierarchies"].values():  # in the order of the first release
-        life |= {name: value for name, value in life["candidacy"].items() if name != "kind"}
-        life |= {"in_part": life["past"]["in_part"], "stuck": life["ending"]}
-        life["settled"] = life["settled_at"] is not None
-        life["leaving"]["why"] = "why"  # nothing ever read it
-    for seat in found["quorum"]["seats"].values():
-        seat["gave_up"], seat["let_go"] = seat["ended"], seat["gave_up"]
+    if commit == FIRST_RELEASE:
+        restore_first_layout(found)
     assert missing(found, meant["every-event"]["state"]) == []
     events = [decode_entry(line)[0] for line in entries]
     assert missing(plain(events), meant["every-event"]["events"]) == []
 
 
+def restore_first_layout(state: dict[str, Any]) -> None:
+    """Copy fields of a node's state to the places in which the first release had them."""
+    for hierarchy in state["hierarchies"].values():
+        hierarchy |= {name: value for name, value in hierarchy["candidacy"].items() if name != "kind"}
+        hierarchy |= {"in_part": hierarchy["past"]["in_part"], "stuck": hierarchy["ending"]}
+        hierarchy["settled"] = hierarchy["settled_at"] is not None
+        hierarchy["leaving"]["why"] = "why"  # nothing ever read it
+    for seat in state["quorum"]["seats"].values():
+        seat["gave_up"], seat["let_go"] = seat["ended"], seat["gave_up"]
+
+
 def test_a_journal_can_be_walked_again(state: Path) -> None:
-    """Its decisions may be others by now, and `kage replay` says so; the events are all there."""
     told = "\n".join(replay(state / "journal" / "journal-0.jsonl"))
     for decision in ("node db-01, agent 0.1.0", "start restore of ip-vip", "CommandGiven", "peer-alive"):
         assert decision in told
@@ -166,6 +171,44 @@ def test_what_kits_remember_is_remembered(state: Path) -> None:
 
     asyncio.run(load())
     assert said == []
+
+
+MIRROR_READER = """
+import asyncio, sys
+from pathlib import Path
+from uuid import UUID
+from recovery_kits.mirror.operator_settings import OperatorSettings
+from recovery_kits.mirror.unsent import Unsent
+
+async def main():
+    folder = Path(sys.argv[1])
+    settings = OperatorSettings(folder / "dir1.json")
+    unsent = Unsent(folder / "dir1.owed.json", folder / "run", print)
+    await settings.load(print)
+    await unsent.load(UUID(sys.argv[2]))
+    print(settings.now.paused, settings.now.resync_limit, end=" ")
+    print(unsent.undrained, "db-02" in unsent, "db-03" in unsent)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("release", LATER_RELEASES)
+def test_release_reads_current_mirror_state_after_downgrade(release: str, tmp_path: Path) -> None:
+    leg = UUID(int=7)
+
+    async def write() -> None:
+        settings = OperatorSettings(tmp_path / "dir1.json")
+        await settings.pause("db-02", paused=True)
+        await settings.limit(50_000_000)
+        unsent = Unsent(tmp_path / "dir1.owed.json", tmp_path / "run", print)
+        await unsent.load(leg)
+        await unsent.everything("db-02")
+
+    asyncio.run(write())
+    argv = [sys.executable, "-P", "-c", MIRROR_READER, str(tmp_path), str(leg)]
+    done = subprocess.run(argv, env=on_path(release), capture_output=True, text=True, timeout=60, check=False)
+    assert (done.stdout, done.stderr) == (f"('db-02',) 50000000 {leg} True False\n", "")
 
 
 def test_what_it_made_and_started_is_found_again(commit: str) -> None:
@@ -211,7 +254,7 @@ def test_a_vote_that_is_held_for_long_is_refused_by_the_first_release() -> None:
     documents = [encode(each).decode() for each in (vote, replace(vote, runs_ms=30_100, long=True))]
     argv = [sys.executable, "-P", "-c", READER, *documents]
     done = subprocess.run(
-        argv, env=on_path("cb45064"), capture_output=True, text=True, timeout=60, check=False
+        argv, env=on_path(FIRST_RELEASE), capture_output=True, text=True, timeout=60, check=False
     )
     assert done.stdout == "db-01\nit has format 2, and this version of kage reads format 1\n", done.stderr
 

@@ -15,11 +15,17 @@ from typing import Any
 
 import agent
 from agent.config.arbiter import ArbiterTable, DynamoDbParameters, S3Parameters
+from agent.config.classes import ClassTable
+from agent.config.console import ConsoleTable, ConsoleUserTable
 from agent.config.fencing import ClusterLabsTarget, Ec2Target, FencingTable, LevelTable
+from agent.config.health import HealthTable
+from agent.config.instances import InstancesTable
 from agent.config.load import load
 from agent.config.model import AwsSetup, SelfFenceTable
 from agent.config.notify import KINDS, NotifyTable
+from agent.config.pools import PoolTable
 from agent.config.reader import parameters_of
+from agent.config.rules import RuleTable
 from agent.config.tables import (
     ClusterTable,
     ConfirmTable,
@@ -47,6 +53,12 @@ FIXED: Mapping[str, tuple[Any, ...]] = {
     "hierarchy.*.confirm_failover": (ConfirmTable,),
     "hierarchy.*.resource.*": (ResourceTable, *(kits()[kind].Parameters for kind in BUILT_IN)),
     "hierarchy.*.resource.*.limits": (LimitsTable,),
+    "pool.*": (PoolTable, InstancesTable),
+    "health.*": (HealthTable,),
+    "rule.*": (RuleTable,),
+    "class.*": (ClassTable,),
+    "console": (ConsoleTable,),
+    "console.user.*": (ConsoleUserTable,),
 }
 
 
@@ -84,7 +96,9 @@ def used(document: Mapping[str, Any], table: str = "") -> Iterator[str]:
     """The keys of a file, those for one node alone as if they were for all."""
     for key, value in document.items():
         name = f"{table}.{key}".lstrip(".")
-        if name.endswith(".node"):
+        if name == "pool.*.resource":  # the same keys as in a hierarchy
+            yield from used(value, "hierarchy.*.resource")
+        elif name.endswith(".node"):
             for each in value.values():
                 yield from used(each, table)
         elif isinstance(value, dict):

@@ -17,6 +17,7 @@ from agent.config.tables import PRESETS
 from agent.core.authority.voter import DRIFT_PERCENT
 from agent.core.messages import Command, Message, Report
 from agent.core.model import Cluster
+from tests.released.class_names import released_name
 
 
 def spoken() -> dict[str, type[Any]]:
@@ -24,12 +25,12 @@ def spoken() -> dict[str, type[Any]]:
     found = dict[str, type[Any]]()
     for begin in (Report, Message, Command, Record):
         for each in _within(begin, found):
-            found[each.__name__] = each
+            found[released_name(each)] = each
     return dict(sorted(found.items()))
 
 
 def _within(hint: Any, found: dict[str, type[Any]]) -> Iterator[type[Any]]:
-    if isinstance(hint, type) and hint.__name__ in found:
+    if isinstance(hint, type) and released_name(hint) in found:
         return
     if isinstance(hint, type) and issubclass(hint, Enum):
         yield hint

@@ -1,0 +1,40 @@
+"""Describe a serialized type by its encoded field names and values, without any Python name."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec import inspect
+
+
+def schema(hint: Any) -> dict[str, Any]:
+    """Return the schema of a type that msgspec encodes, as a tree that `offered.broken` compares."""
+    return _describe(inspect.type_info(hint))
+
+
+def _describe(info: inspect.Type) -> dict[str, Any]:
+    match info:
+        case inspect.Metadata():
+            return _describe(info.type)
+        case inspect.UnionType():
+            return {kind: tree for member in info.types for kind, tree in _describe(member).items()}
+        case inspect.NamedTupleType() | inspect.StructType(array_like=True):
+            return {"array": {str(index): _field(field) for index, field in enumerate(info.fields)}}
+        case inspect.StructType() | inspect.DataclassType():
+            return {"object": {field.encode_name: _field(field) for field in info.fields}}
+        case inspect.EnumType():
+            return {"one of": {str(member.value): True for member in info.cls}}
+        case inspect.LiteralType():
+            return {"one of": {str(value): True for value in info.values}}
+        case inspect.TupleType():
+            return {"array": {str(index): _describe(item) for index, item in enumerate(info.item_types)}}
+        case inspect.CollectionType():
+            return {"list": _describe(info.item_type)}
+        case inspect.DictType():
+            return {"keys": _describe(info.key_type), "values": _describe(info.value_type)}
+        case _:
+            return {type(info).__name__.removesuffix("Type").lower(): True}
+
+
+def _field(field: inspect.Field) -> dict[str, Any]:
+    return {"optional": not field.required, **_describe(field.type)}

@@ -1,0 +1,111 @@
+"""The current readers open a release's configuration state, pool state, drill reports and backups."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+
+from agent.api.drills import Drills
+from agent.arbiters import documents
+from agent.cli.bundle import read_bundle
+from agent.comm import keys
+from agent.core.ids import HierarchyId
+from agent.runtime import kept, versions
+from agent.runtime.pools.agreeing import Agreement
+from agent.runtime.store import Store
+from tests.released.checkout import LATER_RELEASES, recorded
+from tests.released.plain import missing
+
+HERE = Path(__file__).parent
+pytestmark = pytest.mark.parametrize("commit", LATER_RELEASES)
+
+
+@pytest.fixture
+def state(commit: str, tmp_path: Path) -> Path:
+    """Copy the release's state directory, with the key file's mode, which git does not store."""
+    copy = Path(shutil.copytree(HERE / commit / "configuration", tmp_path / "state"))
+    (copy / "accepted.key").chmod(0o400)
+    return copy
+
+
+def losses(loaded: object, document: bytes) -> list[str]:
+    """List the content of a JSON document that the loaded value lacks."""
+    return missing(json.loads(msgspec.json.encode(loaded)), json.loads(document))
+
+
+def single_node(state: Path) -> Any:
+    """Return as much of an agent without peers as the services need to read their files."""
+    return SimpleNamespace(
+        me="db-01",
+        state_dir=state,
+        config=SimpleNamespace(cluster=SimpleNamespace(nodes=("db-01",))),
+        colleagues=SimpleNamespace(answer=lambda *_: None),
+    )
+
+
+def test_active_configuration_and_keys_load(commit: str, state: Path) -> None:
+    assert losses(kept.read_kept(state), (state / "accepted.json").read_bytes()) == []
+    keys.load(state / kept.KEYS).keep(state / "copy.key")
+    assert (state / "copy.key").read_text() == recorded(commit, "wire.json")["key_file"]
+
+
+def test_configuration_history_loads(state: Path) -> None:
+    document = (state / "configurations.json").read_bytes()
+    history = versions.Versions(state / versions.HISTORY)
+    history.load()
+    assert losses(history.all(), document) == []
+
+
+def test_pending_restart_is_restored(commit: str, state: Path) -> None:
+    pending = versions.awaited(state, (HERE / commit / "files" / "bucket.toml").read_text())
+    assert losses(pending, (state / "waiting.json").read_bytes()) == []
+
+
+def test_pool_state_loads(state: Path) -> None:
+    async def load() -> object:
+        replicator = Agreement(single_node(state))
+        await replicator.load()
+        return replicator.book
+
+    assert losses(asyncio.run(load()), (state / "pools.json").read_bytes()) == []
+
+
+def test_drill_reports_load(state: Path) -> None:
+    async def load() -> object:
+        (report,) = (await Drills(single_node(state)).all()).drills
+        return report
+
+    (path,) = (state / "drills").glob("*.json")
+    assert losses(asyncio.run(load()), path.read_bytes()) == []
+
+
+def test_state_db_with_every_field_loads(commit: str, state: Path) -> None:
+    async def load() -> object:
+        store = Store(state / "state.db", "9.9.9")
+        try:
+            return (await store.load()).durable
+        finally:
+            await store.close()
+
+    assert losses(asyncio.run(load()), recorded(commit, "formats.json")["state.db"]["sample"].encode()) == []
+
+
+def test_backup_opens_with_configuration_keys_and_history(state: Path, tmp_path: Path) -> None:
+    backup = read_bundle(state / "backup.tar.gz", tmp_path / "cluster.toml")
+    assert backup.config.text == json.loads((state / "accepted.json").read_text())["text"]
+    assert backup.keyring.ids == keys.load(state / "accepted.key").ids
+    assert backup.history == (state / "configurations.json").read_bytes()
+
+
+def test_arbiter_record_of_format_2_decodes_without_loss(commit: str) -> None:
+    document = (HERE / commit / "arbiter-record.json").read_bytes()
+    assert json.loads(document)["kagemusha"] == 2
+    record = documents.decode(document, HierarchyId("hierarchy"))
+    assert missing(json.loads(documents.encode(record)), json.loads(document)) == []

@@ -1,0 +1,174 @@
+"""Documents and peer RPC messages of the releases decode without loss, and keep their schemas.
+
+The tests compare encoded forms, so renaming a class passes and renaming a serialized field fails.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from typing import Any
+
+import msgspec
+import pytest
+
+from agent.api.reports import DrillReport
+from agent.arbiters.contract import Record
+from agent.arbiters.marks import Marks
+from agent.comm.codec import (
+    UnreadableLetter,
+    decode_heartbeat,
+    decode_letter,
+    encode_heartbeat,
+    encode_letter,
+)
+from agent.core.effects import Durable
+from agent.core.messages import Question, Register, Told
+from agent.pools.shown import Order, PoolShown
+from agent.runtime import (
+    applying,
+    company,
+    drillbook,
+    drilling,
+    explaining,
+    history,
+    planning,
+    readiness,
+    tasks,
+)
+from agent.runtime.kept import KeptConfig
+from agent.runtime.noticelog import LoggedNotice, decode_notice, encode_notice
+from agent.runtime.pools import wire
+from agent.runtime.pools.errands import Begun
+from agent.runtime.versions import Expected, Version
+from recovery_kits.haproxy.finding import Found
+from recovery_kits.haproxy.serving import Drain, Placed, Switch
+from tests.released.checkout import LATER_RELEASES, recorded
+from tests.released.offered import broken
+from tests.released.plain import missing
+from tests.released.schema import schema
+
+pytestmark = pytest.mark.parametrize("commit", LATER_RELEASES)
+
+# The current type of each recorded format. The keys never change.
+TYPES: dict[str, Any] = {
+    "state.db": Durable,
+    "events.jsonl": LoggedNotice,
+    "configurations.json": list[Version],
+    "waiting.json": Expected,
+    "accepted.json": KeptConfig,
+    "pools.json": wire.Book,
+    "errand-POOL.json": Begun,
+    "drills/NAME.json": DrillReport,
+    "left running": tuple[Register, ...],
+    "arbiter record": Record,
+    "arbiter marks": Marks,
+    "haproxy members": dict[str, Found],
+    "haproxy drains": dict[str, Drain],
+    "haproxy rules": dict[str, Switch],
+    "haproxy placed": dict[str, Placed],
+    "configuration request": applying._Asked,
+    "configuration response": applying._Told,
+    "drill request": drilling._DrillRequest,
+    "events request": history._AskedEvents,
+    "events response": history._News,
+    "explain response": explaining.Explanation,
+    "pool-agree request": wire.Book,
+    "pool-agree response": wire.Agreed,
+    "pool-order request": Order,
+    "pool-order response": wire.Done,
+    "pool-report request": wire.WorkerReport,
+    "pool-report response": wire.Orders,
+    "pool-show response": list[PoolShown],
+    "readiness response": list[readiness.StandbyLook],
+    "relied-on request": str,
+    "relied-on response": list[readiness._Fact],
+    "state response": planning._NodeTold,
+    "task-answer request": tasks.Given,
+    "task-answer response": tasks.Taken,
+    "tasks response": list[tasks.Task],
+}
+TOPICS = {
+    applying.TOPIC, company.NEED, company.STOP, drillbook.TOPIC, drilling.TOPIC, explaining.TOPIC,
+    history.TOPIC, planning.TOPIC, readiness.LOOKED, readiness.RELIED_ON, tasks.ANSWER_TOPIC,
+    tasks.LIST_TOPIC, wire.AGREE, wire.ORDER, wire.REPORT, wire.SHOW,
+}  # fmt: skip
+
+
+def losses(document: bytes, hint: Any) -> list[str]:
+    """Decode a document, encode it again, and list what was lost or changed."""
+    encoded = msgspec.json.encode(msgspec.json.decode(document, type=hint))
+    return missing(json.loads(encoded), json.loads(document))
+
+
+def bodies(commit: str) -> dict[str, bytes]:
+    """Decode the recorded calls, and return their bodies under names such as "tasks response"."""
+    found = {}
+    for topic, call in recorded(commit, "rpc.json")["calls"].items():
+        (_, request), (_, response) = (
+            decode_letter(bytes.fromhex(call[part])) for part in ("request", "response")
+        )
+        assert isinstance(request, Question)
+        assert isinstance(response, Told)
+        assert (request.topic, request.number) == (topic, response.number)
+        assert response.body is not None
+        found |= {f"{topic} request": request.body, f"{topic} response": response.body}
+    return found
+
+
+def test_every_recorded_format_has_a_current_type(commit: str) -> None:
+    assert set(recorded(commit, "formats.json")) <= set(TYPES)
+
+
+@pytest.mark.parametrize("name", TYPES)
+def test_format_keeps_its_schema_and_decodes_without_loss(commit: str, name: str) -> None:
+    recording = recorded(commit, "formats.json")[name]
+    assert list(broken(schema(TYPES[name]), recording["schema"])) == []
+    assert losses(recording["sample"].encode(), TYPES[name]) == []
+
+
+def test_rpc_topics_keep_their_names(commit: str) -> None:
+    assert set(recorded(commit, "rpc.json")["calls"]) <= TOPICS
+
+
+def test_json_rpc_bodies_decode_without_loss(commit: str) -> None:
+    for name, body in bodies(commit).items():
+        if name in TYPES and name != "state response":
+            assert losses(body, TYPES[name]) == [], name
+
+
+def test_plan_snapshot_decodes_without_loss(commit: str) -> None:
+    body = bodies(commit)["state response"]
+    snapshot = planning._read(body)
+    decoded = {"at": snapshot.at, "incarnation": snapshot.incarnation, "state": snapshot.state}
+    assert missing(json.loads(msgspec.json.encode(decoded)), json.loads(zlib.decompress(body))) == []
+
+
+def test_replicated_notices_decode_without_loss(commit: str) -> None:
+    (notice,) = json.loads(bodies(commit)["events response"])["notices"]
+    decoded = decode_notice(json.dumps(notice).encode())
+    assert missing(json.loads(encode_notice(decoded)), notice) == []
+
+
+def test_drill_reports_are_packed_as_in_the_release(commit: str) -> None:
+    reports = zlib.decompress(bodies(commit)["drills response"])
+    assert losses(reports, list[DrillReport]) == []
+    assert zlib.decompress(drillbook._packed(msgspec.json.decode(reports, type=list[msgspec.Raw]))) == reports
+
+
+def test_joint_restart_responses_keep_their_bytes(commit: str) -> None:
+    current = [body.decode() for body in (company.SPARES_IT, company.NEEDS_IT, company.CANT_STOP)]
+    assert current == recorded(commit, "rpc.json")["need-vote responses"]
+
+
+def test_messages_with_every_field_decode_without_loss(commit: str) -> None:
+    for encoded in map(bytes.fromhex, recorded(commit, "rpc.json")["messages"]):
+        number, message = decode_letter(encoded)
+        assert not isinstance(message, UnreadableLetter)
+        assert missing(*map(msgspec.msgpack.decode, (encode_letter(number, message), encoded))) == []
+
+
+def test_heartbeat_with_every_field_decodes_without_loss(commit: str) -> None:
+    encoded = bytes.fromhex(recorded(commit, "rpc.json")["heartbeat"])
+    then, now = map(msgspec.msgpack.decode, (encoded, encode_heartbeat(decode_heartbeat(encoded))))
+    assert now[: len(then)] == then
