@@ -9,10 +9,10 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from itertools import combinations
+from typing import assert_never
 
-from agent.config.arbiter import ArbiterParameters
+from agent.config.arbiter import ArbiterParameters, DynamoDbParameters, S3Parameters
 from agent.config.model import Config
 
 CLOSEST = 2  # heartbeats of another node within `dead_after`, at least
@@ -26,18 +26,34 @@ def mark(
     *,
     former: ArbiterParameters | None = None,
 ) -> str:
-    """The same wherever the same machines and the same arbiter vote; 12 hex digits. `region`: of [aws]."""
-    told = repr((sorted(nodes), sorted(replaced), arbiter, implied_region(arbiter, region)))
-    return _digest(told if former is None else f"{told} {arbiter_mark(former, region)}")
+    """Return the voter identity: 12 hex digits that identify the voting machines and the arbiter.
+
+    `region` is the region of [aws]. Agents store and compare the identity, and an agent that computes another
+    one cannot vote with its peers. The hashed text must therefore never change.
+    """
+    described = "None" if arbiter is None else _identity_text(arbiter, arbiter.region)
+    text = f"({sorted(nodes)!r}, {sorted(replaced)!r}, {described}, {implied_region(arbiter, region)!r})"
+    return _digest(text if former is None else f"{text} {arbiter_mark(former, region)}")
 
 
 def arbiter_mark(arbiter: ArbiterParameters, region: str | None) -> str:
-    """The same for the same arbiter, however its region is written."""
-    return _digest(repr(replace(arbiter, region=arbiter.region or region)))
+    """Return the identity of an arbiter, which is the same whether [arbiter] or [aws] names its region."""
+    return _digest(_identity_text(arbiter, arbiter.region or region))
 
 
-def _digest(told: str) -> str:
-    return hashlib.sha256(told.encode()).hexdigest()[:12]
+def _identity_text(arbiter: ArbiterParameters, region: str | None) -> str:
+    """Describe an arbiter for hashing. The literals are a stored format: keep them when renaming."""
+    match arbiter:
+        case DynamoDbParameters():
+            return f"DynamoDbParameters(table={arbiter.table!r}, region={region!r})"
+        case S3Parameters():
+            return f"S3Parameters(bucket={arbiter.bucket!r}, prefix={arbiter.prefix!r}, region={region!r})"
+        case _:
+            assert_never(arbiter)
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
 def implied_region(arbiter: ArbiterParameters | None, region: str | None) -> str | None:

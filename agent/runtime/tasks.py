@@ -69,9 +69,17 @@ class Open(NamedTuple):
     take: Callable[[bool], Awaitable[TaskResult]]
 
 
-def number_of(*reason: object) -> int:
-    """Four digits for what is asked; made from it, for no node could count for all."""
-    return 1_000 + zlib.crc32(repr(reason).encode()) % 9_000
+def number_of(*key: str | int | tuple[str, str] | None) -> int:
+    """Derive a task's four-digit number from its key, because no node could count tasks for all nodes.
+
+    A task keeps its number across an upgrade, so the hashed text must never change. A pair in the key is the
+    name and node of a health policy's subject.
+    """
+    parts = (
+        f"PolicySubject(name={part[0]!r}, node={part[1]!r})" if isinstance(part, tuple) else repr(part)
+        for part in key
+    )
+    return 1_000 + zlib.crc32(f"({', '.join(parts)})".encode()) % 9_000
 
 
 class Tasks:
