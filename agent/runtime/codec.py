@@ -1,6 +1,13 @@
-"""Core events and state as JSON lines, for the journal.
+"""The journal's line format: a header with the node's state, then one JSON line for each event.
 
-Every dataclass of a union names itself: `{"kind": "Tick", "at": 12}`.
+An event, message or command carries a tag: `{"kind": "Tick", "at": 12}`.
+
+Invariants:
+- Tags and checksums do not depend on the names of Python classes. Field names and enum values are part of
+  the format.
+- Journals of all earlier formats can be decoded.
+- A reader of format 1 refuses a later journal, because the header has no key `state`. It would otherwise
+  report every decision as different.
 """
 
 from __future__ import annotations
@@ -8,59 +15,108 @@ from __future__ import annotations
 import zlib
 from collections.abc import Sequence
 from dataclasses import fields
-from typing import Any, get_args, get_type_hints
+from typing import Any, assert_never, get_args, get_type_hints
 
 import msgspec
 
+from agent.core import effects as fx
+from agent.core import events, messages
 from agent.core.effects import Effect
 from agent.core.events import Event
-from agent.core.messages import Command, Message
+from agent.core.messages import Command, Message, Register
 from agent.core.state import Candidacy, NodeState
 
-_KINDS: dict[str, type[Any]] = {
-    kind.__name__: kind for union in (Event, Message, Command) for kind in get_args(union)
-}
-_HINTS: dict[str, dict[str, Any]] = {name: get_type_hints(kind) for name, kind in _KINDS.items()}
-_NAMES = {name: tuple(field.name for field in fields(kind)) for name, kind in _KINDS.items()}
-_OF_CANDIDACY = tuple(field.name for field in fields(Candidacy))  # once a hierarchy's own
-_NESTED = frozenset({"message", "command"})  # fields that hold one of a union
-_PLAIN = {  # kinds without such fields, and how a line with one begins
-    kind: f'{{"event":{{"kind":"{kind.__name__}",'.encode()
-    for kind in get_args(Event)
-    if _NESTED.isdisjoint(_NAMES[kind.__name__])
-}
+FORMAT = 2  # of the lines; a header without the key `format` is format 1
+CHECKSUM_VERSION = 2  # increment it when `_project` changes; version 1 was a checksum of Python's `repr`
 
+# These strings are stored. Keep them when a class is renamed.
+_CLASSES: dict[str, type[Any]] = {
+    "HeartbeatHeard": events.HeartbeatHeard,
+    "ReportHeard": events.ReportHeard,
+    "PeerLeft": events.PeerLeft,
+    "MessageHeard": events.MessageHeard,
+    "ActionFinished": events.ActionFinished,
+    "Persisted": events.Persisted,
+    "PersistFailed": events.PersistFailed,
+    "CommandGiven": events.CommandGiven,
+    "ArbiterAnswered": events.ArbiterAnswered,
+    "Addressed": events.Addressed,
+    "LifelineReady": events.LifelineReady,
+    "OutsideProbed": events.OutsideProbed,
+    "FencingEnded": events.FencingEnded,
+    "KitAnswered": events.KitAnswered,
+    "ReplicasChanged": events.ReplicasChanged,
+    "CopyFound": events.CopyFound,
+    "ReachFound": events.ReachFound,
+    "Suspected": events.Suspected,
+    "Retiring": events.Retiring,
+    "BeginningAnew": events.BeginningAnew,
+    "ConfigLoaded": events.ConfigLoaded,
+    "PeerApart": events.PeerApart,
+    "ClockRead": events.ClockRead,
+    "Tick": events.Tick,
+    "Departing": events.Departing,
+    "Stopping": events.Stopping,
+    "Forward": messages.Forward,
+    "Reply": messages.Reply,
+    "VoteRequest": messages.VoteRequest,
+    "VoteReply": messages.VoteReply,
+    "BringInService": messages.BringInService,
+    "TakeOutOfService": messages.TakeOutOfService,
+    "Recover": messages.Recover,
+    "Confirm": messages.Confirm,
+    "TrustReplica": messages.TrustReplica,
+    "AskKit": messages.AskKit,
+    "Maintain": messages.Maintain,
+}
+_TAGS = {cls: tag for tag, cls in _CLASSES.items()}
+_HINTS: dict[str, dict[str, Any]] = {tag: get_type_hints(cls) for tag, cls in _CLASSES.items()}
+_FIELDS = {cls: tuple(field.name for field in fields(cls)) for cls in _TAGS}
+_CANDIDACY_FIELDS = tuple(field.name for field in fields(Candidacy))  # the first release did not nest them
+_NESTED = frozenset({"message", "command"})  # fields that hold a tagged value
+_LINE_PREFIXES = {  # of events without such fields
+    cls: f'{{"event":{{"kind":"{_TAGS[cls]}",'.encode()
+    for cls in get_args(Event)
+    if _NESTED.isdisjoint(_FIELDS[cls])
+}
 
 _encode = msgspec.json.Encoder().encode
 
 
 class BadRecord(ValueError):
-    """A line of a journal that can't be read."""
+    """A journal line that cannot be decoded."""
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One step: what happened, and a checksum of what the node decided."""
+    """One step: an event, and the checksum of the effects that it caused."""
 
     event: dict[str, Any]
-    decided: int = 0  # 0: nothing
+    decided: int = 0  # 0: no effects
 
 
 class Header(msgspec.Struct, frozen=True):
-    """The beginning of a journal: who wrote it, and everything the node knew."""
+    """The first line of a journal."""
 
     kagemusha: str  # the agent's version
-    state: NodeState
+    state: NodeState = msgspec.field(name="initial_state")
+    format: int = 1
+    checksum_version: int = 1
 
 
 class _Writer(msgspec.Struct, frozen=True):
     kagemusha: str
 
 
+def tag_of(value: Event | Message | Command) -> str:
+    """Return the tag under which the journal stores an event, message or command."""
+    return _TAGS[type(value)]
+
+
 def encode_entry(event: Event, effects: Sequence[Effect]) -> bytes:
-    """One line, without its end."""
+    """Encode one step as a line without a newline."""
     decided = checksum(effects)
-    if (beginning := _PLAIN.get(type(event))) is not None:  # nearly all: a heartbeat is one
-        return b'%b%b,"decided":%d}' % (beginning, _encode(event)[1:], decided)
+    if (prefix := _LINE_PREFIXES.get(type(event))) is not None:  # nearly all: a heartbeat is one
+        return b'%b%b,"decided":%d}' % (prefix, _encode(event)[1:], decided)
     return _encode(Entry(_tagged(event), decided))
 
 
@@ -77,27 +133,34 @@ def decode_entry(line: bytes) -> tuple[Event, int]:
 
 
 def encode_header(version: str, state: NodeState) -> bytes:
-    """The first line, without its end."""
-    return _encode(Header(version, state))
+    """Encode the first line, without a newline."""
+    return _encode(Header(version, state, FORMAT, CHECKSUM_VERSION))
 
 
 def decode_header(line: bytes) -> Header:
-    """Of any version; raises BadRecord."""
+    """Decode the first line of a journal in this or an earlier format. Raise BadRecord for any other line."""
     try:
         content = msgspec.json.decode(line)
-        _rearrange(content)
+        match content:
+            case {"format": int(number)} if number > FORMAT:
+                raise BadRecord(
+                    f"the journal has format {number}, and this version reads formats 1 to {FORMAT}"
+                )
+            case {"state": _}:
+                _upgrade_format_1(content)
         return msgspec.convert(content, Header)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise BadRecord(str(error)) from error
 
 
-def _rearrange(header: Any) -> None:
-    """Put what the first release wrote where it belongs in this version."""
-    match header:
-        case {"state": {"hierarchies": dict() as hierarchies, "quorum": {"seats": dict() as seats}}}:
+def _upgrade_format_1(header: Any) -> None:
+    """Move the state, and the fields that the first release stored elsewhere, to their current places."""
+    header["initial_state"] = header.pop("state")
+    match header["initial_state"]:
+        case {"hierarchies": dict() as hierarchies, "quorum": {"seats": dict() as seats}}:
             for life in hierarchies.values():
                 if isinstance(life, dict) and "candidacy" not in life:
-                    life["candidacy"] = {name: life.pop(name) for name in _OF_CANDIDACY if name in life}
+                    life["candidacy"] = {name: life.pop(name) for name in _CANDIDACY_FIELDS if name in life}
                 if isinstance(life, dict) and "past" not in life:
                     life["past"] = {"in_part": life.pop("in_part", False)}
                     life["ending"] = life.pop("stuck", False)
@@ -117,23 +180,99 @@ def written_by(line: bytes) -> str:
 
 
 def checksum(effects: Sequence[Effect]) -> int:
-    """The same for the same decisions, on every machine; never 0 unless there are none."""
-    return zlib.crc32(repr(effects).encode()) | 1 if effects else 0
+    """Return the checksum of a step's decisions. It is equal on every machine, and 0 only without effects."""
+    return zlib.crc32(_encode([_project(effect) for effect in effects])) | 1 if effects else 0
+
+
+def _project(effect: Effect) -> tuple[object, ...]:  # noqa: C901, PLR0912 (one case for each effect)
+    """Reduce an effect to the decision: its kind, target, action and term. Omit texts and time limits.
+
+    The result holds only strings, numbers and enums, which are encoded by value. A new field of an effect
+    therefore does not change the checksum.
+    """
+    match effect:
+        case fx.StartAction():
+            return "start-action", effect.id, effect.hierarchy, effect.tag, effect.action
+        case fx.Publish():
+            hierarchies = [
+                (
+                    _project_register(report.register),
+                    report.stance and (report.stance.claims, report.stance.gave_up),
+                    report.phase,
+                    report.eligible,
+                    [(resource.tag, resource.state) for resource in report.resources],
+                )
+                for report in effect.report.hierarchies
+            ]
+            return "publish", effect.report.revision, hierarchies
+        case fx.Notify():
+            notice = effect.notice
+            return "notify", notice.kind, notice.severity, notice.hierarchy, notice.tag, notice.peer
+        case fx.Persist():
+            registers = [_project_register(register) for register in effect.durable.registers]
+            votes = [(vote.hierarchy, vote.term, vote.candidate) for vote in effect.durable.votes]
+            return "persist", effect.serial, registers, votes
+        case fx.AskArbiter():
+            write = effect.write and (effect.write.term, effect.write.candidate)
+            return "call-arbiter", effect.request, effect.hierarchy, write, effect.expected
+        case fx.Send():
+            return "send", effect.to, _TAGS[type(effect.message)], _project_message(effect.message)
+        case fx.CancelAction():
+            return "cancel-action", effect.id
+        case fx.ControlKit():
+            return "control-kit", effect.request, effect.tag, effect.verb
+        case fx.Answer():
+            return "respond", effect.request, effect.accepted
+        case fx.Fence():
+            return "fence", effect.node
+        case fx.FenceMyself():
+            return ("self-fence",)
+        case fx.ProbeOutside():
+            return ("probe-outside",)
+        case fx.SayGoodbye():
+            return ("goodbye",)
+        case _:
+            assert_never(effect)
+
+
+def _project_register(register: Register) -> tuple[object, ...]:
+    return (
+        register.hierarchy,
+        register.term,
+        register.revision,
+        register.owner,
+        register.successor,
+        register.held,
+        register.in_sync,
+    )
+
+
+def _project_message(message: Message) -> tuple[object, ...]:
+    match message:
+        case messages.Forward():
+            return message.request, _TAGS[type(message.command)], message.command.hierarchy
+        case messages.Reply():
+            return message.request, message.accepted
+        case messages.VoteRequest():
+            return message.hierarchy, message.term
+        case messages.VoteReply():
+            return message.hierarchy, message.term, message.granted
+        case _:
+            assert_never(message)
 
 
 def _tagged(value: Any) -> dict[str, Any]:
-    kind = type(value).__name__
     content = {
         name: _tagged(inner) if name in _NESTED else inner
-        for name in _NAMES[kind]
+        for name in _FIELDS[type(value)]
         for inner in [getattr(value, name)]
     }
-    return {"kind": kind, **content}
+    return {"kind": _TAGS[type(value)], **content}
 
 
 def _untagged(content: dict[str, Any]) -> Any:
     hints = _HINTS[content["kind"]]
-    return _KINDS[content["kind"]](
+    return _CLASSES[content["kind"]](
         **{
             name: _untagged(inner) if name in _NESTED else msgspec.convert(inner, hints[name])
             for name, inner in content.items()

@@ -9,8 +9,23 @@ from agent import version
 from agent.core.effects import CancelAction, Effect, FenceMyself, Notify, Send, StartAction
 from agent.core.events import Event, HeartbeatHeard, Tick
 from agent.core.node import Node
-from agent.runtime.codec import BadRecord, Header, checksum, decode_entry, decode_header, written_by
+from agent.runtime.codec import (
+    CHECKSUM_VERSION,
+    BadRecord,
+    Header,
+    checksum,
+    decode_entry,
+    decode_header,
+    tag_of,
+    written_by,
+)
 from agent.words import texts
+
+DIFFERENT = "!! this version decides differently from the agent"
+NOT_COMPARABLE = (
+    "(the decisions below are this version's and cannot be compared with the agent's, because the journal "
+    "has another kind of checksum; to compare them, replay it with the version that wrote it)"
+)
 
 
 class ReplayError(Exception):
@@ -18,10 +33,10 @@ class ReplayError(Exception):
 
 
 def replay(path: Path) -> Iterator[str]:
-    """Each decision as a line of text, with what it answered; raises ReplayError.
+    """Run the core on the recorded events, and yield each decision and its cause as a line of text.
 
-    The core is run again on the recorded events. Where it decides otherwise than the agent did (the
-    file comes from another version), the line says so.
+    Mark each step in which this version decides differently from the agent. If the journal has another
+    checksum version, state once that decisions cannot be compared. Raise ReplayError for an unreadable file.
     """
     number, first = 1, b""
     try:
@@ -29,11 +44,14 @@ def replay(path: Path) -> Iterator[str]:
             header = decode_header(first := file.readline())
             began, node = header.state.stepped_at, _node(header)
             yield f"node {header.state.me}, agent {header.kagemusha}, from {began} ms after boot"
+            comparable = header.checksum_version == CHECKSUM_VERSION
+            if not comparable:
+                yield NOT_COMPARABLE
             for number, line in enumerate(file, 2):
                 if not line.endswith(b"\n"):
                     yield f"(line {number} is cut off: the agent ended while writing it)"
                     return
-                yield from _step(node, line)
+                yield from _step(node, line, compare=comparable)
     except BadRecord as error:
         what, writer, this = "not of an agent's journal, or damaged", written_by(first), version()
         if writer not in {"", this}:
@@ -52,15 +70,15 @@ def _node(header: Header) -> Node:
         raise BadRecord(f"this state is impossible: {error!r}") from error
 
 
-def _step(node: Node, line: bytes) -> Iterator[str]:
+def _step(node: Node, line: bytes, *, compare: bool) -> Iterator[str]:
     event, decided = decode_entry(line)
     try:
         effects = node.step(event)
     except Exception as error:  # what was recorded can be stepped; what was damaged may break anything
-        raise BadRecord(f"{type(event).__name__} can't have happened then: {error!r}") from error
+        raise BadRecord(f"{tag_of(event)} can't have happened then: {error!r}") from error
     told = [text for effect in effects if (text := _text(effect))]
-    if checksum(effects) != decided:
-        told.append("!! this version decides differently from the agent")
+    if compare and checksum(effects) != decided:
+        told.append(DIFFERENT)
     if told and not _is_routine(event):
         yield f"{event.at:>12}  <- {_brief(event)}"
     for text in told:
@@ -72,7 +90,7 @@ def _is_routine(event: Event) -> bool:
 
 
 def _brief(event: Event) -> str:
-    text = repr(event)
+    text = tag_of(event) + repr(event).removeprefix(type(event).__qualname__)
     return text if len(text) <= 200 else text[:197] + "..."
 
 

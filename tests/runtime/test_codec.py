@@ -3,12 +3,24 @@
 from __future__ import annotations
 
 import json
+import runpy
 from dataclasses import replace
 from typing import Any, get_args
 
 import pytest
 
-from agent.core.effects import Durable, Effect, Failure, Publish, Send
+from agent.core.effects import (
+    Durable,
+    Effect,
+    Failure,
+    Kind,
+    Notice,
+    Notify,
+    Publish,
+    Send,
+    Severity,
+    StartAction,
+)
 from agent.core.enums import (
     Action,
     ArbiterOutcome,
@@ -77,7 +89,9 @@ from agent.core.messages import (
 )
 from agent.core.model import Cluster, CommPath, Hierarchy, Limits, Resource
 from agent.core.node import Node
+from agent.runtime import codec
 from agent.runtime.codec import (
+    CHECKSUM_VERSION,
     BadRecord,
     checksum,
     decode_entry,
@@ -85,6 +99,7 @@ from agent.runtime.codec import (
     encode_entry,
     encode_header,
 )
+from tests.released.samples import samples
 
 A, B, ENI = NodeId("db-01"), NodeId("db-02"), PathId("eni-0")
 NAME, TAG, AT = HierarchyId("garoon"), Tag("ip-vip"), Instant(2**41)
@@ -223,6 +238,61 @@ def test_other_decisions_have_another_checksum() -> None:
     sums = {checksum([]), checksum(EFFECTS), checksum(EFFECTS[:1]), checksum(EFFECTS[::-1])}
     assert len(sums) == 4
     assert checksum([]) == 0
+
+
+ALL_EFFECTS: list[Effect] = [*samples(Effect), *(Send(B, message) for message in MESSAGES)]
+START = StartAction(ActionId(1), NAME, TAG, Action.RESTORE, 1_000)
+NOTICE = Notice(at=AT, kind=Kind.PEER_LOST, severity=Severity.ALARM, peer=B)
+VOTE_REPLY = VoteReply(hierarchy=NAME, term=4, granted=True, register=REGISTER)
+
+
+def test_checksum_changes_only_with_its_version() -> None:
+    """Increment CHECKSUM_VERSION if a changed projection, not a new effect, is the cause of a failure."""
+    assert (CHECKSUM_VERSION, checksum(ALL_EFFECTS)) == (2, 141_176_945)
+
+
+def test_checksum_distinguishes_all_kinds_of_effect() -> None:
+    assert len({checksum([effect]) for effect in samples(Effect)}) == len(get_args(Effect))
+
+
+@pytest.mark.parametrize(
+    ("effect", "other"),
+    [
+        (START, replace(START, action=Action.REMOVE)),
+        (START, replace(START, tag=Tag("fs"))),
+        (Send(B, VOTE_REPLY), Send(A, VOTE_REPLY)),
+        (Send(B, VOTE_REPLY), Send(B, replace(VOTE_REPLY, term=5))),
+        (Send(B, VOTE_REPLY), Send(B, replace(VOTE_REPLY, granted=False))),
+        (Notify(NOTICE), Notify(replace(NOTICE, kind=Kind.PEER_LEFT))),
+    ],
+)
+def test_checksum_depends_on_target_action_and_term(effect: Effect, other: Effect) -> None:
+    assert checksum([effect]) != checksum([other])
+
+
+def test_checksum_ignores_the_wording_of_a_notice() -> None:
+    assert checksum([Notify(NOTICE)]) == checksum([Notify(replace(NOTICE, text="reworded"))])
+
+
+def test_lines_do_not_depend_on_class_names() -> None:
+    lines = [encode_entry(event, ALL_EFFECTS) for event in EVENTS]
+    classes = (Register, Report, Notice, *get_args(Event | Message | Command | Effect))
+    names = {cls: cls.__name__ for cls in classes}
+    try:
+        for cls, name in names.items():
+            cls.__name__ = cls.__qualname__ = f"Renamed{name}"
+        reloaded = runpy.run_path(codec.__file__)
+        assert [reloaded["encode_entry"](event, ALL_EFFECTS) for event in EVENTS] == lines
+    finally:
+        for cls, name in names.items():
+            cls.__name__ = cls.__qualname__ = name
+
+
+def test_header_of_a_later_format_is_refused_with_both_numbers() -> None:
+    node = Node.starting(A, CLUSTER, Durable(), AT, same_boot=True)
+    header = json.loads(encode_header("9.9.9", node.state)) | {"format": 3}
+    with pytest.raises(BadRecord, match="has format 3, and this version reads formats 1 to 2"):
+        decode_header(json.dumps(header).encode())
 
 
 GOOD: dict[str, Any] = {"kind": "Tick", "at": 5}

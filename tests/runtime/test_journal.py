@@ -23,7 +23,7 @@ from agent.core.node import Node
 from agent.runtime import agent as agent_module
 from agent.runtime import journal as module
 from agent.runtime.journal import KEPT, Journal
-from agent.runtime.replay import ReplayError, replay
+from agent.runtime.replay import NOT_COMPARABLE, ReplayError, replay
 from tests.runtime.inside import NAME, make_agent, running, told
 from tests.runtime.loopback import loopback
 from tests.runtime.test_codec import AT, CLUSTER, A
@@ -104,7 +104,7 @@ def test_files_are_private_bounded_and_each_replays_alone(tmp_path: Path) -> Non
         assert path.stat().st_size < 3_000 + 8_000, "a header, and one line too many"
         lines = list(replay(path))
         assert lines[0].startswith("node db-01, agent 0.1.0, from ")
-        assert not [line for line in lines if OTHERWISE in line]
+        assert not [line for line in lines if OTHERWISE in line or line == NOT_COMPARABLE]
         began.append(int(lines[0].split()[5]))
     assert began == sorted(began, reverse=True)
 

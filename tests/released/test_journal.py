@@ -1,0 +1,42 @@
+"""Journals of the releases keep their tags and replay here; a release refuses a current journal."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from agent.runtime.codec import decode_entry, decode_header, encode_entry, encode_header
+from agent.runtime.replay import DIFFERENT, NOT_COMPARABLE, replay
+from tests.released.checkout import FIRST_RELEASE, RELEASED, on_path
+from tests.released.plain import missing
+
+HERE = Path(__file__).parent
+pytestmark = pytest.mark.parametrize("commit", RELEASED)
+
+
+def test_events_are_written_with_the_released_tags_and_fields(commit: str) -> None:
+    _, *lines = (HERE / commit / "state/journal/every-event.jsonl").read_bytes().splitlines()
+    for line in lines:
+        assert missing(json.loads(encode_entry(decode_entry(line)[0], [])), json.loads(line)) == []
+
+
+def test_replay_states_once_that_decisions_cannot_be_compared(commit: str) -> None:
+    lines = list(replay(HERE / commit / "state/journal/journal-0.jsonl"))
+    assert [number for number, line in enumerate(lines) if line == NOT_COMPARABLE] == [1]
+    assert not [line for line in lines if DIFFERENT in line]
+
+
+def test_released_replay_refuses_a_current_journal(commit: str, tmp_path: Path) -> None:
+    """It cannot compute the current checksums, and would report every decision as different."""
+    header, *lines = (HERE / commit / "state/journal/journal-0.jsonl").read_bytes().splitlines()
+    journal = tmp_path / "journal-0.jsonl"
+    journal.write_bytes(b"\n".join([encode_header("9.9.9", decode_header(header).state), *lines, b""]))
+    argv = [sys.executable, "-P", "-m", "agent.cli.main", "replay", str(journal)]
+    done = subprocess.run(argv, env=on_path(commit), capture_output=True, text=True, timeout=60, check=False)
+    assert (done.returncode != 0, done.stdout) == (True, "")
+    assert f"{journal}: line 1: " in done.stderr
+    assert commit == FIRST_RELEASE or "agent 9.9.9 wrote it" in done.stderr
