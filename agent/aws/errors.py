@@ -77,8 +77,8 @@ CREDENTIALS_STEP = "check that the instance has an instance profile and that its
 class AwsError(Exception):
     """One call failed. Reads `ReplaceRoute: UnauthorizedOperation: … (give the node's role …)`."""
 
-    def __init__(
-        self, kind: AwsFault, operation: str, code: str, *, text: str, step: str = "", role: str | None = None
+    def __init__(  # noqa: PLR0917 (kits may pass these by position)
+        self, kind: AwsFault, operation: str, code: str, text: str, step: str = "", role: str | None = None
     ) -> None:
         call = f"{operation} as {role}" if role else operation
         super().__init__(f"{call}: {code}: {text.strip()}" + (f" ({step})" if step else ""))

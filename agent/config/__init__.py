@@ -1,4 +1,48 @@
-"""TOML to a checked model: all errors at once, each with file, line and key.
+"""Parse TOML into a validated model, reporting all errors at once with file, line and key.
 
-It begins in `load`. Nothing is imported here: kits raise `errors.BadParameter`, and need no more.
+The package exports `load` and `parse` lazily, because kits import it only for `errors.BadParameter`.
+`load` is both the submodule and a callable: one release exported the function and another the module.
 """
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from agent.config import load
+    from agent.config.load import parse
+    from agent.config.model import Config
+
+__all__ = ["load", "parse"]
+
+
+class _CallableLoadModule(ModuleType):
+    """The type of `agent.config.load`. Calling the module calls its function `load`."""
+
+    def __call__(self, path: Path, kits: Any) -> Config:
+        config: Config = self.load(path, kits)
+        return config
+
+
+class _ConfigPackage(ModuleType):
+    """The type of this package."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        module = import_module("agent.config.load")
+        return module if name == "load" else module.parse
+
+    def __setattr__(self, name: str, value: object) -> None:
+        # The import system binds the submodule here, whichever statement imports it first.
+        if name == "load" and isinstance(value, ModuleType):
+            value.__class__ = _CallableLoadModule
+        super().__setattr__(name, value)
+
+
+sys.modules[__name__].__class__ = _ConfigPackage

@@ -1,0 +1,83 @@
+"""Every name of the public Python API keeps the signature that it had in each release."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+from agent.aws import AwsError, AwsFault
+from tests.released.checkout import RELEASED, ROOT, recorded
+from tests.released.offered import broken
+from tests.released.signatures import describe
+
+CONFIG = Path(__file__).parent / "files" / "bucket.toml"
+# 7f8967e2 inserted `limits` before these two, so no order satisfies both releases. Their keywords work.
+SUPERSEDED = {
+    "recovery_kits.contract: Tools: parameters: secrets: position: 7 became 8",
+    "recovery_kits.contract: Tools: parameters: log: position: 8 became 9",
+}
+
+
+@pytest.mark.parametrize("commit", RELEASED)
+def test_public_names_keep_their_signatures(commit: str) -> None:
+    recording, current = recorded(commit, "python_api.json"), {}
+    for path, names in recording.items():
+        module = import_module(path)
+        current[path] = {name: describe(getattr(module, name)) for name in names if hasattr(module, name)}
+    assert [change for change in broken(current, recording) if change not in SUPERSEDED] == []
+
+
+def test_incompatible_signature_changes_are_reported() -> None:
+    def released(first: int, second: int, third: int = 3, *, fourth: int = 4) -> None: ...
+    def extended(first: int, second: int = 2, third: int = 3, fourth: int = 4, fifth: int = 5) -> None: ...
+    def changed(first: int, *, second: int, third: int = 0, fifth: int) -> None: ...
+
+    assert list(broken(describe(extended), describe(released))) == []
+    assert list(broken(describe(changed), describe(released))) == [
+        "parameters: second: position is gone",
+        "parameters: third: position is gone",
+        "parameters: third: default: 3 became 0",
+        "parameters: fourth is gone",
+        "parameters: fifth is new and has to be given",
+    ]
+
+
+def run(program: str) -> str:
+    """Run a program in a new interpreter, because the order of first imports matters."""
+    argv = [sys.executable, "-c", program, str(CONFIG)]
+    done = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
+    assert done.stderr == ""
+    return done.stdout
+
+
+USE_EXPORTS = """
+import sys
+from pathlib import Path
+from agent.config import load, parse
+from agent.config.load import load as function
+from recovery_kits.registry import kits
+
+path = Path(sys.argv[1])
+assert load(path, kits()) == load.load(path, kits()) == function(path, kits())
+assert load(path, kits()) == parse(path.read_text(), path, kits())
+print(load(path=path, kits=kits()).cluster.name, load.MOST_VOTING, load is sys.modules["agent.config.load"])
+"""
+
+
+@pytest.mark.parametrize("first", ["", "import agent.config.load", "from agent.config import *"])
+def test_config_load_is_a_function_and_a_module_in_any_import_order(first: str) -> None:
+    assert run(first + USE_EXPORTS) == "garoon 32 True\n"
+
+
+def test_importing_config_errors_does_not_import_the_loader() -> None:
+    program = "import sys, agent.config.errors; print({'agent.config.load', 'msgspec'} & sys.modules.keys())"
+    assert run(program) == "set()\n"
+
+
+def test_aws_error_accepts_text_step_and_role_by_position() -> None:
+    error = AwsError(AwsFault.AUTH, "ReplaceRoute", "AccessDenied", "denied", "grant it", "a-role")
+    assert str(error) == "ReplaceRoute as a-role: AccessDenied: denied (grant it)"
