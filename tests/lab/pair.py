@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from tests.lab.mirror_lab import MirrorLab
+from tests.lab.mirror_lab import MirrorLab, differences
+from tests.lab.writes import MOUNT
 
 SOURCE, TARGET = "db-01", "db-02"
 NODES = (SOURCE, TARGET)
@@ -12,8 +13,18 @@ SIZE_BYTES = DISK_MB << 20
 LITTLE_BYTES = SIZE_BYTES // 8  # of a bitmap that has settled
 
 
-def begin_full_copy(mirror: MirrorLab) -> None:
-    """Throttled, so that it doesn't end between two looks."""
-    mirror.control(SOURCE, "throttle", bytes_per_s="4000000")
+def begin_full_copy(mirror: MirrorLab, bytes_per_s: int = 4_000_000) -> None:
+    """Start a full copy that is throttled, so that it does not end between two polls."""
+    mirror.control(SOURCE, "throttle", bytes_per_s=str(bytes_per_s))
     mirror.control(SOURCE, "full-resync", node=TARGET)
     mirror.wait_leg(SOURCE, "copying")
+
+
+def assert_legs_equal(mirror: MirrorLab, source: str) -> None:
+    """Compare the disk images byte for byte, while the filesystem on `source` is frozen."""
+    guest = mirror.lab.guests[source]
+    guest.run("fsfreeze", "--freeze", MOUNT)
+    try:
+        assert differences(mirror.lab) == 0
+    finally:
+        guest.run("fsfreeze", "--unfreeze", MOUNT)

@@ -1,0 +1,81 @@
+"""`rebuild-bitmap` on a mirror in use, with and without a power cut between its steps."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.lab.disk import some
+from tests.lab.guest import look_until
+from tests.lab.mirror_lab import MirrorLab
+from tests.lab.pair import NODES, SOURCE, TARGET, assert_legs_equal
+from tests.lab.writes import LIMIT_S, MOUNT
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+
+STALLING_MDADM = """
+real=$(command -v mdadm)
+cat >/usr/local/sbin/mdadm <<END
+#!/bin/sh
+$real "\\$@" || exit
+case "\\$*" in *{option}*) touch /run/stalled; sleep 600;; esac
+END
+chmod +x /usr/local/sbin/mdadm
+"""
+
+
+def chunk_kib(mirror: MirrorLab, source: str) -> int:
+    bitmap = mirror.ask(source, "details")["bitmap"]
+    return int(bitmap["chunk_bytes"]) >> 10 if bitmap else 0
+
+
+def configure(mirror: MirrorLab, kib: int) -> None:
+    """Restart both kits with another `bitmap_chunk_kib`."""
+    mirror.parameters["bitmap_chunk_kib"] = kib
+    for node in NODES:
+        mirror.kill_hands(node)
+        mirror.start_hands(node)
+    mirror.ask(TARGET, "stand_by")
+    mirror.promote(SOURCE, in_sync=NODES)
+    mirror.wait_leg(SOURCE, "in-sync")
+
+
+def test_bitmap_changes_only_by_the_command_and_without_a_copy(calm: MirrorLab) -> None:
+    configure(calm, 256)
+    assert chunk_kib(calm, SOURCE) == 64
+    with calm.writing(SOURCE) as writes:
+        calm.control(SOURCE, "rebuild-bitmap")
+        assert calm.job(SOURCE)["text"] == "the bitmap's chunks changed from 64 KiB to 256 KiB"
+        writes.go_on()
+        assert (calm.leg(SOURCE)["state"], calm.leg(SOURCE)["last_resync"]) == ("in-sync", None)
+        calm.control(SOURCE, "pause", node=TARGET)
+        calm.wait_leg(SOURCE, "paused")
+        assert "is not in sync" in calm.refused_job(SOURCE, "rebuild-bitmap")
+        writes.go_on()
+        calm.control(SOURCE, "resume", node=TARGET)
+        assert calm.wait_leg(SOURCE, "in-sync")["last_resync"]["kind"] == "union"
+    assert_legs_equal(calm, SOURCE)
+
+
+@pytest.mark.parametrize(
+    ("option", "kib", "survivor"),
+    [("--bitmap=none", 512, SOURCE), ("--bitmap=internal", 1024, SOURCE), ("--bitmap=none", 2048, TARGET)],
+)
+def test_power_cut_during_rebuild_loses_no_write(
+    calm: MirrorLab, option: str, kib: int, survivor: str
+) -> None:
+    """Cut the power after the mdadm call with `option`. The last case leaves the mirror on the target."""
+    configure(calm, kib)
+    source, guest = calm.lab.guests[SOURCE], calm.lab.guests[survivor]
+    source.shell(STALLING_MDADM.format(option=option))
+    with calm.writing(SOURCE, f"writes-{kib}") as writes:
+        calm.control(SOURCE, "rebuild-bitmap")
+        look_until(lambda: "stalled" in source.run("ls", "/run"), LIMIT_S, "the rebuild has stalled")
+        writes.go_on()
+        calm.power_cut(SOURCE, some(seed=kib))
+    calm.start(SOURCE)
+    calm.promote(survivor, in_sync=NODES)
+    guest.run("mount", "/dev/md/dir1", MOUNT)
+    assert writes.missing(guest, f"writes-{kib}") == []
+    print(calm.wait_leg(survivor, "in-sync")["last_resync"])
+    assert chunk_kib(calm, survivor) == kib
+    assert_legs_equal(calm, survivor)
