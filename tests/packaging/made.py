@@ -17,7 +17,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from packages.target import ROOT
-from tests.released.checkout import RELEASED, require
+from tests.released.checkout import require
 
 PLACE = ROOT / "build/packages"
 SOURCES = (
@@ -33,7 +33,7 @@ def current() -> Path:
     return _once("current", _key(), lambda out: _build(ROOT, out))
 
 
-def released(commit: str = RELEASED[-1]) -> Path:
+def released(commit: str) -> Path:
     """The same of a released version, as its own code builds them; raises NotThere."""
 
     def build(out: Path) -> None:
@@ -43,7 +43,9 @@ def released(commit: str = RELEASED[-1]) -> Path:
             _build(Path(made), out)
 
     require(commit)
-    return _once("released", hashlib.sha256(f"{commit} {sys.version}".encode()).hexdigest()[:16], build)
+    return _once(
+        f"released-{commit}", hashlib.sha256(f"{commit} {sys.version}".encode()).hexdigest()[:16], build
+    )
 
 
 def _once(name: str, key: str, make: Callable[[Path], None]) -> Path:

@@ -15,7 +15,7 @@ from tests.machines.machine import Machine, wait_until
 from tests.packaging import made
 from tests.packaging.conftest import Built
 from tests.packaging.trying import CONFIG
-from tests.released.checkout import NotThere
+from tests.released.checkout import RELEASED, NotThere
 from tests.systemd import box
 from tests.systemd.box import WITHIN_S, Box
 
@@ -88,11 +88,11 @@ class Node:
         return tree
 
 
-@pytest.fixture
-def node(built: Built, tmp_path: Path) -> Iterator[Node]:
+@pytest.fixture(params=RELEASED)
+def node(built: Built, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Node]:
     if why := box.why_not():
         pytest.skip(why)
-    (released,) = made.released().glob("*.deb")
+    (released,) = made.released(request.param).glob("*.deb")
     node = Node(tmp_path, {"released.deb": released, "new.deb": built.deb})
     try:
         node.begin()
@@ -122,6 +122,7 @@ def test_an_upgrade_leaves_running_what_runs_and_so_does_one_that_fails_and_is_r
 
     # A new agent that doesn't start: dpkg says so, and tries again when it is asked to.
     node.sh("cp /etc/kagemusha/cluster.toml /opt; echo 'nam = 1' >>/etc/kagemusha/cluster.toml")
+    node.sh("rm -f /var/lib/kagemusha/accepted.json")  # the agent would fall back to this configuration
     said = node.sh("dpkg --install /opt/new.deb", code=1)
     assert "the agent was running before and doesn't start now; what it protects goes on" in said
     node.sh("cp /opt/cluster.toml /etc/kagemusha; dpkg --configure kagemusha")
