@@ -211,3 +211,13 @@ def test_a_mirror_grows_with_its_disks(node: Node) -> None:
     assert after["size_bytes"] == before + (16 << 20)
     again = (("write", 900, 10), "stop", "assemble", ("rejoin", "loop2"), "idle", "stop")
     assert node.last(*again, differing("loop1", "loop2")) == []
+
+
+def test_leg_that_leaves_during_growth_receives_all_of_the_new_part(node: Node) -> None:
+    node.last(*PAIR, ("settled", "/dev/loop1"))
+    larger = "yes new | head -c 16M >>/tmp/leg1; truncate -s 64M /tmp/leg2"
+    larger += "; losetup -c /dev/loop1; losetup -c /dev/loop2"
+    interrupted = (("set_speed_limit", 1024), "grow", ("fail", "loop2"), ("remove", "loop2"), "stop")
+    assert node.last(("shell", larger), *interrupted, differing("loop1", "loop2")) != []
+    again = ("assemble", ("rejoin", "loop2"), "idle", "stop")
+    assert node.last(*again, differing("loop1", "loop2")) == []
