@@ -7,6 +7,7 @@ Source: the kernel's Documentation/admin-guide/md.rst.
 from __future__ import annotations
 
 import errno
+import os
 from dataclasses import dataclass
 from pathlib import Path
 from uuid import UUID
@@ -15,7 +16,7 @@ from recovery_kits.mirror.md.superblock import SECTOR
 from recovery_kits.shortage import entries, is_shortage
 
 SYS_BLOCK = Path("/sys/block")
-_SYS_CLASS_BLOCK = Path("/sys/class/block")  # partitions, too
+_SYS_DEV_BLOCK = Path("/sys/dev/block")  # partitions, too
 WRITE_LIMIT = 4096  # bytes; one write to an attribute must be shorter
 CHECK = "check"
 FROZEN, IDLE = "frozen", "idle"  # of `sync_action`
@@ -139,14 +140,20 @@ def find(uuid: UUID, leg: str, sys_block: Path = SYS_BLOCK) -> Path | None:
 
 def device_size_bytes(device: Path) -> int:
     """Return the size of a block device, given any link to it. Raises OSError."""
-    return int(_word(_SYS_CLASS_BLOCK / device.resolve().name / "size")) * SECTOR
+    return int(_word(_block_directory(device) / "size")) * SECTOR
 
 
 def device_sector_bytes(device: Path) -> int:
     """Return the logical sector size of a block device, given any link to it. Raises OSError."""
-    block = (_SYS_CLASS_BLOCK / device.resolve().name).resolve()
+    block = _block_directory(device)
     disk = block.parent if (block / "partition").exists() else block
     return int(_word(disk / "queue/logical_block_size"))
+
+
+def _block_directory(device: Path) -> Path:
+    """Find a device in sysfs by its number: without udev, /dev/mapper has nodes that are not links."""
+    number = device.stat().st_rdev
+    return (_SYS_DEV_BLOCK / f"{os.major(number)}:{os.minor(number)}").resolve()
 
 
 def _chunk_bytes(md: Path) -> int:
