@@ -18,7 +18,7 @@ from recovery_kits.mirror.encryption import Encryption
 from recovery_kits.mirror.md.sysfs import ArrayState
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.own import OwnCopy
-from recovery_kits.mirror.server.listener import Export
+from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.target import Target
 from recovery_kits.testing import tools
 from tests.kits.fakes import Table
