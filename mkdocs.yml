@@ -72,6 +72,7 @@ nav:
       - Notices: docs/notices.md
       - Metrics: docs/metrics.md
       - Replicated data: docs/mirror.md
+      - Convert a filesystem: docs/mirror-convert.md
       - Backups: docs/backups.md
       - Applications on several nodes: docs/pools.md
       - Kits: docs/kits.md

@@ -49,6 +49,18 @@ class _Create(msgspec.Struct, forbid_unknown_fields=True):
     lose_writes_of: list[str] = []  # nodes whose copies count, can't be asked, and are lost for good
 
 
+class _Convert(msgspec.Struct, forbid_unknown_fields=True):
+    node: str
+    dry_run: bool = False
+    filesystem: Literal["xfs", "ext4"] | None = None  # refuse a filesystem of another type
+    lose_writes_of: list[str] = []
+
+
+class _Unconvert(msgspec.Struct, forbid_unknown_fields=True):
+    node: str
+    dry_run: bool = False
+
+
 class _Begin(msgspec.Struct, forbid_unknown_fields=True):
     node: str
     lose_writes_of: list[str] = []
@@ -114,10 +126,30 @@ class MirrorEndpoints:
         if verb == "encrypt":
             decode(body, _Nothing, "send nothing")
             return to_answer(await self._encrypt(mirror))
-        wanted = _VERBS[verb](mirror, verb, body)
+        wanted = await self._convert(mirror, body) if verb == "convert" else _VERBS[verb](mirror, verb, body)
         if isinstance(wanted, str):
             return to_answer(AnswerReport(accepted=False, text=wanted))
         return to_answer(await self._agent.command(wanted))
+
+    async def _convert(self, mirror: _Mirror, body: bytes) -> Wanted:
+        """Apply the rules of `create`, and give the kit the sizes of the other nodes' disks."""
+        wanted = decode(body, _Convert, 'send {"node": "NAME", "dry_run": false}')
+        node, lose = _node(mirror, wanted.node), wanted.lose_writes_of
+        if why := mirror.copies.why_not("create", node, lose=lose):
+            return why
+        (report,) = await all_mirrors(self._agent, mirror.tag)
+        sizes = (
+            f"{peer}={on.details.disk.size_bytes}"
+            for peer, on in report.nodes.items()
+            if peer != node and on.details is not None and on.details.disk.size_bytes is not None
+        )
+        arguments = {
+            "dry_run": "yes" if wanted.dry_run else "",
+            "filesystem": wanted.filesystem or "",
+            "lose_writes_of": ",".join(lose),
+            "disk_bytes": ",".join(sizes),
+        }
+        return mirror.kit_on(node, "convert", **{name: value for name, value in arguments.items() if value})
 
     async def _encrypt(self, mirror: _Mirror) -> AnswerReport:
         """One node after the other, the source last: it follows the others, and then holds to it.
@@ -190,6 +222,14 @@ def _create(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
     return mirror.kit_on(node, verb, **arguments)
 
 
+def _unconvert(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
+    wanted = decode(body, _Unconvert, 'send {"node": "NAME", "dry_run": false}')
+    node, name = _node(mirror, wanted.node), mirror.hierarchy.name
+    if mirror.hierarchy.owner is not None:
+        return f"{name} is in service on {mirror.hierarchy.owner}; first: kage out-of-service {name}"
+    return mirror.kit_on(node, verb, **({"dry_run": "yes"} if wanted.dry_run else {}))
+
+
 def _begin(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
     return mirror.trust(verb, decode(body, _Begin, 'send {"node": "NAME"}'))
 
@@ -204,6 +244,8 @@ BODIES: dict[str, type[msgspec.Struct]] = {
     "throttle": _Throttle,
     "wipe": _Wipe,
     "create": _Create,
+    "convert": _Convert,
+    "unconvert": _Unconvert,
     "begin": _Begin,
     "force": _Force,
 }
@@ -220,6 +262,7 @@ _VERBS: dict[str, Callable[[_Mirror, str, bytes], Wanted]] = {
     "throttle": _throttle,
     "wipe": _wipe,
     "create": _create,
+    "unconvert": _unconvert,
     "begin": _begin,  # the copy of that node counts as the first, and is brought in service
     "force": _force,
 }

@@ -54,6 +54,7 @@ class DiskDetails(msgspec.Struct, frozen=True, kw_only=True):
     """The node's own disk."""
 
     path: str = ""
+    size_bytes: int | None = None  # available for a copy and its header; None: unknown
     state: str = ""  # "ok", or what it is: "partial", "blank", "foreign", "failed", …
     percent: float | None = None  # of a partial copy, as far as the disk itself tells
     why: str = ""

@@ -31,9 +31,9 @@ _UNTOLD = JobDetails(verb="create", state="running")  # as far as is known of a 
 
 def create(options: Namespace) -> int:
     """Make the first copy, and bring the hierarchy in service on it; asked again it goes on where it was."""
-    client, lose = AgentClient(options.socket), _listed(options.lose_writes_of)
+    client, lose = AgentClient(options.socket), listed_nodes(options.lose_writes_of)
     mirror = client.mirror(options.tag)
-    if options.mkfs and (other := _other_filesystem(client.config().text, mirror, options.mkfs)):
+    if options.mkfs and (other := other_filesystem(client.config().text, mirror, options.mkfs)):
         above, kind = other
         complain(
             f'{above} has type = "{kind}", and can\'t mount {options.mkfs}; nothing was changed',
@@ -43,7 +43,7 @@ def create(options: Namespace) -> int:
     job = _creation(mirror, options.node)
     anew = options.overwrite or (options.node in mirror.nodes and copies(mirror).of(options.node).useless)
     if job is None or job.state == "failed" or (job.state == "done" and anew):
-        if code := _prepare_disks(client, options, mirror, keep_own=options.overwrite):
+        if code := prepare_disks(client, options, mirror, keep_own=options.overwrite):
             return code
         body = {"node": options.node, "mkfs": options.mkfs, "overwrite": options.overwrite}
         body |= {"lose_writes_of": lose} if lose else {}  # an older agent doesn't know it
@@ -58,20 +58,20 @@ def create(options: Namespace) -> int:
     if job is not None and job.state == "running":
         return _not_in_time(options)
     options.timeout = max(0, options.timeout - round((time.monotonic() - began) * 1_000))
-    return _begin(client, options, lose)
+    return use_first_copy(client, options, lose)
 
 
-def _prepare_disks(client: AgentClient, options: Namespace, mirror: MirrorReport, *, keep_own: bool) -> int:
+def prepare_disks(client: AgentClient, options: Namespace, mirror: MirrorReport, *, keep_own: bool) -> int:
     """Offer to erase unrecognised disks, unless the first copy will be refused. Return 0 to continue.
 
     With `keep_own`, the disk of the node that gets the first copy is not offered.
     """
-    named, node = _listed(options.erase_unrecognised), options.node
+    named, node = listed_nodes(options.erase_unrecognised), options.node
     for name in named:
         if code := _unknown(mirror, name):
             return code
     if node not in mirror.nodes or copies(mirror).why_not(
-        "create", node, lose=_listed(options.lose_writes_of)
+        "create", node, lose=listed_nodes(options.lose_writes_of)
     ):
         return exits.OK
     disks = unrecognised_disks(mirror)
@@ -80,7 +80,7 @@ def _prepare_disks(client: AgentClient, options: Namespace, mirror: MirrorReport
     return erase_unrecognised(client, options, disks, None if options.erase_unrecognised is None else named)
 
 
-def _other_filesystem(text: str, mirror: MirrorReport, made: str) -> tuple[str, str] | None:
+def other_filesystem(text: str, mirror: MirrorReport, made: str) -> tuple[str, str] | None:
     """Tag and type of the filesystem that the configuration puts on the mirror, if `made` isn't that type."""
     resources = tomllib.loads(text).get("hierarchy", {}).get(mirror.hierarchy, {}).get("resource", {})
     kinds = {
@@ -93,7 +93,7 @@ def _other_filesystem(text: str, mirror: MirrorReport, made: str) -> tuple[str, 
     return next(((tag, kind) for tag, kind in kinds.items() if kind in {"xfs", "ext4"}), None)
 
 
-def _begin(client: AgentClient, options: Namespace, lose: list[str]) -> int:
+def use_first_copy(client: AgentClient, options: Namespace, lose: list[str]) -> int:
     """Have the new copy used; where others counted and are lost it takes their place.
 
     The kit may have made it long ago, and others have got writes that it lacks.
@@ -157,7 +157,7 @@ def force(options: Namespace) -> int:
         return exits.REFUSED
     if why := known.why_not("force", node, lose=list(mirror.nodes)):  # the word is asked for below
         return told(options, AnswerReport(accepted=False, text=why))
-    given = None if options.lose_writes_of is None else _listed(options.lose_writes_of)
+    given = None if options.lose_writes_of is None else listed_nodes(options.lose_writes_of)
     others = [copies(each) for each in _together(client, mirror) if each.tag != mirror.tag]
     back = (f"  {each.tag} also goes back to its state {as_of(each.of(node))}" for each in others)
     warning = "\n".join([*_what_is_lost(mirror, node), *back])
@@ -168,7 +168,7 @@ def force(options: Namespace) -> int:
     return _bring_in(client, options, "force", {"node": node, "lose_writes_of": whose})
 
 
-def _listed(nodes: str | None) -> list[str]:
+def listed_nodes(nodes: str | None) -> list[str]:
     return [node for node in (nodes or "").split(",") if node]
 
 

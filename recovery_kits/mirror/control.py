@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 from agent.core import enums
 from recovery_kits.contract import KitError, Tools
@@ -18,6 +18,9 @@ from recovery_kits.disks import Remembered
 from recovery_kits.mirror import creation
 from recovery_kits.mirror.bitmap_rebuild import BitmapRebuild
 from recovery_kits.mirror.chunk_check import chunk_findings
+from recovery_kits.mirror.convert.conversion import Conversion, Plan, Request
+from recovery_kits.mirror.convert.layout import Layout
+from recovery_kits.mirror.convert.mapping import LegMapping
 from recovery_kits.mirror.creation import FILESYSTEMS, require_blank, require_unused
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.encryption import Encryption
@@ -37,6 +40,7 @@ from recovery_kits.mirror.target import Target
 _LOOK_S = 1.0
 _SOON_S = 2.0  # for a disk to tell what it holds, while an operator waits for the answer
 Arguments = Mapping[str, str]
+T = TypeVar("T")
 
 
 class Controls:
@@ -54,10 +58,12 @@ class Controls:
         encryption: Encryption,
         look: Callable[[], Awaitable[FoundDisk]],
         own: OwnCopy,
+        mapping: LegMapping,
     ) -> None:
         self._parameters, self._place, self._array, self._tools = parameters, place, array, tools
         self._target, self._memory, self._look, self._own = target, memory, look, own
-        self._encryption = encryption
+        self._encryption, self._mapping = encryption, mapping
+        self._conversion = Conversion(place, array, mapping, tools)
         self._right_disk = Remembered(tools.site.state_dir / "disks" / tools.tag, tools.log)
         self.source: Source | None = None
         self.jobs = Jobs(tools.log)
@@ -73,6 +79,8 @@ class Controls:
             "rebuild-bitmap": self._rebuild_bitmap,
             "throttle": self._throttle,
             "encrypt": self._encrypt,
+            "convert": self._convert,
+            "unconvert": self._unconvert,
         }
 
     async def do(self, verb: str, arguments: Arguments) -> str:
@@ -99,7 +107,8 @@ class Controls:
             async with self._target.busy:
                 await self._target.end()
                 await self._encryption.demand()
-                if disk.holds is not DiskContent.BLANK:
+                await self._mapping.apply(None)
+                if disk.holds is not DiskContent.BLANK or disk.layout is not None:
                     await creation.erase(self._place.disk, self._tools.run)
                 made = await creation.create(
                     self._array,
@@ -114,6 +123,61 @@ class Controls:
 
         return await self._change("create", look, work, f"{self._place.disk} is being made the first copy")
 
+    async def _convert(self, arguments: Arguments) -> str:
+        path, request = self._place.disk, Request.parse(arguments)
+        converted = f"{path} is converted, and is the first copy of {self._place.device}"
+
+        async def check() -> Plan | None:
+            disk = await self._require_idle("convert")
+            plan = await self._conversion.plan(disk, request)
+            for finding in await chunk_findings(path, self._parameters.bitmap_chunk_kib, disk):
+                raise self._refusal("convert", f"{finding.problem}; {finding.remedy}")
+            return plan
+
+        async def describe(plan: Plan | None) -> str:
+            return f"{path} is already converted" if plan is None else plan.description
+
+        async def work(plan: Plan | None) -> str:
+            if plan is not None:
+                async with self._target.busy:
+                    await self._target.end()
+                    await self._encryption.demand()
+                    await self._conversion.convert(plan, self._parameters.bitmap_chunk_kib)
+                    await self._look()
+                    self._target.notify_disk_changed()
+            return converted
+
+        if arguments.get("dry_run") == "yes":
+            return await self._change("convert-dry-run", check, describe, f"{path} is being checked")
+        return await self._change("convert", check, work, f"{path} is being converted")
+
+    async def _unconvert(self, arguments: Arguments) -> str:
+        path = self._place.disk
+
+        async def check() -> Layout | None:
+            return await self._conversion.plan_reversal(await self._require_idle("unconvert"))
+
+        async def describe(layout: Layout | None) -> str:
+            return (
+                f"{path} {'already holds a plain filesystem' if layout is None else 'can be converted back'}"
+            )
+
+        async def work(_layout: Layout | None) -> str:
+            async with self._target.busy:
+                await self._target.end()
+                # Check again: a source could write to the disk until the server stopped.
+                if (layout := await self._conversion.plan_reversal(await self._look())) is not None:
+                    await self._conversion.revert(layout)
+                await self._look()
+                self._target.notify_disk_changed()
+            return (
+                f"{path} holds a plain filesystem; remove {self._place.tag} from the configuration to use it"
+            )
+
+        if arguments.get("dry_run") == "yes":
+            return await self._change("unconvert-dry-run", check, describe, f"{path} is being checked")
+        return await self._change("unconvert", check, work, f"{path} is being converted back")
+
     async def _wipe(self, arguments: Arguments) -> str:
         async def look() -> FoundDisk:
             disk = await self._require_idle("wipe")
@@ -126,6 +190,7 @@ class Controls:
         async def work(_disk: FoundDisk) -> str:
             async with self._target.busy:
                 await self._target.end()
+                await self._mapping.apply(None)
                 await creation.erase(self._place.disk, self._tools.run)
                 await self._look()
                 self._target.notify_disk_changed()
@@ -136,8 +201,8 @@ class Controls:
     async def _change(
         self,
         verb: str,
-        look: Callable[[], Coroutine[Any, Any, FoundDisk]],
-        work: Callable[[FoundDisk], Awaitable[str]],
+        look: Callable[[], Coroutine[Any, Any, T]],
+        work: Callable[[T], Awaitable[str]],
         text: str,
     ) -> str:
         """Do it with the disk that `look` allows. What a slow one has against it is the job's failure."""
@@ -157,6 +222,10 @@ class Controls:
             raise
 
     async def _require_idle(self, verb: str) -> FoundDisk:
+        if self._mapping.is_staged:  # by an agent that stopped during a conversion
+            async with self._target.busy:
+                if self._mapping.is_staged:
+                    await self._mapping.apply(None)
         if await self._array.state() is not None:
             raise self._refusal(verb, "the mirror is in service here: take it out of service first")
         require_unused(self._place)
@@ -247,7 +316,12 @@ class Controls:
         source = self._require_source("grow")
         growth = Growth(self._tools.tag, self._array, source, self._tools.run)
         growth.require_whole()
-        return self._begin("grow", growth.grow, "the mirror and its filesystem grow as far as the disks do")
+
+        async def work(tell: Tell) -> str:
+            await self._mapping.follow_growth()
+            return await growth.grow(tell)
+
+        return self._begin("grow", work, "the mirror and its filesystem grow as far as the disks do")
 
     async def _rebuild_bitmap(self, _arguments: Arguments) -> str:
         rebuild = BitmapRebuild(self._tools.tag, self._array, self._require_source("rebuild-bitmap"))

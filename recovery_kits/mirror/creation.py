@@ -23,7 +23,7 @@ class Occupied(Exception):
 def require_unused(place: Place) -> None:
     """Raise Occupied if anything here uses the disk."""
     if using := users(place.disk_name):
-        raise Occupied(f"{place.disk} is in use: {', '.join(using)}")
+        raise Occupied(f"{place.disk} is in use: {', '.join(using)}; unmount or release it first")
 
 
 def require_blank(place: Place, disk: FoundDisk, *, overwrite: bool) -> None:
@@ -32,6 +32,8 @@ def require_blank(place: Place, disk: FoundDisk, *, overwrite: bool) -> None:
         raise Occupied(disk.why)
     if disk.holds is DiskContent.BLANK or overwrite:
         return
+    if disk.filesystem is not None:
+        raise Occupied(f"{disk.why}; {place.convert_advice}; if it is of no use, add --overwrite")
     if disk.why:
         raise Occupied(f"{disk.why}; if it is of no use, add --overwrite")
     # An agent that ended during mkfs leaves a copy that can't be told from one with data.

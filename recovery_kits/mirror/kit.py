@@ -31,6 +31,7 @@ from recovery_kits.contract import (
 from recovery_kits.disks import Remembered, is_unsteady, note
 from recovery_kits.mirror import disk, validation
 from recovery_kits.mirror.control import Controls
+from recovery_kits.mirror.convert.mapping import LegMapping
 from recovery_kits.mirror.creation import Occupied
 from recovery_kits.mirror.disk import FoundDisk
 from recovery_kits.mirror.encryption import Encryption
@@ -39,6 +40,7 @@ from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg
 from recovery_kits.mirror.md.recognition import Refused
 from recovery_kits.mirror.md.superblock import NoLeg
+from recovery_kits.mirror.md.sysfs import device_size_bytes
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings
 from recovery_kits.mirror.own import OwnCopy
@@ -71,10 +73,10 @@ class MirrorKit(Kit[MirrorParameters]):
         place = self._place
         self._disk = Remembered(tools.site.state_dir / "disks" / tools.tag, tools.log)
         # Apart: what hangs on the disk must not keep the array from being changed.
-        reading = Blocking(f"the disk of {tools.tag}", limit_s=_ANSWER_S)
-        self._read = DeviceReader(Path(place.disk), reading)
+        self._reading = Blocking(f"the disk of {tools.tag}", limit_s=_ANSWER_S)
         changing = Blocking(f"mirror {tools.tag}", limit_s=_ANSWER_S)
-        self._array = Array(place.device, place.uuid, place.disk, run=tools.run, blocking=changing)
+        self._array = Array(place.device, place.uuid, place.leg, run=tools.run, blocking=changing)
+        self._mapping = LegMapping(place, self._array, tools.run)
         self._memory = OperatorSettings(tools.site.state_dir / "mirror" / f"{tools.tag}.json")
         self._own = OwnCopy(tools.site.state_dir / "mirror" / f"{tools.tag}.copy.json", self._read, tools)
         self._encryption = encryption = Encryption(
@@ -103,6 +105,7 @@ class MirrorKit(Kit[MirrorParameters]):
             encryption=encryption,
             look=self._look,
             own=self._own,
+            mapping=self._mapping,
         )
 
     @classmethod
@@ -182,6 +185,7 @@ class MirrorKit(Kit[MirrorParameters]):
 
     async def attend(self) -> None:
         """Keep the other nodes' copies whole."""
+        self._array.disk = self._place.leg  # the kit that this one replaces may have mapped the disk
         await self._memory.load(self.tools.log)
         await self._own.load()
         with self._errors("attend"):
@@ -218,6 +222,8 @@ class MirrorKit(Kit[MirrorParameters]):
         """Let go of the disk and the port; the data stays as it is."""
         with self._errors("withdraw"):
             await self._target.withdraw()
+            if await self._array.state() is None:
+                await self._mapping.apply(None)
 
     def details(self) -> Mapping[str, Any]:
         """See agent.api.mirrors.MirrorDetails."""
@@ -230,7 +236,7 @@ class MirrorKit(Kit[MirrorParameters]):
             "resync_limit_bytes_per_s": source.resync_limit if source is not None else None,
             "bitmap": source.bitmap_details() if source is not None else None,
             "legs": source.details() if source is not None else [],
-            "disk": {"path": self._place.disk, **self._disk_details()},
+            "disk": {"path": self._place.disk, "size_bytes": self._leg_bytes(), **self._disk_details()},
             "job": self._controls.jobs.details(),
         }
 
@@ -266,6 +272,7 @@ class MirrorKit(Kit[MirrorParameters]):
             if found.holds is not disk.DiskContent.LEG:
                 why = found.why or f"{self._place.disk} is blank"
                 raise self.error("restore", f"{why}: see `kage mirror create {self.tools.tag}`")
+            await self._mapping.apply(found.layout)
             await self._array.assemble(read_only=True)
         await self.tools.replicas.agree({self.tools.node})
         await self._owe()
@@ -342,9 +349,20 @@ class MirrorKit(Kit[MirrorParameters]):
             state = disk.DiskContent.UNRECOGNISED.value
         return {"state": state, "why": self._target.why, "percent": self._own.percent}
 
+    def _leg_bytes(self) -> int | None:
+        try:
+            return device_size_bytes(Path(self._place.leg))
+        except OSError:
+            return None
+
+    async def _read(self, offset: int, length: int) -> bytes:
+        """Read this node's leg, through the mapping if the disk is converted."""
+        return await DeviceReader(Path(self._place.leg), self._reading)(offset, length)
+
     async def _look(self) -> FoundDisk:
         place = self._place
-        found = await disk.inspect_disk(place.disk, place.uuid, self._read, self.tools.run)
+        read_disk = DeviceReader(Path(place.disk), self._reading)
+        found = await disk.inspect_disk(place.disk, place.uuid, read_disk, self.tools.run)
         if found.holds is disk.DiskContent.LEG:
             await self._disk.keep(place.disk)
         elif why := await self._disk.why_not(place.disk, tags=False):

@@ -11,6 +11,7 @@ from uuid import UUID
 from recovery_kits.contract import Tools
 from recovery_kits.mirror.md.array import array_uuid
 from recovery_kits.mirror.parameters import MirrorParameters
+from recovery_kits.mirror.users import mapped_device
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,9 +57,20 @@ class Place:
         )
 
     @property
+    def mapping_name(self) -> str:
+        """The name of the device-mapper device that presents a converted disk as an ordinary leg."""
+        return f"kagemusha-leg-{self.tag}"
+
+    @property
+    def leg(self) -> str:
+        """The device that md and the server use: the disk, or its mapping if it is converted and mapped."""
+        mapping = mapped_device(self.mapping_name, on=Path(os.path.realpath(self.disk)).name)
+        return self.disk if mapping is None else f"/dev/{mapping}"
+
+    @property
     def disk_name(self) -> str:
-        """The disk's name in the kernel, such as "nvme1n1"; looked up each time, for links can change."""
-        return Path(os.path.realpath(self.disk)).name
+        """The kernel's name of `leg`, such as "nvme1n1"; looked up each time, because links can change."""
+        return Path(os.path.realpath(self.leg)).name
 
     @property
     def device(self) -> str:
@@ -69,6 +81,11 @@ class Place:
     def wipe_advice(self) -> str:
         """The next step for a disk that is not blank."""
         return f"if you need nothing on it: kage mirror wipe {self.tag} {self.node}"
+
+    @property
+    def convert_advice(self) -> str:
+        """The next step for a disk with a filesystem that is to be kept."""
+        return f"to keep its files and mirror them: kage mirror convert {self.tag} {self.node}"
 
     def identifier(self, node: str) -> str:
         """What the kernel is told of a network block device, so that it is found again as ours."""

@@ -14,6 +14,7 @@ from contextlib import suppress
 
 from agent.core import enums
 from recovery_kits.contract import CommandFailed, Tools
+from recovery_kits.mirror.convert.mapping import LegMapping
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.encryption import Encryption
 from recovery_kits.mirror.md.array import Array, ArrayState
@@ -48,6 +49,7 @@ class Target:
         self._encryption = encryption
         self._place, self._array, self._tools = place, array, tools
         self._look, self._own = look, own
+        self._mapping = LegMapping(place, array, tools.run)
         self._directory = place.runtime / place.tag  # its server's
         self.busy = asyncio.Lock()  # held by whoever changes what is on the disk, or who uses it
         self._disk_changed = asyncio.Event()
@@ -140,8 +142,13 @@ class Target:
                 raise
             except OSError:  # it is told
                 pass
+            await self._mapping.follow_growth()
             return
         disk = await self._look()
+        if not self._mapping.matches(disk.layout):
+            await self.end()
+            await self._mapping.apply(disk.layout)
+            server = self._server(server.export.listen)
         if disk.holds not in _SERVABLE:
             raise Unfit(self._rejection(disk))
         if using := users(self._place.disk_name):
@@ -184,7 +191,7 @@ class Target:
             raise Unfit("no address of this node, or of another, is known or up")
         export = Export(
             name=self._place.tag,
-            device=self._place.disk,
+            device=self._place.leg,
             peers=peers,
             listen=listen,
             port=self._place.port,
@@ -197,6 +204,8 @@ class Target:
         return Server(export, self._place.runtime, self._tools.run, shown, or_clear=or_clear)
 
     def _rejection(self, disk: FoundDisk) -> str:
+        if disk.filesystem is not None and not self._tools.replicas.in_sync():
+            return f"{disk.why}; {self._place.convert_advice}"
         return (
             f"{disk.why}; {self._place.wipe_advice}" if disk.holds is DiskContent.UNRECOGNISED else disk.why
         )

@@ -26,6 +26,16 @@ def users(device: str) -> list[str]:
     return found
 
 
+def mapped_device(name: str, *, on: str | None = None) -> str | None:
+    """Return the kernel's name, such as "dm-3", of the device-mapper device called `name`, or None.
+
+    With `on`, the mapping must be made of the device with that kernel name.
+    """
+    devices = _names(_BLOCK if on is None else _BLOCK / on / "holders")
+    mapped = (device for device in devices if device.startswith("dm-"))
+    return next((device for device in mapped if _text(_BLOCK / device / "dm" / "name") == name), None)
+
+
 def _said(holder: str) -> str:
     """`dm-0 (vg-data)`, `md127`."""
     name = _text(_BLOCK / holder / "dm" / "name")

@@ -12,7 +12,10 @@ from pathlib import Path
 from agent.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Tools
 from recovery_kits.mirror.chunk_check import chunk_findings
+from recovery_kits.mirror.convert.filesystems import Filesystem
+from recovery_kits.mirror.convert.mapping import DMSETUP_PACKAGE
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
+from recovery_kits.mirror.md.sysfs import device_size_bytes
 from recovery_kits.mirror.place import Place
 from recovery_kits.mirror.users import users
 
@@ -72,10 +75,17 @@ async def _disk_findings(
         return [Finding(f"{path} is not a block device here", "list what there is: lsblk")]
     using = [use for use in users(place.disk_name) if not use.startswith("md")]  # that may be ours
     if using:
-        return [Finding(f"{path} is in use: {', '.join(using)}", "name a disk that nothing else uses")]
+        remedy = "name a disk that nothing else uses"
+        if any(use.startswith("mounted") for use in using):
+            remedy += f", or unmount it; {place.convert_advice}"
+        return [Finding(f"{path} is in use: {', '.join(using)}", remedy)]
     disk = await look()
     if disk.holds is DiskContent.UNREADABLE:
         return [Finding(disk.why, "check the disk")]
+    if disk.filesystem is not None:
+        return [_filesystem_finding(place, disk.why, disk.filesystem), *await chunk_findings(path, chunk_kib)]
+    if disk.layout is not None and find_program("dmsetup") is None:
+        return [Finding(f"the converted disk {path} needs dmsetup", f"install the package {DMSETUP_PACKAGE}")]
     if disk.holds is DiskContent.FOREIGN:
         remedy = f"name another, or if that is of no use: kage mirror wipe {place.tag} {place.node}"
         return [Finding(disk.why, remedy)]
@@ -85,6 +95,13 @@ async def _disk_findings(
         remedy = f"kage mirror create offers to erase it; on an added or replaced node, {place.wipe_advice}"
         return [Finding(disk.why, remedy, note=True), *findings]
     return findings
+
+
+def _filesystem_finding(place: Place, problem: str, filesystem: Filesystem) -> Finding:
+    """Report a filesystem. Once its disk is enlarged this is a note, so that the mirror can be configured."""
+    advice = filesystem.enlargement_advice(device_size_bytes(Path(place.disk)))
+    first = f" (first {advice})" if advice else ""
+    return Finding(problem, f"{place.convert_advice}{first}; {place.wipe_advice}", note=not advice)
 
 
 def _is_block_device(path: str) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from argparse import ArgumentParser
 
-from agent.cli.parser.menu import Menu, add_timeout, add_waiting
+from agent.cli.parser.menu import Menu, add_dry_run, add_timeout, add_waiting
 from agent.cli.parser.snapshots import add_snapshot
 from agent.cli.parser.values import rate
 
@@ -38,6 +38,8 @@ def _mirror(menu: Menu) -> None:
     throttle.add_argument("rate", type=rate, metavar="RATE", help='such as 50MB; "0": no limit')
     add_snapshot(actions)
     _create(actions)
+    _convert(actions)
+    _unconvert(actions)
     _wipe(actions)
     _force(actions)
 
@@ -55,6 +57,29 @@ def _create(actions: Menu) -> None:
     _add_erase_unrecognised(action)
     _add_lost_writes(action)
     add_timeout(action, "10min")
+
+
+def _convert(actions: Menu) -> None:
+    action = actions.add(
+        "convert",
+        "mirror_convert:convert",
+        "make an existing ext4 or xfs filesystem the first copy in place, and bring it in service",
+    )
+    action.set_defaults(no_wait=False)
+    _add_copy(action)
+    add_dry_run(action)
+    _add_erase_unrecognised(action)
+    _add_lost_writes(action)
+    add_timeout(action, "10min")
+
+
+def _unconvert(actions: Menu) -> None:
+    action = actions.add(
+        "unconvert", "mirror_convert:unconvert", "make a converted disk a plain filesystem again"
+    )
+    _add_copy(action)
+    add_dry_run(action)
+    add_timeout(action, "1min")
 
 
 def _wipe(actions: Menu) -> None:

@@ -294,7 +294,7 @@ async def test_a_disk_that_is_slow_is_told_and_moves_nothing(
     slow.disk_slow = "/dev/sdx takes 900 ms for an answer"
     check = await world.kit.quick_check()
     assert (check.health, check.why) == (Health.UNKNOWN, slow.disk_slow)
-    told = {"path": "/dev/sdx", "state": "slow", "why": slow.disk_slow}
+    told = {"path": "/dev/sdx", "size_bytes": None, "state": "slow", "why": slow.disk_slow}
     assert world.kit.details()["disk"] == told
 
 

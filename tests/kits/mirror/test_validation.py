@@ -12,6 +12,7 @@ import pytest
 
 from recovery_kits.contract import Finding
 from recovery_kits.mirror import validation
+from recovery_kits.mirror.convert.filesystems import Filesystem
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.place import Place
 from recovery_kits.testing import tools
@@ -105,6 +106,18 @@ async def test_a_disk_that_is_no_copy_is_told_with_what_helps(
     (told,) = await found(place, run, disk)
     assert told.problem == disk.why
     assert remedy in told.remedy
+
+
+@pytest.mark.parametrize(("disk_mib", "note"), [(108, False), (109, True)])
+@on_loop
+async def test_filesystem_points_to_convert_and_is_only_a_note_once_its_disk_is_enlarged(
+    place: Place, run: Table, monkeypatch: pytest.MonkeyPatch, disk_mib: int, note: bool
+) -> None:
+    monkeypatch.setattr(validation, "device_size_bytes", lambda _path: disk_mib << 20)
+    filesystem = Filesystem(type="xfs", size_bytes=100 << 20, superblock_offset=0, clean=None)
+    (finding,) = await found(place, run, FoundDisk(DiskContent.FOREIGN, "holds xfs", filesystem=filesystem))
+    assert "kage mirror convert mirror-dir1 db-01" in finding.remedy
+    assert (finding.note, "enlarge the disk by at least 1 MiB" in finding.remedy) == (note, not note)
 
 
 @on_loop

@@ -1,0 +1,242 @@
+"""Checks and steps of `kage mirror convert` and `kage mirror unconvert`.
+
+Invariants:
+- Until the label is written, nothing is written below the end of the filesystem. From then on, the disk is a
+  complete leg. An interruption therefore leaves one of the two, and the command can be repeated.
+- The array starts exactly as large as the filesystem, so the way back is open until the mirror is grown.
+- A filesystem's size is trusted only if its journal is empty, because the journal may hold a resize.
+- Only a copy that has every acknowledged write is converted back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from agent.programs import find_program
+from recovery_kits.blocking import Blocking
+from recovery_kits.contract import CommandFailed, Tools
+from recovery_kits.mirror.convert import disk_writes
+from recovery_kits.mirror.convert.filesystems import Filesystem, UnsupportedFilesystemError, parse_filesystem
+from recovery_kits.mirror.convert.layout import BLOCK, MIB, MOVED_BYTES, Layout
+from recovery_kits.mirror.convert.mapping import DMSETUP_PACKAGE, LegMapping
+from recovery_kits.mirror.creation import Occupied
+from recovery_kits.mirror.disk import DiskContent, FoundDisk
+from recovery_kits.mirror.md.array import Array
+from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg
+from recovery_kits.mirror.md.sysfs import device_size_bytes
+from recovery_kits.mirror.place import Place
+
+_TIMEOUT_S = 30.0
+_COPY_INSTEAD = "create a mirror on other disks and copy the files"
+
+
+class ConversionError(Occupied):
+    """The disk cannot be converted, or converted back."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Request:
+    """The facts about the cluster that a conversion is checked against."""
+
+    peer_disk_bytes: Mapping[str, int]  # of the nodes that reported a size
+    filesystem: str | None = None  # the type that the configuration mounts
+    lose_writes_of: Collection[str] = ()
+
+    @classmethod
+    def parse(cls, arguments: Mapping[str, str]) -> Request:
+        """Read the arguments of the verb. Raises ConversionError."""
+        sizes = [entry.partition("=") for entry in arguments.get("disk_bytes", "").split(",") if entry]
+        if not all(size.isdecimal() for _, _, size in sizes):
+            raise ConversionError(f"disk_bytes is a list of NODE=BYTES, not {arguments['disk_bytes']!r}")
+        return cls(
+            peer_disk_bytes={node: int(size) for node, _, size in sizes},
+            filesystem=arguments.get("filesystem"),
+            lose_writes_of=arguments.get("lose_writes_of", "").split(","),
+        )
+
+
+@dataclass(frozen=True)
+class Plan:
+    """A conversion that has passed all checks."""
+
+    layout: Layout
+    head: bytes  # the disk's first block when it was checked
+    description: str  # the result of a dry run
+
+
+class Conversion:
+    """The conversion of this node's disk. Methods raise ConversionError, OSError and CommandFailed."""
+
+    def __init__(self, place: Place, array: Array, mapping: LegMapping, tools: Tools) -> None:
+        self._place, self._array, self._mapping, self._tools = place, array, mapping, tools
+        self._blocking = Blocking(f"the disk of {place.tag}", limit_s=_TIMEOUT_S)
+        self._read = DeviceReader(Path(place.disk), self._blocking)
+
+    async def plan(self, found: FoundDisk, request: Request) -> Plan | None:
+        """Check that the disk with content `found` can be converted, without changing anything.
+
+        Return None if the disk is already converted.
+        """
+        disk = self._place.disk
+        self._require_first_copy(request.lose_writes_of)
+        if found.holds is DiskContent.LEG and found.layout is not None:
+            return None
+        self._require_filesystem(found)
+        head = await self._blocking.do(lambda: disk_writes.read_unused_head(disk))
+        filesystem = self._parse(head)
+        if request.filesystem not in {None, filesystem.type}:
+            raise ConversionError(
+                f"{disk} holds {filesystem.type}, but the configuration mounts {request.filesystem}: correct "
+                "the type of the filesystem resource, or the mirror's disk"
+            )
+        if advice := filesystem.enlargement_advice(device_size_bytes(Path(disk))):
+            raise ConversionError(
+                f"{disk} has no room for the mirror's header behind its filesystem: {advice}"
+            )
+        layout = filesystem.layout
+        self._require_room_on_peers(layout, request.peer_disk_bytes)
+        await self._require_tools()
+        await self._require_clean(filesystem)
+        return Plan(layout, head, self._describe(filesystem, request))
+
+    async def convert(self, plan: Plan, chunk_kib: int | None) -> None:
+        """Make the disk the first leg of the mirror. The array does not run afterwards."""
+        disk, layout = self._place.disk, plan.layout
+        await self._blocking.do(lambda: disk_writes.clear_header(disk, layout, plan.head))
+        try:
+            await self._mapping.stage(layout)
+            await self._array.create(
+                raid_disks=1 + len(self._place.peers),
+                chunk_bytes=None if chunk_kib is None else chunk_kib * 1024,
+                data_offset_bytes=layout.header_bytes,
+            )
+        finally:
+            await self._mapping.apply(None)
+        await self._verify_header(layout)
+        await self._blocking.do(lambda: disk_writes.commit(disk, layout, plan.head))
+        await self._mapping.apply(layout)
+
+    async def plan_reversal(self, found: FoundDisk) -> Layout | None:
+        """Check that the disk with content `found` can be converted back, without changing anything.
+
+        Return None if the disk already holds a plain filesystem.
+        """
+        disk, layout, node = self._place.disk, found.layout, self._place.node
+        if found.filesystem is not None:
+            return None
+        if layout is None or found.leg is None:
+            raise ConversionError(
+                f"{found.why or f'{disk} does not hold a converted filesystem'}; only the disk on which "
+                "`kage mirror convert` ran can be converted back"
+            )
+        superblock, in_sync = found.leg.superblock, self._tools.replicas.in_sync()
+        if superblock.slot is None or superblock.is_recovering or (in_sync and node not in in_sync):
+            raise ConversionError(
+                f"the copy on {disk} lacks writes: bring the mirror in service until {node} is in sync"
+            )
+        filesystem = self._parse(await self._read(layout.moved_offset, BLOCK))
+        same_place = superblock.data_offset_bytes == layout.header_bytes
+        if not same_place or filesystem.superblock_offset != layout.label_offset:
+            raise ConversionError(
+                f"{disk} no longer holds the filesystem that was converted: copy its files to another disk"
+            )
+        may_have_grown = superblock.size_bytes > layout.filesystem_end and not filesystem.clean
+        if filesystem.size_bytes > layout.filesystem_end or may_have_grown:
+            raise ConversionError(
+                f"the mirror on {disk} has grown since the conversion, so its filesystem may extend past the "
+                "mirror's header: copy its files to another disk"
+            )
+        return layout
+
+    async def revert(self, layout: Layout) -> None:
+        """Make the disk a plain filesystem again."""
+        await self._mapping.apply(None)
+        await self._blocking.do(lambda: disk_writes.revert(self._place.disk, layout))
+
+    def _require_first_copy(self, lose_writes_of: Collection[str]) -> None:
+        if not self._place.peers:
+            raise ConversionError("a mirror needs another node: name two in `nodes`")
+        others = [node for node in self._tools.replicas.in_sync() if node != self._place.node]
+        if set(others) - set(lose_writes_of):
+            raise ConversionError(
+                f"the mirror already exists, and the voters list the copy of {' and '.join(others)} as in "
+                f"sync; if that data is lost or of no use, add --lose-writes-of {','.join(others)}"
+            )
+
+    def _require_filesystem(self, found: FoundDisk) -> None:
+        place = self._place
+        if found.holds is DiskContent.BLANK:
+            raise ConversionError(f"{place.disk} is blank: use kage mirror create {place.tag} {place.node}")
+        if found.holds is DiskContent.LEG:
+            raise ConversionError(f"{place.disk} already holds a copy of this mirror: see kage mirror status")
+        if found.holds is DiskContent.UNREADABLE:
+            raise ConversionError(f"{found.why}; check the disk")
+        if found.filesystem is None:
+            raise ConversionError(
+                f"{found.why}; only a device that holds one self-contained ext4 or xfs filesystem can be "
+                f"converted: name that partition or logical volume as the disk, or {_COPY_INSTEAD}"
+            )
+
+    def _require_room_on_peers(self, layout: Layout, disk_bytes: Mapping[str, int]) -> None:
+        for node in self._place.peers:
+            if node in disk_bytes and disk_bytes[node] < layout.min_peer_bytes:
+                raise ConversionError(
+                    f"the disk of {node} has {disk_bytes[node] // MIB} MiB, which is too small for a copy: "
+                    f"enlarge it to at least {layout.min_peer_bytes // MIB} MiB"
+                )
+
+    def _describe(self, filesystem: Filesystem, request: Request) -> str:
+        layout = filesystem.layout
+        unknown = [node for node in self._place.peers if node not in request.peer_disk_bytes]
+        return (
+            f"the {filesystem.type} filesystem on {self._place.disk} ({layout.filesystem_end // MIB} MiB) "
+            f"can be converted: the {(layout.header_bytes + MOVED_BYTES) // MIB} MiB behind it will be "
+            "overwritten with the mirror's header and the filesystem's first MiB. The other nodes need disks "
+            f"of at least {layout.min_peer_bytes // MIB} MiB"
+            + (f"; the size of the disk of {' and '.join(unknown)} is unknown" if unknown else "")
+        )
+
+    def _parse(self, head: bytes) -> Filesystem:
+        try:
+            return parse_filesystem(head)
+        except UnsupportedFilesystemError as error:
+            raise ConversionError(f"{self._place.disk} is not supported: {error}") from error
+
+    async def _require_clean(self, filesystem: Filesystem) -> None:
+        clean = filesystem.clean
+        if clean is None:
+            _require_program("xfs_logprint", "xfsprogs")
+            # The filter keeps the transactions of a dirty log, which can be large, out of memory.
+            script = 'xfs_logprint -t "$0" | sed -n "/state: </{p;q}"'
+            clean = "state: <CLEAN>" in await self._tools.run("sh", "-c", script, self._place.disk)
+        if not clean:
+            check = "xfs_repair" if filesystem.type == "xfs" else "e2fsck"
+            raise ConversionError(
+                f"the filesystem on {self._place.disk} was not unmounted cleanly, or has errors: mount and "
+                f"unmount it once, and run {check} if this message remains"
+            )
+
+    async def _require_tools(self) -> None:
+        _require_program("mdadm", "mdadm")
+        _require_program("dmsetup", DMSETUP_PACKAGE)
+        try:
+            await self._tools.run("modprobe", "--dry-run", "--quiet", "dm-zero")
+        except CommandFailed as error:
+            raise ConversionError("the kernel has no module dm-zero: install a kernel that has it") from error
+
+    async def _verify_header(self, layout: Layout) -> None:
+        leg = await read_leg(layout.header_reader(self._read))
+        if not isinstance(leg, Leg):
+            raise ConversionError(f"mdadm wrote no valid header ({leg.why}); the filesystem is unchanged")
+        found = (leg.superblock.data_offset_bytes, leg.superblock.size_bytes)
+        if found != (expected := (layout.header_bytes, layout.filesystem_end)):
+            raise ConversionError(
+                f"mdadm chose data offset and size {found} instead of {expected}; the filesystem is unchanged"
+            )
+
+
+def _require_program(program: str, package: str) -> None:
+    if find_program(program) is None:
+        raise ConversionError(f"{program} is not installed: install the package {package}")
