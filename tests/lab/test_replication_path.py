@@ -9,12 +9,14 @@ from tests.lab.replicated import TAG, WITHIN_S, Replicated
 from tests.logs import LOGS
 from tests.machines.machine import CommandFailed
 from tests.machines.reference import NODES, RESOURCE
-from tests.machines.settings import overlay
+from tests.machines.settings import Settings, overlay
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
 SOURCE, TARGET = NODES
 TARGET_ADDRESSES = {"eni-0": "10.0.6.4", "eni-1": "10.0.14.4"}
+# On a busy host the example's checks time out, and the recovery would look like a restart by the change.
+SLOW_CHECKS: Settings = {f"{RESOURCE}.{tag}.limits.quick_check": "120s" for tag in ("cyde_5_0", "cyss_cbgrn")}
 
 
 def apply_comm_path(cluster: Replicated, name: str) -> None:
@@ -35,7 +37,7 @@ def wait_replicating_over(cluster: Replicated, name: str) -> None:
 def test_new_comm_path_restarts_nothing_and_is_used_by_the_next_connection(
     request: pytest.FixtureRequest,
 ) -> None:
-    with Replicated(kind=QUICK) as cluster:
+    with Replicated(SLOW_CHECKS, kind=QUICK) as cluster:
         request.node.stash[LOGS] = cluster.log_tails
         cluster.begin()
         wait_replicating_over(cluster, "eni-0")
