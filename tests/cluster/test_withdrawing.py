@@ -108,6 +108,13 @@ def delete_with_a_change_that_needs_a_restart(cluster: Mirrored) -> None:
     cluster.agents[THIRD].start()
 
 
+def remove_node(cluster: Mirrored) -> None:
+    """The agent stays stopped, so the server has to expire. The test skips the timeout."""
+    cluster.agents[THIRD].stop()
+    cluster.kage(FIRST, "node", "remove", THIRD)
+    cluster.machines[THIRD].run("touch", "--date=-11 minutes", f"{RUNTIME}/kits/mirror/mirror-data/peers")
+
+
 @pytest.mark.parametrize(
     "remove",
     [
@@ -115,6 +122,7 @@ def delete_with_a_change_that_needs_a_restart(cluster: Mirrored) -> None:
         delete_hierarchy,
         unextend_while_agent_is_stopped,
         delete_with_a_change_that_needs_a_restart,
+        remove_node,
     ],
 )
 def test_removed_node_stops_its_server_and_the_others_keep_theirs(

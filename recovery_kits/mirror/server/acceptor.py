@@ -27,7 +27,7 @@ from pathlib import Path
 from agent.memory import keep_from_dumps
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire
-from recovery_kits.mirror.server import connection, identity
+from recovery_kits.mirror.server import connection, expiry, identity
 from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.handshake import HANDSHAKE_TIMEOUT_S, Option, greet_client
 
@@ -52,7 +52,7 @@ class Acceptor:
         self._child: int | None = None  # an exited child stays a zombie until the next client arrives
 
     def run(self, listeners: list[socket.socket]) -> None:
-        """Serve until the process is killed or fails. The agent then starts another listener."""
+        """Serve until the process is killed, fails or expires. The agent then starts another listener."""
         try:
             asyncio.run(self._serve(listeners))
         except BaseExceptionGroup as errors:
@@ -63,6 +63,19 @@ class Acceptor:
         async with asyncio.TaskGroup() as group:
             for listener in listeners:
                 group.create_task(self._accept(listener, group))
+            await self._wait_for_expiry()
+            syslog.syslog(f"{self._export.name}: the disk server exits: it has no agent and no client")
+            for task in asyncio.all_tasks() - {asyncio.current_task()}:
+                task.cancel()
+
+    async def _wait_for_expiry(self) -> None:
+        while True:
+            await asyncio.sleep(expiry.POLL_INTERVAL_S)
+            flags = os.WEXITED | os.WNOHANG | os.WNOWAIT
+            if self._child is not None and not os.waitid(os.P_PID, self._child, flags):  # noqa: ASYNC222 (it does not block)
+                expiry.renew(self._directory)
+            elif expiry.has_expired(self._directory):
+                return
 
     async def _accept(self, listener: socket.socket, group: asyncio.TaskGroup) -> None:
         while True:

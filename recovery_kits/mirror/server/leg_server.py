@@ -22,6 +22,7 @@ from agent.files import replace_file
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.relay.order import RelayCredentials
+from recovery_kits.mirror.server import expiry
 from recovery_kits.mirror.server.export import Export, read_peers, write_peers
 from recovery_kits.mirror.server.processes import LISTENER, Serving, clients_before, kill, serving
 from recovery_kits.processes import FLAGS
@@ -75,7 +76,8 @@ class Server:
             await asyncio.to_thread(_furnish, self._directory, self._credentials)
 
     def tell_peers(self) -> None:
-        """Have a listener let in just these from now on. One that can't be told isn't `running`."""
+        """Update the listener's peers and postpone its expiry. One that is not updated is not `running`."""
+        expiry.renew(self._directory)
         with suppress(OSError):
             if read_peers(self._directory) not in {None, self.export.peers}:
                 write_peers(self._directory, self.export.peers)
