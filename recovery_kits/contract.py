@@ -210,8 +210,8 @@ class Kit(ABC, Generic[P]):
     async def withdraw(self) -> None:
         """End what `attend` and `stand_by` left running: it is out of service, and not this node's any more.
 
-        It is cancelled if the resource comes back with this kit. It isn't called for what is deleted while
-        the agent is stopped, or hasn't checked it yet.
+        It is cancelled if the resource comes back with this kit. If the resource is deleted while the agent is
+        stopped, the next agent calls this method on a new instance of the kit.
         """
 
     async def reach(self) -> Mapping[str, bool]:
