@@ -6,6 +6,7 @@ Invariants:
 - A snapshot is tagged as whole only if its copy was in sync before and after it, with no resync in between.
 - The snapshots of a set come from one node and one instant. A standby is used only if every mirror is
   synchronous.
+- A volume counts as this cluster's only if its node is known to hold a copy of the mirror.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import secrets
 import time
 from argparse import Namespace
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 
 import msgspec
@@ -42,10 +43,12 @@ from agent.cli.snapshot_retention import (
 from agent.cli.snapshot_volumes import Ec2Snapshots, SnapshotError, configured_volumes
 from agent.config.errors import ConfigError
 from agent.config.model import Config
+from agent.core.enums import Holds
 
 READ_TIMEOUT_MS = 30_000
 MAX_TAGGED_VOLUMES = 11  # the value of a tag has at most 256 characters
 MAX_LISTED = 5  # skipped snapshots in one line of text; --json has all of them
+HOLDS_A_COPY = frozenset({Holds.WHOLE.value, Holds.PARTIAL.value})
 
 
 class SnapshotReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -119,7 +122,8 @@ async def _back_up(
 ) -> SnapshotSetReport:
     node, cluster = _choose_node(mirrors), config.cluster.name
     volume_of = {mirror.tag: _volume_on(config, mirror.tag, node) for mirror in mirrors}
-    own_tags = {volume: _volume_tags(config, volume, volume_of) for volume in volume_of.values()}
+    in_use = {mirror.tag: _volumes_in_use(config, mirror) for mirror in mirrors}
+    own_tags = {volume: _volume_tags(volume, volume_of, in_use) for volume in volume_of.values()}
     set_id = _new_set_id(mirrors[0].hierarchy) if len(own_tags) > 1 else None
     # CreateSnapshots gives all snapshots the same tags, so the members of a set get their own afterwards.
     tags = {CLUSTER: cluster, NODE: node} | ({SET: set_id} if set_id else next(iter(own_tags.values())))
@@ -136,7 +140,7 @@ async def _back_up(
             for volume, snapshot in created.items():
                 await ec2.tag([snapshot], own_tags[volume])
         await ec2.tag(created.values(), {WHOLE: "yes"})
-        retention = Retention([], []) if keep is None else await _prune(ec2, config, volume_of, keep)
+        retention = Retention([], []) if keep is None else await _prune(ec2, cluster, in_use, keep)
     return SnapshotSetReport(
         set=set_id,
         snapshots=[
@@ -149,9 +153,11 @@ async def _back_up(
     )
 
 
-async def _prune(ec2: Ec2Snapshots, config: Config, mirrors: Collection[str], keep: int) -> Retention:
-    volumes = {volume for tag in mirrors for volume in configured_volumes(config, tag).values()}
-    retention = plan_retention(await ec2.named(config.cluster.name), mirrors, volumes, keep)
+async def _prune(
+    ec2: Ec2Snapshots, cluster: str, in_use: Mapping[str, Sequence[str]], keep: int
+) -> Retention:
+    volumes = {volume for of_mirror in in_use.values() for volume in of_mirror}
+    retention = plan_retention(await ec2.named(cluster), in_use.keys(), volumes, keep)
     for snapshot in reversed(retention.expired):  # oldest first: newer ones link older ones to this cluster
         await ec2.delete(snapshot)
     return retention
@@ -166,10 +172,21 @@ def _volume_on(config: Config, tag: str, node: str) -> str:
     return volume
 
 
-def _volume_tags(config: Config, volume: str, volume_of: Mapping[str, str]) -> dict[str, str]:
+def _volumes_in_use(config: Config, mirror: MirrorReport) -> list[str]:
+    """Return the configured volumes of the nodes that hold a copy of the mirror.
+
+    The file alone proves nothing: a staging copy of it may name production's volume for an absent node.
+    """
+    holders = {node for node, on in mirror.nodes.items() if on.in_sync or on.holds in HOLDS_A_COPY}
+    return [volume for node, volume in configured_volumes(config, mirror.tag).items() if node in holders]
+
+
+def _volume_tags(
+    volume: str, volume_of: Mapping[str, str], in_use: Mapping[str, Sequence[str]]
+) -> dict[str, str]:
     """Return the tags that name the mirrors on a volume and the volumes of their other copies."""
     mirrors = [tag for tag in volume_of if volume_of[tag] == volume]
-    copies = (other for tag in mirrors for other in configured_volumes(config, tag).values())
+    copies = (other for tag in mirrors for other in in_use[tag])
     volumes = list(dict.fromkeys([volume, *copies]))[:MAX_TAGGED_VOLUMES]
     return {MIRROR: " ".join(mirrors), VOLUMES: " ".join(volumes)}
 

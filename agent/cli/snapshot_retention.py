@@ -1,7 +1,7 @@
 """Retention for `kage mirror snapshot --keep`: decide which EBS snapshots to delete.
 
 Names do not identify a cluster, because a staging copy of a configuration has the same ones. Volume ids do.
-Each snapshot records the volumes that all nodes had for its mirror. A volume that was replaced is therefore
+Each snapshot records the volumes that held a copy of its mirror. A volume that was replaced is therefore
 still recognised, through a snapshot that also names a volume of today.
 
 Invariants:
@@ -23,7 +23,7 @@ import msgspec
 CLUSTER, NODE = "kagemusha:cluster", "kagemusha:node"
 MIRROR = "kagemusha:mirror"  # several, separated by spaces, if they are partitions of one volume
 WHOLE = "kagemusha:whole"  # "yes": the snapshot can be restored
-VOLUMES = "kagemusha:volumes"  # the mirror's volumes on all nodes, separated by spaces
+VOLUMES = "kagemusha:volumes"  # the volumes that hold a copy of the mirror, separated by spaces
 SET = "kagemusha:set"  # shared by the snapshots that one CreateSnapshots call made
 
 OTHER_VOLUMES = "not of this cluster's volumes"
@@ -81,7 +81,7 @@ def plan_retention(
 ) -> Retention:
     """Select the backups of `mirrors` that are older than the newest `keep` complete ones.
 
-    `volumes` are the volumes that the configuration names for these mirrors, on all nodes.
+    `volumes` are the volumes that are known to hold a copy of these mirrors in this cluster.
     """
     requested, own, foreign = set(mirrors), set(volumes), set[str]()
     retention, complete = Retention([], []), 0

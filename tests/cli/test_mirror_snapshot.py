@@ -13,7 +13,7 @@ from agent.api.mirrors import MirrorReport
 from agent.api.reports import StatusReport
 from agent.cli.main import main
 from tests.api.fake_agent import FakeAgent
-from tests.api.mirrored import IN_SYNC, TAG, mirrored, source, target
+from tests.api.mirrored import IN_SYNC, TAG, copy, lost, mirrored, source, target
 from tests.aws_server import REGION, AwsServer, Rule
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback
 from tests.cli.conftest import Kage
@@ -61,6 +61,15 @@ class Volumes:
         """The cluster's snapshots, and of which volume each is."""
         told = self.ec2.describe_snapshots(Filters=[{"Name": "tag:kagemusha:whole", "Values": ["yes"]}])
         return {each["SnapshotId"]: each["VolumeId"] for each in told["Snapshots"]}
+
+    def recorded(self) -> dict[str, set[str]]:
+        """Map each volume that has a snapshot to the volumes that the snapshot's tag names."""
+        return {
+            snapshot["VolumeId"]: set(tag["Value"].split())
+            for snapshot in self.ec2.describe_snapshots(SnapshotIds=list(self.kept()))["Snapshots"]
+            for tag in snapshot["Tags"]
+            if tag["Key"] == "kagemusha:volumes"
+        }
 
 
 @pytest.fixture
@@ -118,6 +127,39 @@ def test_keep_spares_snapshots_of_another_cluster_with_the_same_names(
         assert kage("mirror", "snapshot", TAG, "--keep", "1", "--config", str(staging.file)) == 0
     assert sorted(volumes.kept().values()) == sorted([volumes.ids[1], staging.ids[1]])
     assert f"kept and not counted (not of this cluster's volumes): {production}" in capsys.readouterr().err
+
+
+def test_keep_spares_production_if_staging_names_its_volume_for_an_absent_node(
+    volumes: Volumes, agent: FakeAgent, kage: Kage, aws_server: AwsServer
+) -> None:
+    agent.then = [BOTH]
+    assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 0
+    time.sleep(1)  # moto's start times have a resolution of one second
+    staging = Volumes(aws_server, volumes.file.parent)
+    staging.write(f"{LINK}{staging.ids[0]}", f"{LINK}{volumes.ids[1]}")
+    agent.then = [mirrored("db-01", other=lost())]
+    assert kage("mirror", "snapshot", TAG, "--keep", "1", "--config", str(staging.file)) == 0
+    assert volumes.recorded() == {volumes.ids[1]: set(volumes.ids), staging.ids[0]: {staging.ids[0]}}
+
+
+def test_keep_deletes_older_backups_of_a_standby_that_is_down(
+    volumes: Volumes, agent: FakeAgent, kage: Kage
+) -> None:
+    agent.then = [BOTH]
+    assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 0
+    time.sleep(1)
+    agent.then = [mirrored("db-01", other=lost())]
+    assert kage("mirror", "snapshot", TAG, "--keep", "1", "--config", str(volumes.file)) == 0
+    assert list(volumes.kept().values()) == [volumes.ids[0]]
+
+
+@pytest.mark.parametrize(("holds", "count"), [("whole", 2), ("partial", 2), ("blank", 1), ("unreadable", 1)])
+def test_volume_of_a_standby_that_is_not_in_sync_is_recorded_only_if_it_holds_a_copy(
+    volumes: Volumes, agent: FakeAgent, kage: Kage, holds: str, count: int
+) -> None:
+    agent.then = [mirrored("db-01", holds={"db-02": copy(holds)})]
+    assert kage("mirror", "snapshot", TAG, "--config", str(volumes.file)) == 0
+    assert volumes.recorded() == {volumes.ids[0]: set(volumes.ids[:count])}
 
 
 def test_keep_deletes_snapshots_of_a_replaced_volume_and_of_an_earlier_release(

@@ -97,3 +97,8 @@ def test_clusters_that_replace_volumes_each_keep_exactly_their_newest_backups(se
         expired = plan_retention(account, ["data"], volumes[name], keep[name]).expired
         account = [item for item in account if item.id not in expired]
         assert {item.id for item in account} == {item for key in made for item in made[key][-keep[key] :]}
+
+
+def test_backups_of_an_absent_standby_expire_through_the_tags_of_newer_ones() -> None:
+    snapshots = [snapshot(3, "a"), snapshot(2, "b a"), snapshot(1, "", volume="b")]
+    assert plan_retention(snapshots, ["data"], ["a"], 1) == Retention(["data-2", "data-1"], [])
