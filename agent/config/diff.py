@@ -13,10 +13,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from agent.config.model import Config, ResourceSetup
-from agent.config.replication_path import without_replication_path
 from agent.config.tables import PRESETS
 from agent.config.voters import implied_region
 from agent.core.enums import Quorum
@@ -29,6 +28,8 @@ _RESTART_ALL = (
     "(kage config apply FILE), or take every hierarchy out of service, then restart all agents"
 )
 _BY_PRESET = ("cluster.heartbeat_interval", "cluster.dead_after")
+# By replicated kit: the optional parameters that may change while the resource is in service.
+_CHANGEABLE_IN_SERVICE = {"mirror": ("comm_path", "bitmap_chunk_kib")}
 
 
 @dataclass(frozen=True)
@@ -108,10 +109,13 @@ def _is_another(before: Resource, now: Resource) -> bool:
     return before.kit != now.kit or not set(now.touches) >= set(before.touches)
 
 
-def _only_comm_path_differs(before: ResourceSetup, after: ResourceSetup, node: NodeId) -> bool:
-    """Return whether a replicated resource changes in nothing but the comm path that it prefers."""
-    same = without_replication_path(before, node) == without_replication_path(after, node)
-    return before.kit == after.kit and bool(same)
+def _may_change_in_service(before: ResourceSetup, after: ResourceSetup, node: NodeId) -> bool:
+    """Return whether a replicated resource differs only in parameters that may change in service."""
+    old, new = before.parameters.get(node), after.parameters.get(node)
+    if before.kit != after.kit or before.kit not in _CHANGEABLE_IN_SERVICE or old is None or new is None:
+        return False
+    unset = dict.fromkeys(_CHANGEABLE_IN_SERVICE[before.kit])
+    return bool(replace(old, **unset) == replace(new, **unset))
 
 
 def _preset(config: Config) -> str | None:
@@ -233,7 +237,7 @@ class _Comparison:
         was, will_be = self._old.resources[tag], self._new.resources[tag]
         if (was.kit, was.parameters.get(node)) == (will_be.kit, will_be.parameters.get(node)):
             return
-        if before.replicated and not _only_comm_path_differs(was, will_be, node):
+        if before.replicated and not _may_change_in_service(was, will_be, node):
             self._refuse(tag, "it holds data: its parameters can't change while it runs")
         elif _is_another(before, now):
             self.replaced.append(tag)

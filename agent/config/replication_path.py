@@ -6,14 +6,10 @@ The kit cannot validate the name, because a kit's parameters are read without th
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
-from typing import Any
 
 from agent.config.hierarchies import HierarchyDraft
-from agent.config.model import ResourceSetup
 from agent.config.reader import Table
 from agent.config.values import Problems, did_you_mean, show
-from agent.core.ids import NodeId
 
 _KIT, _KEY = "mirror", "comm_path"
 
@@ -39,9 +35,3 @@ def check_replication_paths(
                         did_you_mean(name, names) or f"; write one of {', '.join(names)}, or remove the key"
                     )
                     problems.add((*where, _KEY), f"no comm path is called {show(name)}{hint}")
-
-
-def without_replication_path(setup: ResourceSetup, node: NodeId) -> Any:
-    """Return a node's parameters with a mirror's `comm_path` unset, since it may change in service."""
-    parameters = setup.parameters.get(node)
-    return replace(parameters, comm_path=None) if setup.kit == _KIT and parameters else parameters

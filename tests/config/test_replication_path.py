@@ -1,4 +1,4 @@
-"""A mirror's `comm_path` names an existing comm path, and may change while the mirror is in service."""
+"""A mirror's `comm_path` names an existing comm path. It and `bitmap_chunk_kib` may change in service."""
 
 from __future__ import annotations
 
@@ -38,6 +38,7 @@ disk = "/dev/disk/by-id/data"
 """
 NEXT_LINE = len(BASE.splitlines()) + 1
 REPLICATION = 'comm_path = "replication"\n'
+CHUNK = "bitmap_chunk_kib = 1024\n"
 
 
 def read(more: str) -> Config:
@@ -79,3 +80,12 @@ def test_changed_comm_path_leaves_the_mirror_running(before: str, after: str) ->
 
 def test_other_parameter_changed_together_with_comm_path_is_refused() -> None:
     assert "it holds data" in plan_in_service("", REPLICATION + 'mode = "async"').refusals[0]
+
+
+@pytest.mark.parametrize(("before", "after"), [(CHUNK, ""), ("", CHUNK), (CHUNK, "bitmap_chunk_kib = 4096")])
+def test_changed_bitmap_chunk_leaves_the_mirror_running(before: str, after: str) -> None:
+    assert plan_in_service(before, after) == Plan((), (), (), (), (), (Tag("data"),), ())
+
+
+def test_other_parameter_changed_together_with_bitmap_chunk_is_refused() -> None:
+    assert "it holds data" in plan_in_service(CHUNK, "port = 10810").refusals[0]
