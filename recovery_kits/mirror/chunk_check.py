@@ -16,10 +16,13 @@ from recovery_kits.mirror.md.geometry import (
 from recovery_kits.mirror.md.sysfs import device_size_bytes
 
 
-async def chunk_findings(disk: str, chunk_kib: int | None, found: FoundDisk | None = None) -> list[Finding]:
+async def chunk_findings(
+    disk: str, chunk_kib: int | None, found: FoundDisk | None = None, *, mirror_exists: bool = False
+) -> list[Finding]:
     """Report a chunk size with which no mirror can be created on `disk`. Raises OSError.
 
-    `found` is the disk's content. An existing leg keeps its own bitmap, so it has no finding.
+    `found` is the disk's content. An existing leg keeps its own bitmap, so it has no finding. A blank disk of
+    an existing mirror gets the source's bitmap, so the finding is only a note.
     """
     if chunk_kib is None or (found is not None and found.holds is DiskContent.LEG):
         return []
@@ -32,4 +35,5 @@ async def chunk_findings(disk: str, chunk_kib: int | None, found: FoundDisk | No
         "the bitmap would not fit in the space that mdadm reserves"
     )
     default = default_chunk_bytes(size) // KIB
-    return [Finding(problem, f"remove the parameter to get {default}, or set at least {smallest // KIB}")]
+    remedy = f"remove the parameter to get {default}, or set at least {smallest // KIB}"
+    return [Finding(problem, remedy, note=mirror_exists)]

@@ -40,7 +40,7 @@ async def findings(
     return [
         *_program_findings(),
         *await _module_findings(tools),
-        *await _disk_findings(place, look, chunk_kib),
+        *await _disk_findings(place, look, chunk_kib, mirror_exists=bool(tools.replicas.in_sync())),
         *_network_findings(place),
         *_name_findings(place.name),
         *await asyncio.to_thread(_assembly_findings, configurations),
@@ -68,7 +68,7 @@ async def _module_findings(tools: Tools) -> list[Finding]:
 
 
 async def _disk_findings(
-    place: Place, look: Callable[[], Awaitable[FoundDisk]], chunk_kib: int | None
+    place: Place, look: Callable[[], Awaitable[FoundDisk]], chunk_kib: int | None, *, mirror_exists: bool
 ) -> list[Finding]:
     path = place.disk
     if not _is_block_device(path):
@@ -89,7 +89,7 @@ async def _disk_findings(
     if disk.holds is DiskContent.FOREIGN:
         remedy = f"name another, or if that is of no use: kage mirror wipe {place.tag} {place.node}"
         return [Finding(disk.why, remedy)]
-    findings = await chunk_findings(path, chunk_kib, disk)
+    findings = await chunk_findings(path, chunk_kib, disk, mirror_exists=mirror_exists)
     if disk.holds is DiskContent.UNRECOGNISED:
         # A note does not block a configuration change: `wipe` works only once the node has the mirror.
         remedy = f"kage mirror create offers to erase it; on an added or replaced node, {place.wipe_advice}"

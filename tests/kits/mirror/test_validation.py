@@ -6,12 +6,13 @@ import shutil
 import socket
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 from uuid import UUID
 
 import pytest
 
 from recovery_kits.contract import Finding
-from recovery_kits.mirror import validation
+from recovery_kits.mirror import chunk_check, validation
 from recovery_kits.mirror.convert.filesystems import Filesystem
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.place import Place
@@ -185,3 +186,16 @@ async def test_the_port_that_our_own_server_has_is_fine(place: Place, run: Table
     (place.runtime / place.tag).mkdir()
     with socket.create_server(("127.0.0.1", place.port)):
         assert await found(place, run) == []
+
+
+@pytest.mark.parametrize(("in_sync", "note"), [((), False), (("db-02",), True)])
+@on_loop
+async def test_small_chunk_is_only_a_note_once_the_mirror_exists(
+    place: Place, run: Table, monkeypatch: pytest.MonkeyPatch, in_sync: tuple[str, ...], note: bool
+) -> None:
+    monkeypatch.setattr(chunk_check, "device_size_bytes", lambda _disk: 100 << 30)
+    used = replace(tools(run), replicas=Mock(in_sync=lambda: in_sync))
+    look = AsyncMock(return_value=FoundDisk(DiskContent.BLANK))
+    (finding,) = await validation.findings(place, used, look, (), chunk_kib=64)
+    assert finding.problem.startswith("bitmap_chunk_kib = 64 is too small")
+    assert finding.note is note
