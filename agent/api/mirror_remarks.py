@@ -27,11 +27,30 @@ def remarks(mirror: MirrorReport) -> Iterator[str]:
                 "any user of a node can read and change the other nodes' copies; to encrypt them while the "
                 f"service runs: kage mirror encrypt {mirror.tag}"
             )
+        yield from _about_connections(mirror)
         yield from _about_bitmap(mirror.tag, owner)
     else:
         yield from _unsure(mirror)
     for node, on in mirror.nodes.items():
         yield from _about_node(node, on)
+
+
+def _about_connections(mirror: MirrorReport) -> Iterator[str]:
+    """Report what only a new connection changes. The source never replaces a working one by itself."""
+    for node, on in mirror.nodes.items():
+        leg = mirror.leg(node)
+        if leg is None or leg.state not in {"in-sync", "copying"}:
+            continue
+        # `pause` returns before the leg is detached, and the target polls for an idle server.
+        which = f"{mirror.tag} {node}"
+        reconnect = f"kage mirror pause {which}, wait ten seconds, then kage mirror resume {which}"
+        if leg.address and leg.preferred_address not in {"", leg.address}:
+            yield (
+                f"replication to {node} uses {leg.address} instead of {leg.preferred_address} on the "
+                f"configured comm path; to move it once that path works: {reconnect}"
+            )
+        if on.details is not None and on.details.outdated_server:
+            yield f"{node} runs the slower disk server of an earlier release; to replace it: {reconnect}"
 
 
 def _about_bitmap(tag: str, source: MirrorOnNode) -> Iterator[str]:

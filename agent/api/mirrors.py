@@ -36,6 +36,7 @@ class LegDetails(msgspec.Struct, frozen=True, kw_only=True):
     lag_bytes: int | None = None  # what the target lacks; None: as much as is left to copy, if anything is
     lag_s: float | None = None  # for how long its copy hasn't been whole; of one that counts: mode async
     address: str = ""  # in use
+    preferred_address: str = ""  # on the comm path for replication; "": the kit does not report it
     stalled_ms: int = 0  # for how long writes have waited for it
     answer_ms: int | None = None  # how long it takes for an answer, on average; None: nothing was asked
     slow_ms: int = 0  # the same if it is too long
@@ -88,6 +89,7 @@ class MirrorDetails(msgspec.Struct, frozen=True, kw_only=True):
     disk: DiskDetails = DiskDetails()
     job: JobDetails | None = None
     bitmap: BitmapDetails | None = None  # reported by the source
+    outdated_server: bool = False  # a target still runs the disk server of an earlier release
 
 
 class MirrorOnNode(msgspec.Struct, frozen=True, kw_only=True):

@@ -47,7 +47,6 @@ class FoundDisk:
     holds: DiskContent
     why: str = ""  # the reason why it is neither a leg nor blank
     leg: Leg | None = None
-    signatures: tuple[str, ...] = ()
     layout: Layout | None = None  # of a converted disk that this mirror may use
     filesystem: Filesystem | None = None  # the disk's only content, of a type that can be converted
 
@@ -87,7 +86,7 @@ async def _inspect_without_leg(
                 filesystem = parse_filesystem(await read(0, BLOCK))
             except UnsupportedFilesystemError as error:
                 why += f" ({error})"
-        return FoundDisk(DiskContent.FOREIGN, why, signatures=kinds, filesystem=filesystem)
+        return FoundDisk(DiskContent.FOREIGN, why, filesystem=filesystem)
     if found.what is Instead.BLANK:
         head = await read(0, BLANK_BYTES)
         # The source zeroes a leg's superblock before a full copy. If it stops there, the bitmap remains.

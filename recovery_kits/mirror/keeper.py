@@ -354,6 +354,7 @@ class Keeper:
             "node": self.node,
             "state": self._state(),
             "address": self.link.address if self.link.index is not None else "",
+            "preferred_address": self.link.preferred_address,
             "stalled_ms": self._health.ms,
             "answer_ms": self._health.answer_ms,
             "slow_ms": self.slow_ms,

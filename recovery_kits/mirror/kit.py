@@ -213,6 +213,7 @@ class MirrorKit(Kit[MirrorParameters]):
     async def stand_by(self) -> None:
         """Serve this node's copy to the node where the mirror is in service."""
         self._controls.source = None
+        self._cancel_inspection()  # the target reads the disk itself
         with self._errors("stand-by"):
             await self._unsent.load()
         self._target.undrained = self._unsent.undrained
@@ -220,6 +221,7 @@ class MirrorKit(Kit[MirrorParameters]):
 
     async def withdraw(self) -> None:
         """Let go of the disk and the port; the data stays as it is."""
+        self._cancel_inspection()
         with self._errors("withdraw"):
             await self._target.withdraw()
             if await self._array.state() is None:
@@ -237,6 +239,7 @@ class MirrorKit(Kit[MirrorParameters]):
             "bitmap": source.bitmap_details() if source is not None else None,
             "legs": source.details() if source is not None else [],
             "disk": {"path": self._place.disk, "size_bytes": self._leg_bytes(), **self._disk_details()},
+            "outdated_server": self._target.has_outdated_server,
             "job": self._controls.jobs.details(),
         }
 
@@ -256,7 +259,18 @@ class MirrorKit(Kit[MirrorParameters]):
         A node does not stand by while a part of the hierarchy, such as a route, is already active there.
         """
         if self._inspection is None and self._own.holds is Holds.UNKNOWN:
-            self._inspection = asyncio.create_task(self._target.inspect(), name=f"inspect {self.tools.tag}")
+            self._inspection = asyncio.create_task(self._inspect_disk(), name=f"inspect {self.tools.tag}")
+
+    async def _inspect_disk(self) -> None:
+        try:
+            await self._target.inspect()
+        except (OSError, CommandFailed) as error:
+            self.tools.log(f"{self._place.disk} could not be inspected: {error}")
+
+    def _cancel_inspection(self) -> None:
+        if self._inspection is not None:
+            self._inspection.cancel()
+            self._inspection = None
 
     async def _promote(self) -> None:
         """Read-only at first: md writes nothing then, so what fails before it is agreed has cost nothing.

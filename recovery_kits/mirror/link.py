@@ -7,12 +7,12 @@ a connection only after the leg behind it was looked at (the caller does that, o
 from __future__ import annotations
 
 import errno
-import mmap
-import os
 import socket
+from contextlib import suppress
 from pathlib import Path
 
 from recovery_kits import ports
+from recovery_kits.mirror.md.leg import read_direct
 from recovery_kits.mirror.nbd import devices
 from recovery_kits.mirror.nbd.answers import Answers, answers
 from recovery_kits.mirror.nbd.negotiation import Session, negotiate
@@ -22,6 +22,7 @@ from recovery_kits.mirror.relay.starting import Relays
 
 _DEAD_CONNECTION_S = 24 * 3_600  # requests wait for us to decide; md would fail the leg at the first error
 _PATIENT_S = 3_600  # a relay that answers at its own time: whether it does is for the agent to judge
+_PROBE_BYTES = 4_096
 
 
 def former_peers(place: Place) -> list[str]:
@@ -50,6 +51,8 @@ class Link:
         self.behind: Path | None = None  # where the relay of the next connection records what it hasn't sent
         self._proven = False  # the node has spoken TLS: nothing is said to it without any more
         self.heard_all = False  # since the device was connected; else it may be dead without our knowing
+        # The file exists while the server is of this release. Like the connection, it outlives the agent.
+        self._current_marker = place.runtime / ".links" / f"{place.tag}@{node}"
 
     @property
     def device(self) -> str:
@@ -60,6 +63,16 @@ class Link:
     def address(self) -> str:
         """The address in use, or that was tried last."""
         return self._addresses[self._at]
+
+    @property
+    def preferred_address(self) -> str:
+        """The node's address on the comm path for replication."""
+        return self._addresses[self._place.preferred_path]
+
+    @property
+    def has_current_server(self) -> bool:
+        """Whether the connection is known to lead to a server of this release or a later one."""
+        return self._current_marker.exists()
 
     def find(self) -> None:
         """See which device is ours; raises NbdError."""
@@ -102,6 +115,7 @@ class Link:
                 dead_connection_timeout_s=_DEAD_CONNECTION_S,
             )
         self.dead, self.heard_all = False, True
+        self._record_server(is_current=session.sector_bytes is not None)
 
     async def reconnect(self, session: Session) -> None:
         """Give the device another connection for the dead one; what waits goes on. Raises NbdError."""
@@ -114,28 +128,34 @@ class Link:
                 self.dead = error.errno != errno.EALREADY
                 raise
         self.heard_all = True
+        self._record_server(is_current=session.sector_bytes is not None)
 
     async def disconnect(self) -> None:
         """Take the connection away: what waits fails. Nothing to take away is success."""
         self.find()
         if self.index is not None:
             await devices.disconnect(self.index)
+        self._record_server(is_current=False)
 
     def probe(self) -> None:
         """Read one block through the kernel's device, and block until the target answers. Raises OSError.
 
         A flush would prove nothing, because the kernel sends none to a synchronous target.
         """
-        descriptor = os.open(f"/dev/{self.device}", os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC)
-        try:
-            with mmap.mmap(-1, mmap.PAGESIZE) as aligned:
-                os.readv(descriptor, [aligned])
-        finally:
-            os.close(descriptor)
+        read_direct(Path("/dev") / self.device, 0, _PROBE_BYTES)
 
     def answers(self) -> Answers:
         """How its device has answered so far."""
         return answers(self.device)
+
+    def _record_server(self, *, is_current: bool) -> None:
+        """Update the marker. A failure must not stop replication: a missing marker only blocks commands."""
+        with suppress(OSError):
+            if is_current:
+                self._current_marker.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                self._current_marker.touch()
+            else:
+                self._current_marker.unlink()
 
     async def _open(self, at: int, limit_s: float) -> Session:
         self._at = at

@@ -21,8 +21,8 @@ from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.own import OwnCopy
 from recovery_kits.mirror.place import Place
+from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.leg_server import Server, has_client, stop
-from recovery_kits.mirror.server.listener import Export
 from recovery_kits.mirror.users import users
 
 _SERVABLE = frozenset({DiskContent.LEG, DiskContent.BLANK})
@@ -56,8 +56,14 @@ class Target:
         self.serving = False
         self.why = ""  # it isn't served
         self.undrained = ""  # see Export
+        self._outdated = True  # the server may be of an earlier release; checked before `serving` is set
         self._came: int | None = None  # see Server.in_vain
         self._vain = self._stays = 0  # how often that has changed; looks in a row that found a client
+
+    @property
+    def has_outdated_server(self) -> bool:
+        """Whether a server of an earlier release still serves the leg."""
+        return self.serving and self._outdated
 
     async def stand_by(self) -> None:
         """Until cancelled; then the server goes on. It is looked after, and started again if it ended."""
@@ -83,6 +89,7 @@ class Target:
 
     async def inspect(self) -> None:
         """Report the disk's content without serving it."""
+        await self._own.load()  # the age of the copy is in the note
         async with self.busy:
             if (disk := await self._look()).holds not in _SERVABLE:
                 self._tell(self._rejection(disk))
@@ -135,6 +142,7 @@ class Target:
         if await server.running():
             await server.renew()
             await self._offer_tls(server)
+            self._outdated = self._outdated and await server.is_outdated()  # a current server stays so
             try:
                 await self._own.glance()
             except FileNotFoundError:  # taken out: who holds it keeps its name from the next one
@@ -156,6 +164,7 @@ class Target:
         if disk.holds is DiskContent.LEG and not self._encryption.only:
             server = Server(server.export.clear, self._place.runtime, self._tools.run)
         await server.start()
+        self._outdated = False
         self._tools.log(f"{self._place.disk} is served to {', '.join(self._place.peers)}")
 
     async def _offer_tls(self, server: Server) -> None:

@@ -308,3 +308,21 @@ def test_without_its_source_no_leg_is_known() -> None:
         tag=TAG, kit="mirror", hierarchy="g", owner=None, in_service=False, in_sync=[], nodes={}
     )
     assert report.leg("db-02") is None
+
+
+RECONNECT = f"kage mirror pause {TAG} db-02, wait ten seconds, then kage mirror resume {TAG} db-02"
+
+
+def test_leg_on_another_comm_path_gets_a_remark(agent: FakeAgent, client: AgentClient) -> None:
+    on_path, off_path = (source(**IN_SYNC, preferred_address=at) for at in ("10.0.6.4", "10.0.7.4"))
+    assert remarks_of(agent, client, BOTH, db_01=on_path, db_02=target()) == []
+    (remark,) = remarks_of(agent, client, BOTH, db_01=off_path, db_02=target())
+    assert remark.startswith("replication to db-02 uses 10.0.6.4 instead of 10.0.7.4")
+    assert remark.endswith(RECONNECT)
+
+
+def test_server_of_an_earlier_release_gets_a_remark(agent: FakeAgent, client: AgentClient) -> None:
+    outdated = told(role="target", outdated_server=True)
+    assert remarks_of(agent, client, BOTH, db_01=source(**IN_SYNC), db_02=outdated) == [
+        f"db-02 runs the slower disk server of an earlier release; to replace it: {RECONNECT}"
+    ]

@@ -94,6 +94,10 @@ class Server:
         used = any(each.listens is None for each in found)
         return any(self._told(each) in self._texts and (used or each.is_current) for each in found)
 
+    async def is_outdated(self) -> bool:
+        """Return whether the listener is of an earlier release."""
+        return any(found.listens is not None and not found.is_current for found in await self._processes())
+
     async def in_vain(self) -> int | None:
         """Of a server of `export.clear` that nobody is connected to: `clients_before`; None: of any other."""
         found = await self._processes()

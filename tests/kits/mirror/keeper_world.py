@@ -128,6 +128,7 @@ class World:
         self.own = DiskLeg(number=0, device=DEVICES[0])
         self.index: int | None = 0
         self.dead, self.heard_all, self.address = False, True, "10.0.6.4"
+        self.preferred_address = self.address
         self.cut = asyncio.Event()
         self.fail_hangs = self.deaf = self.full = False
         self.unshared = 0  # how often the leg's bitmap still lacks something

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 from uuid import UUID
 
 import pytest
@@ -362,3 +363,22 @@ def test_mode_async_tells_what_a_lost_source_may_cost_and_mode_sync_costs_nothin
     assert MirrorKit.may_lose(behind) == (
         "what was answered last is lost: at most 1048576 bytes, written within 1.5 s"
     )
+
+
+@on_loop
+async def test_failed_inspection_is_logged_and_withdraw_cancels_a_running_one(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    mirror, logged = World(monkeypatch, tmp_path).kit, list[str]()
+    monkeypatch.setattr(mirror, "tools", replace(mirror.tools, log=logged.append))
+    monkeypatch.setattr(mirror, "_mapping", AsyncMock())
+    monkeypatch.setattr(mirror._target, "inspect", AsyncMock(side_effect=OSError("no answer")))
+    await mirror._inspect_disk()
+    assert logged == ["/dev/sdx could not be inspected: no answer"]
+    monkeypatch.setattr(mirror._target, "inspect", asyncio.Event().wait)
+    await mirror.quick_check()
+    inspection = mirror._inspection
+    assert inspection is not None
+    await mirror.withdraw()
+    await asyncio.wait({inspection}, timeout=5)
+    assert inspection.cancelled()

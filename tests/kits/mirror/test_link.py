@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import socket
 from dataclasses import replace
+from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
@@ -67,3 +69,19 @@ async def test_link_uses_the_replication_comm_path_and_falls_back_to_another(
     link = Link(here, "db-02", place.relays(only_tls=lambda: False))
     async with await link.open(limit_s=20):
         assert link.address == used
+        assert link.preferred_address == here.peers["db-02"][preferred]
+
+
+@pytest.mark.parametrize(("sector_bytes", "current"), [(512, True), (None, False)])
+@on_loop
+async def test_release_of_the_server_is_known_after_an_agent_restart_until_the_disconnect(
+    place: Place, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, sector_bytes: int | None, current: bool
+) -> None:
+    monkeypatch.setattr(devices, "connect", AsyncMock(return_value=0))
+    monkeypatch.setattr(devices, "find", lambda _identifier: None)
+    here = replace(PLACE, runtime=tmp_path)
+    await Link(here, "db-02", place.relays()).connect(MagicMock(sector_bytes=sector_bytes))
+    restarted = Link(here, "db-02", place.relays())
+    assert restarted.has_current_server is current
+    await restarted.disconnect()
+    assert not restarted.has_current_server

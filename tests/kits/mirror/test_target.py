@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -17,6 +18,7 @@ from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.encryption import Encryption
 from recovery_kits.mirror.md.sysfs import ArrayState
 from recovery_kits.mirror.nbd.protocol import NbdError
+from recovery_kits.mirror.operator_settings import FORMAT
 from recovery_kits.mirror.own import OwnCopy
 from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.target import Target
@@ -38,7 +40,7 @@ class World:
         self.served: Export | None = None
         self.starts = 0
         self.in_vain: Iterator[int | None] | None = None  # who comes to a server without TLS and doesn't stay
-        self.stuck = False
+        self.stuck = self.outdated = False
         self.said: list[str] = []
         self.looks = 0
         self.error: OSError | None = None  # of the disk, instead of what is on it
@@ -111,12 +113,16 @@ class FakeServer:
     async def running(self) -> bool:
         return self._world.served in self._will_do
 
+    async def is_outdated(self) -> bool:
+        return self._world.outdated
+
     async def in_vain(self) -> int | None:
         clear = self._world.served == self.export.clear != self.export
         return next(self._world.in_vain) if clear and self._world.in_vain else None
 
     async def start(self) -> None:
         self._world.starts += 1
+        self._world.outdated = False
         self._world.served = self.export
 
     async def stop(self) -> None:
@@ -361,3 +367,20 @@ async def test_a_state_disk_that_does_not_tell_makes_no_mirror_clear(tmp_path: P
     unknown = Encryption(tmp_path / "loop" / "m.tls", lambda: (bytes(32),), None)
     with pytest.raises(OSError, match="symbolic links"):
         await unknown.look()
+
+
+@on_loop
+async def test_server_of_an_earlier_release_is_reported_until_it_is_replaced(world: World) -> None:
+    world.served, world.outdated = world.target._server(PLACE.own_addresses).export, True
+    async with world.standing_by():
+        await until(lambda: world.target.has_outdated_server)
+        world.served = None
+        await until(lambda: world.starts == 1)
+        assert not world.target.has_outdated_server
+
+
+@on_loop
+async def test_inspection_loads_the_note_about_the_age_of_the_copies(world: World, tmp_path: Path) -> None:
+    (tmp_path / "copy.json").write_text(json.dumps({"format": FORMAT, "lacking": {"db-02": 1}}))
+    await world.target.inspect()
+    assert world.own.lacking_s("db-02") is not None
