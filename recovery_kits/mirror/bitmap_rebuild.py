@@ -5,6 +5,7 @@ Invariants:
   leg lacks. A leg that leaves during the command gets a full copy (see md/rejoin.py).
 - The command writes no data. After a crash each leg has the old bitmap, the new one, or none; `Source`
   gives a running array without a bitmap a new one.
+- An earlier release cannot do that, so the command is refused while a target may run one.
 """
 
 from __future__ import annotations
@@ -19,6 +20,18 @@ from recovery_kits.mirror.md.sysfs import IDLE
 from recovery_kits.mirror.source import Source
 
 
+def replacement_blocker(tag: str, source: Source) -> str:
+    """Return why a crash during the replacement of the bitmap would be unsafe, with the next step, or ""."""
+    for node, keeper in source.keepers.items():
+        if not keeper.link.has_current_server:
+            return (
+                f"the connection to {node} was made with an earlier release, which cannot take over if this "
+                f"node fails while the bitmap is replaced; upgrade {node}, run kage mirror pause {tag} "
+                f"{node}, wait ten seconds, run kage mirror resume {tag} {node}, and repeat the command"
+            )
+    return ""
+
+
 class BitmapRebuild:
     """One run of the command, on the node where the mirror is in service."""
 
@@ -26,12 +39,14 @@ class BitmapRebuild:
         self._tag, self._array, self._source = tag, array, source
 
     def require_ready(self) -> None:
-        """Raise KitError unless every copy is in sync."""
+        """Raise KitError unless every copy is in sync and served by this release."""
         if lacking := [keeper.node for keeper in self._source.keepers.values() if not keeper.whole]:
             raise self._refusal(
                 f"the copy of {' and '.join(lacking)} is not in sync, and a new bitmap would lose the record "
                 "of what it lacks; repeat the command when every copy is in sync"
             )
+        if blocker := replacement_blocker(self._tag, self._source):
+            raise self._refusal(blocker)
 
     async def run(self, _report_progress: Tell) -> str:
         """Rebuild the bitmap and return the result. Raises KitError, OSError and CommandFailed."""

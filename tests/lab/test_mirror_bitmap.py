@@ -1,4 +1,4 @@
-"""`rebuild-bitmap` on a mirror in use, with and without a power cut between its steps."""
+"""`rebuild-bitmap` on a mirror in use, with and without a power cut between its steps, and `grow`."""
 
 from __future__ import annotations
 
@@ -37,6 +37,17 @@ def configure(mirror: MirrorLab, kib: int) -> None:
     mirror.ask(TARGET, "stand_by")
     mirror.promote(SOURCE, in_sync=NODES)
     mirror.wait_leg(SOURCE, "in-sync")
+
+
+def test_grow_completes_a_run_that_left_the_filesystem_smaller(calm: MirrorLab) -> None:
+    guest, blocks = calm.lab.guests[SOURCE], f"stat -f -c %b {MOUNT}"
+    guest.shell(f"umount {MOUNT} && mkfs.ext4 -qF /dev/md/dir1 32M && mount /dev/md/dir1 {MOUNT}")
+    before = int(guest.shell(blocks))
+    calm.control(SOURCE, "grow")
+    assert calm.job(SOURCE)["text"].startswith("the mirror had already grown")
+    assert int(guest.shell(blocks)) > 2 * before
+    assert guest.shell("cat /sys/block/md*/md/last_sync_action").strip() == "resync"
+    assert_legs_equal(calm, SOURCE)
 
 
 def test_bitmap_changes_only_by_the_command_and_without_a_copy(calm: MirrorLab) -> None:

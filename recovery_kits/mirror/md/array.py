@@ -291,8 +291,15 @@ class Array:
         after = await self._looking.do(self._running)
         if after.size_bytes > before.size_bytes:
             # The kernel marks the new chunks only in memory, and omits the chunk in which the array ended.
-            async with self._frozen():
-                await self._mark_dirty(_chunks_from(before.size_bytes, after), resync=True)
+            await self.resync_from(before.size_bytes)
+
+    async def resync_from(self, offset_bytes: int) -> None:
+        """Start copying everything from `offset_bytes` to the array's end, also to legs that are in sync."""
+        state = await self._looking.do(self._running)
+        if not state.chunk_bytes:
+            raise self._refusal("it has no bitmap at this moment; repeat the command")
+        async with self._frozen():
+            await self._mark_dirty(_chunks_from(offset_bytes, state), resync=True)
 
     async def make_room(self, legs: int) -> None:
         """Places for that many legs; fails while more take part, or one is copied to."""
@@ -456,8 +463,8 @@ class Array:
 
     @asynccontextmanager
     async def _frozen(self) -> AsyncIterator[None]:
-        await self.freeze()
         try:
+            await self.freeze()  # it may take effect although it times out
             yield
         finally:
             await self.thaw()

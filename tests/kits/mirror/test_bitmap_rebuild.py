@@ -18,8 +18,11 @@ from tests.kits.mirror.test_kit import RUNNING
 class FakeMirror:
     """The array and the source of a mirror that has chunks of 64 KiB."""
 
-    def __init__(self, *, wanted_bytes: int = 4 * MIB, in_sync: bool = True, action: str = "idle") -> None:
-        self.keepers = {"db-02": SimpleNamespace(node="db-02", whole=in_sync)}
+    def __init__(
+        self, *, wanted_bytes: int = 4 * MIB, in_sync: bool = True, action: str = "idle", current: bool = True
+    ) -> None:
+        link = SimpleNamespace(has_current_server=current)
+        self.keepers = {"db-02": SimpleNamespace(node="db-02", whole=in_sync, link=link)}
         self.bitmap_lock = asyncio.Lock()
         self.renewals: list[int] = []
         self._wanted_bytes, self._action = wanted_bytes, action
@@ -57,6 +60,7 @@ def test_rebuild_keeps_a_bitmap_that_has_the_preferred_size() -> None:
     ("mirror", "reason"),
     [
         (FakeMirror(in_sync=False), "the copy of db-02 is not in sync"),
+        (FakeMirror(current=False), "earlier release.*upgrade db-02, run kage mirror pause m db-02"),
         (FakeMirror(action="check"), r"md is busy \(check\)"),
         (FakeMirror(wanted_bytes=16 * KIB), "set bitmap_chunk_kib to at least 32"),
     ],
