@@ -47,7 +47,7 @@ EMULATED := $(addprefix $(call lab-tests,lab)::test_, \
 # `make test-long`: what takes hours (LONG); the lab and a mirror's parts, which whole mirrors show (PARTS); what
 # tests/packaging and tests/cluster show without a virtual machine (OTHERWISE); and clusters whose agents restart twice,
 # one after the other, or that have 16 of them (PATIENT).
-LONG := $(call lab-tests,postgresql replacing gray three trio behind_trio fileserver left_alone lvm nights watchdog) $(call terraform-tests,bare_roots existing_vpc second_interface)
+LONG := $(call lab-tests,postgresql replacing gray three trio behind_trio fileserver left_alone lvm nights watchdog mirror_bitmap mirror_resume replication_path pgbench) $(call terraform-tests,bare_roots existing_vpc second_interface)
 PARTS := $(call lab-tests,lab array nbd)
 OTHERWISE := $(addprefix $(call lab-tests,quickstart)::test_, \
 	an_upgrade_restarts_the_agent_and_leaves_its_service_running \
