@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import os
 import signal
 import sys
 from collections.abc import Iterator, Sequence
@@ -12,12 +10,12 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
-from recovery_kits.mirror.md.leg import Leg, read_leg
 from recovery_kits.mirror.server.identity import CONNECTION_NAME, LISTENER_NAME
 from tests.lab.disk import Keep, everything
 from tests.lab.guest import Guest, Spawned, look_until
 from tests.lab.hands import SOCKET, ask
 from tests.lab.lab import ADDRESSES, VmLab
+from tests.lab.leg_images import clone_leg, read_image
 from tests.lab.writes import LIMIT_S, MOUNT, Writes, writing
 from tests.machines.machine import PROJECT, wait_until
 
@@ -55,6 +53,19 @@ class MirrorLab:
         for node in others:
             assert self.wait_leg(first, "in-sync", node=node)["last_resync"]["kind"] == "full"
         self.lab.guests[first].run("mount", "/dev/md/dir1", MOUNT)
+
+    def begin_without_copy(self) -> None:
+        """Create a mirror of two nodes without a filesystem, skip its first copy, and put it in service."""
+        source, target = self.nodes
+        for node in self.nodes:
+            self.start_hands(node)
+        self.control(source, "create")
+        assert (job := self.job(source))["state"] == "done", job
+        clone_leg(self.lab.disk(source), self.lab.disk(target))
+        self.ask(target, "stand_by")
+        self.promote(source, in_sync=(source, target))
+        assert self.wait_leg(source, "in-sync")["last_resync"]["kind"] == "union"
+        self.wait_asked(source, self.nodes)
 
     def start_hands(self, node: str) -> None:
         """Start them; the module of softdog and the like are no part of it."""
@@ -265,27 +276,17 @@ def wait_settled(images: Sequence[Path], most_bytes: int) -> None:
     md writes both down some seconds after a write. A leg that takes over before is behind: what the others
     lack can't be told from its bitmap, or the bits of the first copy are still set in it.
     """
-    before = _leg(images[0]).superblock.events - 1  # md counts one back when it falls idle
+    before = read_image(images[0]).superblock.events - 1  # md counts one back when it falls idle
 
     def settled() -> bool:
         return all(
             bitmap is not None
             and bitmap.header.events_cleared >= before
             and len(bitmap.dirty) * bitmap.header.chunk_bytes <= most_bytes
-            for bitmap in (_leg(image).bitmap for image in images)
+            for bitmap in (read_image(image).bitmap for image in images)
         )
 
     wait_until(settled, LIMIT_S, "all legs have settled", every_s=1)
-
-
-def _leg(image: Path) -> Leg:
-    async def read(offset: int, length: int) -> bytes:
-        return os.pread(file.fileno(), length, offset)
-
-    with image.open("rb") as file:
-        leg = asyncio.run(read_leg(read))
-    assert isinstance(leg, Leg), leg
-    return leg
 
 
 def holds(image: Path, pattern: bytes) -> bool:
@@ -294,7 +295,7 @@ def holds(image: Path, pattern: bytes) -> bool:
 
 
 def _data(image: Path) -> Iterator[bytes]:
-    leg = _leg(image).superblock
+    leg = read_image(image).superblock
     with image.open("rb") as file:
         file.seek(leg.data_offset_bytes)
         for at in range(0, leg.size_bytes, _BLOCK):

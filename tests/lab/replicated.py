@@ -50,13 +50,17 @@ class Replicated(VmCluster):
     order: tuple[str, ...] = ORDER
 
     def __init__(
-        self, settings: Settings | None = None, filesystem: str = "ext4", kind: type[Guest] = Guest
+        self,
+        settings: Settings | None = None,
+        filesystem: str = "ext4",
+        kind: type[Guest] = Guest,
+        disk_mb: int | None = None,
     ) -> None:
         self.filesystem = filesystem
         self._firsts = count(1, 1_000_000)  # numbers of records: no two writers have the same
         self.resets = 0  # a starved guest loses its authority, though nothing is wrong with the cluster
         own: Settings = {**SETTINGS, f"{RESOURCE}.fs-dir1.type": filesystem}
-        super().__init__({**own, **(settings or {})}, DISK_MB[filesystem], kind)
+        super().__init__({**own, **(settings or {})}, disk_mb or DISK_MB[filesystem], kind)
 
     def begin(self, first: str = NODES[0]) -> None:
         """From empty disks to a service whose data both nodes have."""

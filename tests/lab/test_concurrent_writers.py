@@ -1,0 +1,160 @@
+"""Power cuts under concurrent, overlapping writers on an encrypted mirror; KAGE_KILLS sets their number."""
+
+from __future__ import annotations
+
+import os
+import random
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from itertools import cycle, islice
+
+import pytest
+
+from tests.lab import block_writers
+from tests.lab.block_writers import BLOCK_BYTES, read_ids
+from tests.lab.disk import Keep, nothing, some
+from tests.lab.guest import Spawned
+from tests.lab.lab import NODES, QUICK, VmLab
+from tests.lab.leg_images import read_image
+from tests.lab.mirror_lab import MirrorLab, wait_settled
+from tests.lab.write_history import WriteHistory
+from tests.lab.writes import LIMIT_S
+from tests.logs import LOGS, tails
+from tests.machines.machine import wait_until
+
+KILLS = int(os.environ.get("KAGE_KILLS", "4"))
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300 + 240 * KILLS)]
+
+DEVICE, DISK_MB = "/dev/md/dir1", 64
+BLOCKS = (48 << 20) // BLOCK_BYTES
+REJOIN_BLOCKS = BLOCKS // 8  # writes during a rejoin must not cover up what it failed to copy
+CHUNK_KIB = 16  # nor must chunks so large that a rejoin copies everything
+PROGRAM = (sys.executable, "-I", "-S", block_writers.__file__)
+
+
+class PowerCuts:
+    """A mirror under load, with the acknowledgements recorded on the host."""
+
+    def __init__(self, lab: VmLab) -> None:
+        self.lab, self.mirror = lab, MirrorLab(lab, tls=True, bitmap_chunk_kib=CHUNK_KIB)
+        self.source, self.target = NODES
+        self.history, self.rejoins = WriteHistory(), Counter[str]()
+        self.reordered_blocks = 0  # the most in which the legs have differed, as md permits
+        self._writers: Spawned
+        self._last_resync: object = None
+        self.mirror.begin_without_copy()
+        self.start_writers(REJOIN_BLOCKS)  # md records a cleared bitmap only after a write
+        self.wait_for_writes(50)
+        self._stop_writers()
+
+    def cut_both(self, keep: Keep) -> None:
+        """Cut the target first, so that it has no time to flush; then let it take over."""
+        self.lab.power_cut(self.target, keep)
+        self.lab.power_cut(self.source, keep)
+        self.mirror.start(self.target)
+        self._take_over()
+
+    def cut_source(self, keep: Keep) -> None:
+        """Let the target take over with its server still running."""
+        self.lab.power_cut(self.source, keep)
+        self._take_over()
+
+    def cut_target(self, keep: Keep) -> None:
+        """Keep the target off until the source has dropped it."""
+        self._cut_target(keep)
+        self.mirror.wait_leg(self.source, "dropped", "unreachable")
+        self.wait_for_writes(50)
+        self._stop_writers()
+        self.mirror.start(self.target)
+        self.start_writers(REJOIN_BLOCKS)
+
+    def restart_target(self, keep: Keep) -> None:
+        """Start the target at once, so that the source can resend its outstanding writes without a resync."""
+        self._cut_target(keep)
+        self.mirror.start(self.target)
+
+    def start_writers(self, blocks: int) -> None:
+        """Start a run of the writers on the source."""
+        first = self.history.start_run()
+        argv = (*PROGRAM, "write", DEVICE, str(blocks), str(first))
+        self._writers = self.lab.guests[self.source].spawn(*argv, log=f"writers.{first}")
+
+    def wait_for_writes(self, more: int) -> None:
+        """Wait for that many further acknowledgements."""
+
+        def acknowledged() -> int:
+            assert self._writers.running, self._writers.said[-2_000:]
+            return self._writers.said.count("\n")
+
+        wanted = acknowledged() + more
+        wait_until(lambda: acknowledged() >= wanted, LIMIT_S, f"{more} more writes are acknowledged")
+
+    def check_rejoin(self) -> None:
+        """Let the target rejoin under load, then compare the idle legs with the history and each other."""
+        self.wait_for_writes(50)
+        resync = self.mirror.wait_leg(self.source, "in-sync")["last_resync"]
+        self.mirror.wait_asked(self.source, NODES)
+        self.wait_for_writes(50)
+        self._stop_writers()
+        self.rejoins[resync["kind"] if resync != self._last_resync else "none"] += 1
+        one, other = (self._read_leg(node) for node in NODES)
+        assert self.history.lost_blocks(one) == self.history.lost_blocks(other) == []
+        assert self.history.diverged_blocks(one, other) == []
+        differing = sum(left != right for left, right in zip(one, other, strict=True))
+        self.reordered_blocks = max(self.reordered_blocks, differing)
+
+    def settle(self) -> None:
+        """Wait until md has cleared the bitmaps, so that the next rejoin depends on the bits of one run."""
+        wait_settled([self.lab.disk(self.source), self.lab.disk(self.target)], 0)
+        self._last_resync = self.mirror.leg(self.source)["last_resync"]
+
+    def _cut_target(self, keep: Keep) -> None:
+        self.history.record(self._writers.said)
+        self.lab.power_cut(self.target, keep)
+        assert self.history.lost_blocks(self._read_leg(self.target)) == [], "lost on the target's disk"
+
+    def _take_over(self) -> None:
+        self.history.record(self._writers.said)
+        self.source, self.target = self.target, self.source
+        self.mirror.promote(self.source, in_sync=NODES)
+        ids = self.lab.guests[self.source].run(*PROGRAM, "read", DEVICE, str(BLOCKS), within_s=LIMIT_S)
+        assert self.history.lost_blocks([int(word) for word in ids.split()]) == [], "lost in the takeover"
+        self.mirror.start(self.target)
+        self.start_writers(REJOIN_BLOCKS)
+
+    def _stop_writers(self) -> None:
+        self._writers.stop(LIMIT_S)
+        assert self._writers.wait(0) == 0, self._writers.said[-2_000:]
+        wait_until(lambda: self._writers.said.endswith("stopped\n"), LIMIT_S, "all acknowledgements arrive")
+        self.history.record(self._writers.said.removesuffix("stopped\n"))
+
+    def _read_leg(self, node: str) -> list[int]:
+        image = self.lab.disk(node)
+        return list(read_ids(image, BLOCKS, read_image(image).superblock.data_offset_bytes))
+
+
+@pytest.fixture
+def cuts(built: None, request: pytest.FixtureRequest) -> Iterator[PowerCuts]:
+    """Provide a new mirror that is in service and in sync."""
+    with VmLab(NODES, DISK_MB, kind=QUICK) as lab:
+        request.node.stash[LOGS] = lambda: tails(lab.logs)
+        lab.start()
+        yield PowerCuts(lab)
+
+
+def test_power_cuts_under_overlapping_writers_lose_no_acknowledged_write(cuts: PowerCuts) -> None:
+    chance = random.Random(1)
+    kinds = (cuts.cut_both, cuts.cut_target, cuts.cut_source, cuts.restart_target)
+    for number, cut in enumerate(islice(cycle(kinds), KILLS)):
+        cuts.settle()
+        cuts.start_writers(BLOCKS)
+        cuts.wait_for_writes(chance.randrange(200, 1_000))
+        cut(some(seed=number) if number % 3 else nothing)
+        cuts.check_rejoin()
+        print(f"cut {number + 1}, {cut.__name__}: {len(cuts.history.writes)} writes so far", flush=True)
+    assert cuts.history.overlaps > 0, "no concurrent writes overlapped"
+    print(
+        f"{KILLS} cuts, {len(cuts.history.writes)} acknowledged writes, {cuts.history.overlaps} overlapping; "
+        f"resyncs: {dict(cuts.rejoins)}; the legs differed in at most {cuts.reordered_blocks} blocks"
+    )
