@@ -11,7 +11,7 @@ import os
 import platform
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from tests.bench import console, cost, crowd, growth, members, mirror, outages, peers, route_flip, stress, web
@@ -27,8 +27,14 @@ def main() -> int:
     parser.add_argument("--quick", action="store_true", help="few repetitions, for development")
     parser.add_argument("--strict", action="store_true", help="exit with 1 if a budget doesn't hold")
     parser.add_argument("part", nargs="*", help="only these parts: " + ", ".join(_parts(quick=True)))
+    parser.add_argument(
+        "--row",
+        action="append",
+        choices=mirror.ROWS,
+        help="only this row of the part `mirror`; may be repeated",
+    )
     options = parser.parse_args()
-    parts = _parts(quick=options.quick)
+    parts = _parts(quick=options.quick, mirror_rows=options.row or mirror.ROWS)
     if unknown := [each for each in options.part if each not in parts]:
         parser.error(f"there is no part called {', '.join(unknown)}")
 
@@ -48,7 +54,7 @@ def main() -> int:
     return int(options.strict and over > 0)
 
 
-def _parts(*, quick: bool) -> dict[str, Callable[[], Iterator[Figure]]]:
+def _parts(*, quick: bool, mirror_rows: Sequence[str] = ()) -> dict[str, Callable[[], Iterator[Figure]]]:
     times = 3 if quick else 10
     return {
         "balanced": lambda: outages.outages("balanced", times),
@@ -65,7 +71,7 @@ def _parts(*, quick: bool) -> dict[str, Callable[[], Iterator[Figure]]]:
         "growth": lambda: growth.growth(quick=quick),
         "console": lambda: console.heartbeats(15 if quick else 60),
         "route-flip": lambda: route_flip.figures(times),
-        "mirror": lambda: mirror.figures(3 if quick else 7, 1 if quick else 2),
+        "mirror": lambda: mirror.figures(mirror_rows, 3 if quick else 8),
         "peers": lambda: peers.figures(times, 15 if quick else 60),
         "web": lambda: web.figures(3 if quick else 7, 20 if quick else 60),
         "members": lambda: members.figures(times),

@@ -1,162 +1,161 @@
-"""What a mirror costs beside md and nbd set up by hand, and beside the bare disk, in two emulated machines.
+"""The mirror's speed beside DRBD protocol C and the bare disk, on a model of EBS.
 
-Each machine's disk is cut into three equal parts: one for the mirror kit, one for the array by hand, one for
-nothing. They are measured in turns, so that whatever else the machine does meets all of them. Only the ratios
-say anything: the machines are emulated, and their disks are served by this program.
+docs/benchmarks.md describes the method. Each device is measured in new guests, one pair at a time.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterator
-from statistics import median
+import os
+import shutil
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
+from tests.bench.ebs_pair import Observation, ebs_pair
 from tests.bench.figures import Figure
-from tests.lab.guest import Guest
-from tests.lab.image import NotBuilt
-from tests.lab.lab import ADDRESSES, NODES, VmLab
-from tests.lab.mirror_lab import MirrorLab
-from tests.machines.machine import CommandFailed, wait_until
+from tests.bench.mirror_table import Cell, Comparison, markdown
+from tests.bench.replicators import BareDisk, Drbd, Mirror
+from tests.lab import image
 
-SOURCE, TARGET = NODES
-PART_MB, HEADROOM_MB = 96, 32
-PORT = 10_900  # of the server by hand; the kit's is another
-BY_HAND_NBD = "/dev/nbd9"
-WRITTEN_MB, SYNCED = 32, 200  # in one go; 4 KiB each
-LEAST = 0.97  # of md and nbd by hand
-LIMIT_S = 180.0
-KIT, HAND, BARE = (f"/dev/dm-{number}" for number in range(3))  # nothing else in a guest makes any
-DEVICES = {"mirror": "/dev/md/dir1", "by hand": "/dev/md/hand", "disk": BARE}
-_DD_SECONDS = re.compile(r"([0-9.e-]+) s, ")
+SCALE = int(os.environ.get("KAGE_BENCH_SCALE", "100"))
+ASYNC_SCALE, ASYNC_ROUND_TRIP_S, ASYNC_MIN_RATIO = 10, 0.010, 3.0
+SMALL_GIB, WORKING_SET_GIB, LARGE_GIB = 20, 19, 1024
+SCATTERED_WRITES, SEQUENTIAL_MIB = 1_000, 250
+BLOCK_BYTES = 4_096
+RAMP_S = 2  # for queues to fill and TCP to open its window
+BACKLOG_RAMP_S = 10  # twice the default `lag_within`
+_RANDOM = "--rw=randwrite --bs=4k --randrepeat=0"
+_QD1, _QD32 = "--ioengine=psync", "--ioengine=libaio --iodepth=32"
+_COMMIT = f"--rw=write --bs=4k {_QD1} --fdatasync=1 --size=1g"
+_SEQUENTIAL = "--rw=write --bs=1m --ioengine=libaio --iodepth=4"
+_WORKING_SET = f"--size={WORKING_SET_GIB}g"
+
+Device = BareDisk | Drbd | Mirror
 
 
-def figures(rounds: int, copies: int) -> Iterator[Figure]:
-    """Throughput and flushed writes of all three, `rounds` times; `copies` resyncs beside dd over nbd."""
+@dataclass(frozen=True)
+class Workload:
+    """A row that compares the mirror with DRBD."""
+
+    title: str
+    fio: str | None  # None: a full copy
+    min_ratio: float | None = None
+    disk_gib: int = SMALL_GIB
+    unit: str = "1/s"
+    per_write: float = 1.0  # in that unit
+    ramp_s: int = RAMP_S
+
+
+WORKLOADS = {  # in the order of measurement: the full copy leaves the target out of sync
+    "qd1": Workload("4 KiB random, QD1, 19 GiB", f"{_RANDOM} {_QD1} {_WORKING_SET}"),
+    "qd32": Workload("4 KiB random, QD32, 19 GiB", f"{_RANDOM} {_QD32} {_WORKING_SET}", 0.8),
+    "commit": Workload("append + fdatasync", _COMMIT, 0.85),
+    "sequential": Workload(
+        "sequential, 1 MiB, QD4", f"{_SEQUENTIAL} {_WORKING_SET}", 0.6, unit="MB/s", per_write=1.048576
+    ),
+    "full-copy": Workload("full copy", None, 0.4, unit="MB/s"),
+    # md blocks the submitter for a bitmap write each time, so the queue takes long to fill.
+    "cold-qd32": Workload(
+        "cold 1 TiB, one submitter, QD32", f"{_RANDOM} {_QD32}", None, LARGE_GIB, ramp_s=15
+    ),
+    "cold-writers": Workload("cold 1 TiB, 32 writers", f"{_RANDOM} {_QD1} --numjobs=32", 0.4, LARGE_GIB),
+}
+ROWS = (*WORKLOADS, "async", "rejoin")
+
+
+def figures(rows: Sequence[str], seconds: int) -> Iterator[Figure]:
+    """Measure the named rows, each cell for `seconds`."""
     try:
-        lab = VmLab(NODES, disk_mb=3 * PART_MB + HEADROOM_MB)
-    except NotBuilt as why:
-        print(f"mirror: not measured: {why}")
+        _require_tools()
+    except image.NotBuilt as reason:
+        print(f"mirror: not measured: {reason}")
         return
-    with lab:
-        lab.start()
-        kit = _set_up(lab)
-        guest = lab.guests[SOURCE]
-        ways = (("write, 1 MiB at a time", "MB/s", _throughput), ("write and flush, 4 KiB", "1/s", _flushed))
-        for what, unit, measure in ways:
-            seen = _in_turns(guest, measure, rounds)
-            yield Figure(f"encrypted mirror: {what}", unit, seen["mirror"])
-            yield _ratio(f"encrypted mirror, of md and nbd by hand: {what}", seen["mirror"], seen["by hand"])
-        kit.make_clear(SOURCE)  # as what is set up by hand
-        kit.wait_leg(SOURCE, "in-sync")
-        for what, unit, measure in ways:
-            yield from _compared(what, unit, _in_turns(guest, measure, rounds))
-        guest.run("mdadm", "--stop", DEVICES["by hand"])
-        pairs = [(_resync(kit), _over_nbd(guest)) for _ in range(copies)]
-        resyncs, raw = zip(*pairs, strict=True)
-        yield Figure("mirror: full resync", "MB/s", resyncs)
-        yield Figure("mirror: dd over nbd to the same kind of server", "MB/s", raw)
-        yield _ratio("mirror: full resync, of dd over nbd", resyncs, raw)
+    devices, modes = list[Comparison](), list[Comparison]()
+    for disk_gib in (SMALL_GIB, LARGE_GIB):
+        chosen = [load for row, load in WORKLOADS.items() if row in rows and load.disk_gib == disk_gib]
+        for comparison in _compare_devices(chosen, disk_gib, seconds) if chosen else ():
+            devices.append(comparison)
+            yield from comparison.figures()
+    if "async" in rows:
+        modes.append(_compare_modes(seconds))
+        yield from modes[0].figures()
+    if "rejoin" in rows:
+        yield from _rejoin_cost()
+        yield from _rejoin_cost(bitmap_chunk_kib=64)
+    for table in filter(None, (devices, modes)):
+        print(f"\n{markdown(table)}")
 
 
-def _set_up(lab: VmLab) -> MirrorLab:
-    """The mirror whole, and the array by hand of the same kind: its server flushes each write as well."""
-    for guest in lab.guests.values():
-        guest.run("modprobe", "--all", "dm-mod", "nbd", "raid1")
-        for number in range(3):
-            table = f"0 {PART_MB << 11} linear /dev/vda {number * PART_MB << 11}"
-            guest.shell(f"export DM_DISABLE_UDEV=1; echo {table} | dmsetup create part{number}")
-    kit = MirrorLab(lab, disk=KIT, tls=None)
-    for node in NODES:
-        kit.start_hands(node)
-    kit.control(SOURCE, "create")
-    assert kit.job(SOURCE)["state"] == "done"
-    kit.ask(TARGET, "stand_by")
-    kit.promote(SOURCE, in_sync=(SOURCE,))
-    _set_up_by_hand(lab)
-    kit.wait_leg(SOURCE, "in-sync")
-    return kit
+def _require_tools() -> None:
+    image.require()
+    if missing := [program for program in ("fio", "drbdadm") if not shutil.which(program)]:
+        raise image.NotBuilt(f"{' and '.join(missing)} not found: run `requirements/bootstrap.sh bench`")
 
 
-def _set_up_by_hand(lab: VmLab) -> None:
-    source, address = lab.guests[SOURCE], ADDRESSES[TARGET][0]
-    flushing = ("--filter=fua", "file", f"file={HAND}", "fuamode=force")
-    server = ("nbdkit", "-f", "--threads=1", f"--ipaddr={address}", f"--port={PORT}", *flushing)
-    lab.guests[TARGET].spawn(*server, log="by-hand.nbdkit.log")
-    wait_until(lambda: _connects(source, address), LIMIT_S, "the server by hand answers")
-    legs = (HAND, "--write-mostly", BY_HAND_NBD)
-    kind = ("--level=1", "--raid-devices=2", "--metadata=1.2", "--bitmap=internal", "--bitmap-chunk=64K")
-    create = ("mdadm", "--create", DEVICES["by hand"], "--run", "--assume-clean")  # both are all zeros
-    source.run(*create, *kind, *legs, env={"MDADM_NO_UDEV": "1"})
+def _compare_devices(workloads: Sequence[Workload], disk_gib: int, seconds: int) -> list[Comparison]:
+    cells: dict[Workload, dict[str, Cell]] = {workload: {} for workload in workloads}
+    for kind in (BareDisk, Drbd, Mirror):
+        with ebs_pair(disk_gib, SCALE) as pair:
+            device = kind(pair)
+            if disk_gib == SMALL_GIB:
+                _warm_up(device)
+            for workload in workloads:
+                if workload.fio is not None:
+                    rate, seen = _measure_writes(device, workload.fio, workload.ramp_s, seconds)
+                    cells[workload][device.name] = Cell(rate * workload.per_write, seen.cpu)
+                elif not isinstance(device, BareDisk):
+                    cells[workload][device.name] = _measure_copy(device, seconds)
+    return [
+        Comparison(workload.title, workload.unit, row, Mirror.name, Drbd.name, workload.min_ratio)
+        for workload, row in cells.items()
+    ]
 
 
-def _connects(source: Guest, address: str) -> bool:
-    try:
-        source.run("nbd-client", address, str(PORT), BY_HAND_NBD)
-    except CommandFailed:
-        return False
-    return True
+def _warm_up(device: Device) -> None:
+    """Write to each tracked region of the working set: a steady load keeps all of them active."""
+    if device.region_bytes:
+        regions = -(-(WORKING_SET_GIB << 30) // device.region_bytes)
+        stride = f"--rw=write:{device.region_bytes - BLOCK_BYTES} --io_size={regions * BLOCK_BYTES}"
+        device.pair.write(device.device, f"{stride} --bs=4k {_QD32} {_WORKING_SET}")
 
 
-Values = dict[str, tuple[float, ...]]
+def _measure_writes(device: Device, options: str, ramp_s: int, seconds: int) -> tuple[float, Observation]:
+    with device.pair.modelled():
+        result = device.pair.measure_writes(device.device, options, ramp_s, seconds)
+    device.require_in_sync()
+    return result
 
 
-def _in_turns(guest: Guest, measure: Callable[[Guest, str], float], rounds: int) -> Values:
-    """Every device in every round, each time another one first."""
-    names = list(DEVICES)
-    seen: dict[str, list[float]] = {name: [] for name in names}
-    for number in range(rounds):
-        first = number % len(names)
-        for name in names[first:] + names[:first]:
-            seen[name].append(measure(guest, DEVICES[name]))
-    return {name: tuple(values) for name, values in seen.items()}
+def _measure_copy(device: Drbd | Mirror, seconds: int) -> Cell:
+    with device.full_copy():
+        seen = device.pair.observe(device.pair.target, 2 * RAMP_S, 2 * seconds)  # a copy comes in bursts
+    return Cell(seen.target_bytes_per_s / 1e6, seen.cpu)
 
 
-def _compared(what: str, unit: str, seen: Values) -> Iterator[Figure]:
-    yield Figure(f"mirror: {what}", unit, seen["mirror"])
-    yield Figure(f"md and nbd by hand: {what}", unit, seen["by hand"])
-    yield Figure(f"bare disk: {what}", unit, seen["disk"])
-    yield _ratio(f"mirror, of md and nbd by hand: {what}", seen["mirror"], seen["by hand"], LEAST)
-    yield _ratio(f"mirror, of the bare disk: {what}", seen["mirror"], seen["disk"])
+def _compare_modes(seconds: int) -> Comparison:
+    cells = {}
+    for mode, ramp_s in (("sync", RAMP_S), ("async", BACKLOG_RAMP_S)):
+        with ebs_pair(SMALL_GIB, ASYNC_SCALE, ASYNC_ROUND_TRIP_S) as pair:
+            acknowledged, seen = _measure_writes(Mirror(pair, mode=mode), _COMMIT, ramp_s, seconds)
+        # A backlog that still grows must not count as speed.
+        replicated = seen.target_bytes_per_s / BLOCK_BYTES
+        cells[mode] = Cell(min(acknowledged, replicated) if mode == "async" else acknowledged, seen.cpu)
+    title = f"append + fdatasync, {ASYNC_ROUND_TRIP_S * 1e3:.0f} ms round trip"
+    return Comparison(title, "1/s", cells, "async", "sync", ASYNC_MIN_RATIO)
 
 
-def _ratio(what: str, values: tuple[float, ...], of: tuple[float, ...], least: float | None = None) -> Figure:
-    """The median of the rounds' ratios: what was measured one right after the other is compared."""
-    ratios = sorted(one / other for one, other in zip(values, of, strict=True))
-    where = f"rounds from {ratios[0]:.2f} to {ratios[-1]:.2f}"
-    return Figure(what, "of it", (median(ratios),), least, where, at_least=True)
-
-
-def _throughput(guest: Guest, device: str) -> float:
-    """Megabytes a second, durable at the end."""
-    return _rate(guest, device, WRITTEN_MB, "bs=1M", f"count={WRITTEN_MB}", "oflag=direct", "conv=fsync")
-
-
-def _flushed(guest: Guest, device: str) -> float:
-    """Writes a second, each durable before the next."""
-    return SYNCED / _seconds(guest, device, "bs=4k", f"count={SYNCED}", "oflag=direct,dsync")
-
-
-def _resync(kit: MirrorLab) -> float:
-    agreements = len(kit.asked(SOURCE)) + 2  # without the target, and with it again
-    kit.control(SOURCE, "full-resync", node=TARGET)
-    # Seldom: whoever asks takes the machine's time from what is measured.
-    wait_until(lambda: len(kit.asked(SOURCE)) == agreements, LIMIT_S, "everything is copied", every_s=1)
-    resync = kit.wait_leg(SOURCE, "in-sync")["last_resync"]
-    assert resync["kind"] == "full"
-    return float(resync["bytes"] / resync["seconds"] / 1e6)
-
-
-def _over_nbd(guest: Guest) -> float:
-    return _rate(guest, BY_HAND_NBD, PART_MB, "bs=1M", f"count={PART_MB}", "oflag=direct", "conv=fsync")
-
-
-def _rate(guest: Guest, device: str, mebibytes: int, *how: str) -> float:
-    return mebibytes * 1.048576 / _seconds(guest, device, *how)
-
-
-def _seconds(guest: Guest, device: str, *how: str) -> float:
-    """What dd says it took."""
-    text = guest.shell(f"LC_ALL=C dd if=/dev/zero of={device} {' '.join(how)} 2>&1", within_s=LIMIT_S)
-    found = _DD_SECONDS.search(text)
-    assert found is not None, text
-    return float(found[1])
+def _rejoin_cost(**parameters: int) -> Iterator[Figure]:
+    """Write without the target to two separate areas, and report by how much each enlarges the rejoin."""
+    sequential = f"{_SEQUENTIAL} --offset={WORKING_SET_GIB}g --size={SEQUENTIAL_MIB}m"
+    scattered = f"--rw=randwrite --bs=4k {_QD32} {_WORKING_SET} --io_size={SCATTERED_WRITES * BLOCK_BYTES}"
+    patterns = {
+        f"{SEQUENTIAL_MIB} MiB in sequence": sequential,
+        f"{SCATTERED_WRITES} scattered writes": scattered,
+    }
+    with ebs_pair(SMALL_GIB, SCALE) as pair:
+        mirror = Mirror(pair, **parameters)
+        mirror.pause()
+        for title, options in patterns.items():
+            before = mirror.dirty_bytes()
+            pair.write(mirror.device, options)
+            added_mib = (mirror.dirty_bytes() - before) / (1 << 20)
+            yield Figure(f"rejoin, {mirror.region_bytes >> 10} KiB chunks: {title}", "MiB", (added_mib,))

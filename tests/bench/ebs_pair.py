@@ -1,0 +1,137 @@
+"""Two User-Mode Linux guests whose disks and network follow a model of EBS, in slow motion.
+
+Every delay is `scale` times longer and every limit `scale` times lower than in the model, so that latency
+limits a result and the guests' processor time does not. All rates are converted back to the model's time.
+"""
+
+from __future__ import annotations
+
+import time
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import cast
+
+from tests.bench.cpu_load import FILES, CpuLoad, CpuTimes
+from tests.bench.volume import Performance, VolumeGuest
+from tests.lab.lab import NODES, VmLab
+from tests.machines.machine import wait_until
+
+SOURCE, TARGET = NODES
+DISK = "/dev/vda"
+EBS = Performance(latency_s=0.001, iops=16_000, bytes_per_s=1e9)
+ROUND_TRIP_S = 0.001
+TIMEOUT_S = 180.0
+_LOG = "/run/fio"
+_FIO = (
+    *("fio", "--name=bench", "--thread", "--direct=1", "--clocksource=clock_gettime", "--eta=never"),
+    "--norandommap",
+)
+# TCP's window takes `scale` times longer to open, so it starts wide and never restarts slowly.
+_PREPARE = """
+echo none >/sys/block/vda/queue/scheduler
+cd /proc/sys/net/ipv4
+echo 0 >tcp_slow_start_after_idle
+echo reno >tcp_congestion_control
+for buffer in tcp_rmem tcp_wmem; do
+    read -r minimum _ maximum <<<"$(cat $buffer)"
+    echo $minimum $maximum $maximum >$buffer
+done
+modprobe sch_netem
+"""
+
+
+@dataclass(frozen=True)
+class Observation:
+    """The host's view of one interval of a load."""
+
+    target_bytes_per_s: float  # written to the target's disk, in the model's time
+    cpu: CpuLoad
+
+
+class EbsPair:
+    """The running guests. Their disks and network have no delay outside `modelled`."""
+
+    def __init__(self, lab: VmLab, scale: int, round_trip_s: float) -> None:
+        self.lab, self.scale, self._round_trip_s = lab, scale, round_trip_s
+        self.source, self.target = (cast(VolumeGuest, lab.guests[node]) for node in NODES)
+
+    def on_both(self, script: str) -> None:
+        """Run a shell script in each guest."""
+        for guest in (self.source, self.target):
+            guest.shell(script, TIMEOUT_S)
+
+    @contextmanager
+    def modelled(self) -> Iterator[None]:
+        """Apply the scaled model to both disks and to the network."""
+        scale = self.scale
+        slowed = Performance(EBS.latency_s * scale, EBS.iops / scale, EBS.bytes_per_s / scale)
+        self._apply(slowed, self._round_trip_s * scale)
+        yield
+        self._apply(None, 0)
+
+    def _apply(self, performance: Performance | None, round_trip_s: float) -> None:
+        self.source.data.performance = self.target.data.performance = performance
+        netem = f"netem delay {round(round_trip_s / 2 * 1e6)}us limit 100000"
+        self.on_both(f"for device in eth0 eth1; do tc qdisc replace dev $device root {netem}; done")
+
+    def write(self, device: str, options: str) -> None:
+        """Run fio on the source."""
+        self.source.run(*_FIO, f"--filename={device}", *options.split(), within_s=TIMEOUT_S)
+
+    def measure_writes(
+        self, device: str, options: str, ramp_s: int, seconds: int
+    ) -> tuple[float, Observation]:
+        """Run fio for `ramp_s` and `seconds` more, and return its rate in the second interval."""
+        timed = f"--time_based --runtime={ramp_s + seconds} --write_lat_log={_LOG} --per_job_logs=0"
+        with ThreadPoolExecutor(1) as pool:
+            fio = pool.submit(self.write, device, f"{options} {timed}")
+            try:
+                observation = self.observe(self.source, ramp_s, seconds - 1)  # ends before fio does
+            finally:
+                fio.result()
+        lines = self.source.shell(f"cat {_LOG}_lat.log; rm {_LOG}_*").splitlines()
+        completions_s = sorted(int(line.partition(",")[0]) / 1_000 for line in lines)
+        return steady_rate(completions_s, ramp_s, ramp_s + seconds) * self.scale, observation
+
+    def observe(self, written: VolumeGuest, ramp_s: float, seconds: float) -> Observation:
+        """Wait for a write to the disk of `written` and for `ramp_s` more, then observe for `seconds`."""
+        before = written.data.written_bytes
+        wait_until(lambda: written.data.written_bytes > before, TIMEOUT_S, f"{written.name} writes its disk")
+        time.sleep(ramp_s)
+        earlier = self._cpu_times()
+        before, start_s = self.target.data.written_bytes, time.monotonic()
+        time.sleep(seconds)
+        rate = (self.target.data.written_bytes - before) / (time.monotonic() - start_s)
+        busy = (now.busy_since(then) for now, then in zip(self._cpu_times(), earlier, strict=True))
+        return Observation(rate * self.scale, CpuLoad(*busy))
+
+    def _cpu_times(self) -> list[CpuTimes]:
+        guests = (guest.run("cat", *FILES) for guest in (self.source, self.target))
+        host = "".join(Path(name).read_text() for name in FILES)
+        return [CpuTimes.parse(text) for text in (*guests, host)]
+
+
+def steady_rate(completions_s: Sequence[float], start_s: float, end_s: float) -> float:
+    """Return the rate between the last completions before `start_s` and before `end_s`.
+
+    In slow motion a run has few writes, and fio's own average is skewed by filling and draining the queue.
+    """
+    first, last = (bisect_right(completions_s, time_s) - 1 for time_s in (start_s, end_s))
+    assert 0 <= first < last, f"too few writes completed for a rate: {completions_s[:10]}"
+    return (last - first) / (completions_s[last] - completions_s[first])
+
+
+@contextmanager
+def ebs_pair(disk_gib: int, scale: int, round_trip_s: float = ROUND_TRIP_S) -> Iterator[EbsPair]:
+    """Boot two new guests with empty, sparse disks."""
+    with VmLab(NODES, disk_mb=disk_gib << 10, kind=VolumeGuest) as lab:
+        lab.start()
+        for tap in (f"{node}-{device}.p" for node in NODES for device in ("eth0", "eth1")):
+            lab.vpc.run("ip", "link", "set", tap, "txqueuelen", "10000")  # no loss at a busy guest
+        pair = EbsPair(lab, scale, round_trip_s)
+        pair.on_both(_PREPARE)
+        yield pair

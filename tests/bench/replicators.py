@@ -1,0 +1,127 @@
+"""The block devices that the mirror's benchmark compares: the mirror kit, DRBD and the bare disk."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from tests.bench.ebs_pair import DISK, SOURCE, TARGET, TIMEOUT_S, EbsPair
+from tests.lab.lab import ADDRESSES, NODES
+from tests.lab.leg_images import read_image
+from tests.lab.mirror_lab import MirrorLab
+
+_DEAD_AFTER_MS = 2_000  # of the default preset
+_SAFE_MODE_DELAY_S = 0.2  # after this idle time md marks the array as clean
+# The largest activity log, no limit on the resync rate, and timeouts that outlast the slow motion.
+_DRBD_CONF = f"""
+global {{ usage-count no; }}
+resource bench {{
+    device /dev/drbd0;
+    disk {DISK};
+    meta-disk internal;
+    disk {{ al-extents 6433; c-plan-ahead 0; c-min-rate 0; resync-rate 4G; }}
+    net {{ protocol C; max-buffers 8000; timeout 300; ping-timeout 100; ping-int 60; connect-int 60; }}
+    on {SOURCE} {{ address {ADDRESSES[SOURCE][0]}:7789; }}
+    on {TARGET} {{ address {ADDRESSES[TARGET][0]}:7789; }}
+}}
+"""
+
+
+class BareDisk:
+    """The source's disk without replication."""
+
+    name, device = "bare disk", DISK
+    region_bytes = 0  # the unit in which writes are tracked; 0: they are not
+
+    def __init__(self, pair: EbsPair) -> None:
+        self.pair = pair
+
+    def require_in_sync(self) -> None:
+        """Do nothing: there is no replica that a measurement could have dropped."""
+
+
+class Drbd:
+    """The kernel's DRBD with protocol C, unencrypted."""
+
+    name, device = "DRBD", "/dev/drbd0"
+    region_bytes = 4 << 20  # an extent of the activity log
+
+    def __init__(self, pair: EbsPair) -> None:
+        self.pair = pair
+        for guest in (pair.source, pair.target):
+            guest.write("/etc/drbd.conf", _DRBD_CONF)
+        pair.on_both("mkdir -p /var/lib/drbd /var/lock; modprobe drbd; drbdadm create-md --force bench")
+        pair.on_both("drbdadm up bench")
+        skip_first_copy = "drbdadm new-current-uuid --clear-bitmap bench/0"
+        pair.source.shell(f"drbdadm wait-connect bench; {skip_first_copy}; drbdadm primary bench", TIMEOUT_S)
+
+    def require_in_sync(self) -> None:
+        """Fail unless the target is connected and up to date."""
+        status = self.pair.source.read("/proc/drbd")
+        assert "cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C" in status, status
+
+    @contextmanager
+    def full_copy(self) -> Iterator[None]:
+        """Copy the whole disk to the target under the model."""
+        with self.pair.modelled():
+            self.pair.source.run("drbdadm", "invalidate-remote", "bench", within_s=TIMEOUT_S)
+            yield
+
+
+class Mirror:
+    """The mirror kit with TLS and otherwise default parameters, without an agent."""
+
+    name, device = "mirror", "/dev/md/dir1"
+
+    def __init__(self, pair: EbsPair, **parameters: Any) -> None:
+        self.pair, self.kit = pair, MirrorLab(pair.lab, tls=True, **parameters)
+        self.kit.dead_after_ms = _DEAD_AFTER_MS * pair.scale
+        self.kit.begin_without_copy()
+        self._agreements = len(self.kit.asked(SOURCE))
+        self.region_bytes = int(self._in_sysfs("cat bitmap/chunksize"))
+        self._scale_timers()
+
+    def require_in_sync(self) -> None:
+        """Fail unless the target has been in sync since the start."""
+        leg, agreements = self.kit.leg(SOURCE), self.kit.asked(SOURCE)[self._agreements :]
+        assert leg["state"] in {"in-sync", "waiting"}, leg
+        assert all(nodes == list(NODES) for nodes in agreements), f"the target was dropped: {agreements}"
+
+    @contextmanager
+    def full_copy(self) -> Iterator[None]:
+        """Copy the whole disk to the target under the model, with the kit's speed limits scaled.
+
+        The copy starts without the model, because the handshake's timeouts cannot be scaled. It is then
+        interrupted once, so that md's throttle forgets the speed of that start.
+        """
+        self.kit.control(SOURCE, "full-resync", node=TARGET)
+        self.kit.wait_leg(SOURCE, "copying")
+        self._in_sysfs("echo frozen >sync_action")
+        self._scale_timers()  # a full copy has a new bitmap
+        for limit in ("sync_speed_min", "sync_speed_max"):
+            kib_per_s = int(self._in_sysfs(f"cat {limit}").split()[0])
+            self._in_sysfs(f"echo {max(1, kib_per_s // self.pair.scale)} >{limit}")
+        with self.pair.modelled():
+            self._in_sysfs("echo idle >sync_action")
+            yield
+
+    def pause(self) -> None:
+        """Detach the target."""
+        self.kit.control(SOURCE, "pause", node=TARGET)
+        self.kit.wait_leg(SOURCE, "paused")
+
+    def dirty_bytes(self) -> int:
+        """Return the size of the chunks that the source's bitmap marks, which a rejoin copies."""
+        leg = read_image(self.pair.source.data.image)
+        assert leg.bitmap is not None, leg.why
+        return len(leg.bitmap.dirty) * leg.bitmap.header.chunk_bytes
+
+    def _scale_timers(self) -> None:
+        bitmap = read_image(self.pair.source.data.image).bitmap
+        assert bitmap is not None
+        self._in_sysfs(f"echo {bitmap.header.daemon_sleep_s * self.pair.scale} >bitmap/time_base")
+        self._in_sysfs(f"echo {_SAFE_MODE_DELAY_S * self.pair.scale:.3f} >safe_mode_delay")
+
+    def _in_sysfs(self, command: str) -> str:
+        return self.pair.source.shell(f"cd /sys/block/vda/holders/md*/md; {command}", TIMEOUT_S)

@@ -1,0 +1,85 @@
+"""A guest whose data disk models a network volume: latency, provisioned limits and no volatile cache."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections import deque
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.bench.vhost_user import READ, WRITE, BlockBackend, BlockRequest
+from tests.lab.disk import Disk
+from tests.lab.uml import USER, UmlGuest
+from tests.machines.machine import Machine
+
+
+@dataclass(frozen=True)
+class Performance:
+    """The latency and the provisioned limits of a volume."""
+
+    latency_s: float
+    iops: float
+    bytes_per_s: float
+
+
+class Volume(Disk):
+    """A disk on which requests overlap. A write is durable when it completes."""
+
+    performance: Performance | None = None  # None: as fast as the host
+    written_bytes = 0
+    _busy_until_s = 0.0  # when the limits let the last request complete
+
+    def schedule(self, now_s: float, length: int) -> float:
+        """Return when a request that arrives now completes: after the latency, or later at a limit."""
+        if (model := self.performance) is None:
+            return now_s
+        cost_s = max(1 / model.iops, length / model.bytes_per_s)
+        self._busy_until_s = max(now_s, self._busy_until_s) + cost_s
+        return max(now_s + model.latency_s, self._busy_until_s)
+
+    def _serve(self, listener: socket.socket) -> None:
+        try:
+            guest, _ = listener.accept()
+        except OSError:
+            return  # unplugged before the guest connected
+        with (
+            guest,
+            self.image.open("r+b") as file,
+            closing(BlockBackend(guest, self._size_bytes)) as backend,
+            suppress(EOFError, ConnectionError),
+        ):
+            pending = deque[tuple[float, BlockRequest]]()  # in order of completion; at most the queue's size
+            while True:
+                timeout_s = max(0, pending[0][0] - time.monotonic()) if pending else None
+                for request in backend.receive(timeout_s):
+                    pending.append((self.schedule(time.monotonic(), request.length), request))
+                while pending and pending[0][0] <= time.monotonic():
+                    _, request = pending.popleft()
+                    self._transfer(request, file.fileno())
+                    backend.complete(request)
+
+    def _transfer(self, request: BlockRequest, file: int) -> None:
+        if request.kind == READ:
+            os.preadv(file, request.buffers, request.offset)
+        elif request.kind == WRITE:
+            written = os.pwritev(file, request.buffers, request.offset)
+            assert written == request.length, f"{self.image}: the host's disk is full"
+            self.written_bytes += written
+
+
+class VolumeGuest(UmlGuest):
+    """A User-Mode Linux guest whose /dev/vda is a `Volume`."""
+
+    data: Volume
+
+    def __init__(self, name: str, vpc: Machine, directory: Path, disk_mb: int) -> None:
+        super().__init__(name, vpc, directory, disk_mb)
+        self.data = Volume(self.data.image, disk_mb)
+
+    def _serve(self, disks: dict[str, Disk]) -> dict[str, Path]:
+        self.data.plug_in(path := self._path("data.block"))
+        os.chown(path, USER, USER)
+        return {"data": path, **super()._serve({"state": disks["state"]})}
