@@ -6,8 +6,8 @@ is over. While a file is changed on one node after the other, nobody is told any
 
 from __future__ import annotations
 
-import difflib
 import time
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -57,8 +57,9 @@ class Differences:
 
 def describe(mine: InForce, other: InForce, unlike: Sequence[HierarchyId]) -> Phrase:
     """How they differ, what neither takes over from the other for that, and what ends it either way."""
-    changes = list(difflib.ndiff(mine.text.splitlines(), other.text.splitlines()))
-    more, less = (sum(line.startswith(sign) for line in changes) for sign in ("+ ", "- "))
+    # Counting lines takes linear time. A real diff of a large file would block the event loop for seconds.
+    here, there = Counter(mine.text.splitlines()), Counter(other.text.splitlines())
+    more, less = (there - here).total(), (here - there).total()
     newer = max(mine, other, key=lambda each: each.since_time)
     when = time.strftime("%Y-%m-%d %H:%M", time.localtime(newer.since_time))
     how = say(
