@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 
+from prometheus_client.parser import text_string_to_metric_families
+
 NAME = r"[a-zA-Z_:][a-zA-Z0-9_:]*"
 LABEL = rf'{NAME}="(?:[^"\\\n]|\\[\\"n])*"'
 SAMPLE = re.compile(rf"({NAME})(?:\{{({LABEL}(?:,{LABEL})*)\}})? (\S+)")
@@ -44,7 +46,21 @@ def read(text: str) -> dict[str, Family]:
             current, families[name] = name, Family(kind, helped[1])
         else:
             _add(families, current, line)
+    _compare_with_official_parser(text, families)
     return families
+
+
+def _compare_with_official_parser(text: str, families: dict[str, Family]) -> None:
+    """Check this module's reading of the format against the Prometheus project's own parser."""
+    official = {
+        (sample.name, frozenset(sample.labels.items())): sample.value
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+    }
+    ours = {
+        (name, labels): value for name, family in families.items() for labels, value in family.samples.items()
+    }
+    assert official == ours
 
 
 def _add(families: dict[str, Family], current: str, line: str) -> None:

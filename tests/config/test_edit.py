@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import random
+import re
 import tomllib
 
 import pytest
@@ -39,15 +42,14 @@ after = "x"
 """
 
 
-def test_a_list_is_replaced_and_nothing_else() -> None:
-    new = with_nodes(TEXT, "app", ["a", "b", "c"])
-    assert new == TEXT.replace('[\n  "a", # the first ]\n  "b",\n]', '["a", "b", "c"]')
+def test_extended_list_keeps_its_layout_and_comments() -> None:
+    assert with_nodes(TEXT, "app", ["a", "b", "c"]) == TEXT.replace('  "b",\n', '  "b",\n  "c",\n')
 
 
 def test_where_there_is_none_it_is_added() -> None:
     new = with_nodes(with_nodes(TEXT, "shop", ["a"]), "the web", ["b"])
     assert '[hierarchy.shop]\nnodes = ["a"]\n\n[hierarchy.shop.resource.ip] # only resources\n' in new
-    assert '[hierarchy."the web"]\nnodes = ["b"]\nafter = "x"\n' in new
+    assert '[hierarchy."the web"]\nafter = "x"\nnodes = ["b"]\n' in new
 
 
 def test_another_machine_has_its_addresses_and_is_told_from_the_one_before() -> None:
@@ -55,7 +57,7 @@ def test_another_machine_has_its_addresses_and_is_told_from_the_one_before() -> 
     text = TEXT + paths
     new = with_machine(text, "b", {"one": "10.0.1.9"})
     assert new == text.replace("'10.0.1.2'", '"10.0.1.9"').replace(
-        "[cluster]\n", '[cluster]\nreplaced = ["b"]\n'
+        "# a comment\n", '# a comment\nreplaced = ["b"]\n'
     )
     assert 'replaced = ["b", "a"]' in with_machine(new, "a", {})
 
@@ -65,7 +67,7 @@ def test_a_node_comes_and_goes_and_all_else_stays_as_it_was() -> None:
     text = f"{TEXT}{paths}"
     new = with_node(text, "c", {"one": "10.0.1.3", "two": "10.0.2.3"})
     assert new == text.replace('b = "10.0.1.2"\n', 'b = "10.0.1.2"\nc = "10.0.1.3"\n') + '\nc = "10.0.2.3"\n'
-    assert without_node(new, "c") == text.replace("[cluster]\n", '[cluster]\nreplaced = ["c"]\n') + "\n"
+    assert without_node(new, "c") == text.replace("# a comment\n", '# a comment\nreplaced = ["c"]\n') + "\n"
     left = tomllib.loads(without_node(text, "a"))
     assert left["hierarchy"]["app"]["nodes"] == ["b"]
     assert left["comm_path"] == {"one": {"b": "10.0.1.2"}, "two": {"b": "10.0.2.2"}}
@@ -95,7 +97,7 @@ def test_what_is_one_nodes_own_is_changed_where_it_stands_or_added_to_its_table(
     assert own_settings(new, "c") == {"data.disk": "/dev/three", "stop.instance": "i-3"}
     assert "".join(row for row in new.splitlines(keepends=True) if not row.startswith("node.c.")) == OWN
     assert with_own_settings(OWN, "b", {"stop.action": "reboot"}).endswith(
-        'node.b]\naction = "reboot"\ninstance = "i-2"\n'
+        'node.b]\ninstance = "i-2"\naction = "reboot"\n'
     )
     with pytest.raises(CantEdit, match=r"dta\.disk: name one .* there are: data, stop"):
         with_own_settings(OWN, "b", {"dta.disk": "/dev/new"})
@@ -107,13 +109,77 @@ def test_what_is_one_nodes_own_goes_with_it() -> None:
     assert own_settings(left, "b") == {}
     assert left.endswith('# a mirror\nnode.a.disk = "/dev/one"\n[fencing.level.stop]\nkind = "ec2"\n')
     inline = OWN.replace('[fencing.level.stop.node.b]\ninstance = "i-2"', "node = {a = {x = 1}, b = {x = 2}}")
-    with pytest.raises(CantEdit, match=r"fencing\.level\.stop\.node\.b can't be changed for you"):
-        without_node(inline, "b")
+    assert own_settings(without_node(inline, "b"), "b") == {}
 
 
-def test_what_is_written_in_another_way_is_left_to_people() -> None:
-    with pytest.raises(CantEdit, match=r"hierarchy\.app\.nodes .*kage config apply"):
-        with_nodes("hierarchy = {app = {confirm = 1}}\n", "app", ["a"])
+VALUES = {
+    "cluster": {"name": "x", "witnesses": ["c"]},
+    "arbiter": {"kind": "dynamodb", "table": "new"},
+    "comm_path": {"one": {"a": "10.0.1.1", "b": "10.0.1.2", "c": "10.0.1.3"}},
+    "hierarchy": {
+        "app": {
+            "nodes": ["a", "b"],
+            "resource": {
+                "data": {"kit": "mirror", "node": {"a": {"disk": "/dev/a"}, "b": {"disk": "/dev/b"}}},
+                "ip": {"kit": "ip", "node": {"b": {"interface": "eth1"}}},
+            },
+        },
+        "the web": {"resource": {"web": {"kit": "generic"}}},
+    },
+}
+EDITS = (
+    lambda text: with_nodes(text, "app", ["c", "a"]),
+    lambda text: with_nodes(text, "the web", ["a"]),
+    lambda text: with_node(text, "d", {"one": "10.0.1.4"}),
+    lambda text: with_machine(text, "b", {"one": "10.0.1.9"}),
+    lambda text: with_own_settings(text, "c", {"data.disk": "/dev/c", "web.id": "w"}),
+    lambda text: with_own_settings(text, "b", {"data.disk": "/dev/z", "ip.label": "l"}),
+    lambda text: without_node(text, "b"),
+    lambda text: without_node(text, "c"),
+    lambda text: with_former_arbiter(text, '[arbiter]\nkind = "s3"\nbucket = "old"\n', "eu-west-1"),
+    lambda text: without_former_arbiter(with_former_arbiter(text, '[arbiter]\nkind = "s3"\n', None)),
+)
+
+
+def spell(values: dict, chance: random.Random) -> str:
+    """Write the values with a random mix of headers, dotted keys, inline tables, quotes and comments."""
+
+    def key(*path: str) -> str:
+        parts = (json.dumps(part) if " " in part or chance.random() < 0.2 else part for part in path)
+        return chance.choice([".", ".", " . "]).join(parts)
+
+    def inline(value: object) -> str:
+        if not isinstance(value, dict):
+            return json.dumps(value)
+        return "{ " + ", ".join(f"{key(name)} = {inline(item)}" for name, item in value.items()) + " }"
+
+    def assignments(path: tuple[str, ...], value: object) -> str:
+        if not isinstance(value, dict) or chance.random() < 0.4:
+            return f"{key(*path)} = {inline(value)}\n"
+        return "".join(assignments((*path, name), item) for name, item in value.items())
+
+    def section(path: tuple[str, ...], table: dict) -> str:
+        below = [name for name, value in table.items() if isinstance(value, dict) and chance.random() < 0.7]
+        text = "".join(assignments((name,), value) for name, value in table.items() if name not in below)
+        if path and (text or chance.random() < 0.3):
+            space = chance.choice(["", " "])
+            text = f"\n# About {'/'.join(path)}.\n[{space}{key(*path)}{space}]\n{text}"
+        return text + "".join(section((*path, name), table[name]) for name in below)
+
+    return section((), values) + "# The end.\n"
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_edits_work_in_every_spelling_and_keep_comments_and_line_endings(seed: int) -> None:
+    chance = random.Random(seed)
+    ending = chance.choice(["\n", "\r\n"])
+    text, other = spell(VALUES, chance).replace("\n", ending), spell(VALUES, chance)
+    assert tomllib.loads(text) == VALUES
+    for edit in EDITS:
+        edited = edit(text)
+        assert tomllib.loads(edited) == tomllib.loads(edit(other))
+        assert re.findall("#.*", edited) == re.findall("#.*", text)
+        assert edited.count("\n") == edited.count(ending)
 
 
 @given(
@@ -137,5 +203,3 @@ def test_the_former_arbiter_comes_beside_the_new_one_and_goes_without_a_trace() 
         "former": {"kind": "s3", "bucket": "old", "region": "eu-west-1"},
     }
     assert without_former_arbiter(new) == text
-    with pytest.raises(CantEdit, match=r"arbiter\.former can't be changed for you"):
-        with_former_arbiter('arbiter = {kind = "dynamodb", table = "new"}\n', before, None)
