@@ -117,6 +117,7 @@ MAY_IMPORT = {
     ),
     "agent.cli": ("agent", "recovery_kits"),
 }
+AGENT, COMPOSITION_ROOT = "agent.runtime.agent", "agent.cli.daemon"
 PURE = (
     "agent.core",
     "agent.plan",
@@ -152,15 +153,19 @@ def modules(root: Path) -> dict[str, Path]:
     return found
 
 
-def imports(root: Path) -> list[Import]:
-    """Every import, wherever it stands, except those for type checkers alone."""
+def imports(root: Path, *, for_types: bool = False) -> list[Import]:
+    """Return every import, wherever it stands. Those under TYPE_CHECKING count only with `for_types`."""
     known = modules(root)
-    return [Import(name, target) for name, path in known.items() for target in _targets(name, path, known)]
+    return [
+        Import(name, target)
+        for name, path in known.items()
+        for target in _targets(name, path, known, for_types)
+    ]
 
 
-def _targets(name: str, path: Path, known: dict[str, Path]) -> Iterator[str]:
+def _targets(name: str, path: Path, known: dict[str, Path], for_types: bool) -> Iterator[str]:
     package = name if path.name == "__init__.py" else name.rpartition(".")[0]
-    for node in _walk(ast.parse(path.read_text())):
+    for node in (ast.walk if for_types else _walk)(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -239,6 +244,11 @@ def kits_by_name(found: list[Import], kits: set[str]) -> list[str]:
     ]
 
 
+def importers_of_agent(root: Path) -> set[str]:
+    """Return the modules that import the module of `Agent`, even if only for type checking."""
+    return {found.importer for found in imports(root, for_types=True) if found.target == AGENT}
+
+
 def kits(root: Path) -> set[str]:
     """The kits' modules, by their folders."""
     return {f"recovery_kits.{each.parent.name}" for each in root.glob("recovery_kits/*/example.toml")}
@@ -264,6 +274,10 @@ def test_no_modules_import_each_other_in_a_circle(house: list[Import]) -> None:
 def test_core_config_and_comm_know_no_kit_by_name(house: list[Import]) -> None:
     assert kits(ROOT)
     assert kits_by_name(house, kits(ROOT)) == []
+
+
+def test_only_the_composition_root_imports_agent() -> None:
+    assert importers_of_agent(ROOT) == {COMPOSITION_ROOT}
 
 
 def test_there_is_something_to_look_at(house: list[Import]) -> None:
@@ -329,6 +343,13 @@ def test_an_import_for_type_checkers_makes_no_circle(tree: Path) -> None:
     source = "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    from agent.core.node import y\n"
     (tree / "agent/core/ids.py").write_text(source)
     assert circle(imports(tree)) == []
+
+
+@pytest.mark.parametrize("statement", ["from agent.runtime.agent import Agent", "from . import agent"])
+def test_import_of_agent_under_type_checking_is_found(tree: Path, statement: str) -> None:
+    (tree / "agent/runtime/agent.py").touch()
+    (tree / "agent/runtime/service.py").write_text(f"if TYPE_CHECKING:\n    {statement}\n")
+    assert importers_of_agent(tree) == {"agent.runtime.service"}
 
 
 def test_a_kit_known_by_name_is_found(tree: Path) -> None:

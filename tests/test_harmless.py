@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -62,7 +63,7 @@ def test_no_agent_is_started_that_could_use_a_switch(
     with pytest.raises(CouldReset, match="sysrq-trigger: cover them"):
         loopback.start("a")
     with pytest.raises(CouldReset, match="sysrq-trigger: cover them"):
-        make_agent(tmp_path, config)
+        asyncio.run(make_agent(tmp_path, config))
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ from agent.api.reports import (
     ResourceOnNode,
     ResourceView,
 )
+from agent.api.source import ReportSource
 from agent.core import maintenance, reporting
 from agent.core.enums import PathState, PeerStanding
 from agent.core.ids import NodeId, Tag
@@ -24,11 +25,10 @@ from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.placement import UNREPORTED, WHY_AWAY
 from agent.core.state import PeerLife
-from agent.runtime.agent import Agent
 from agent.runtime.clock import boottime_ms
 
 
-def node_view(agent: Agent, node: Node, name: NodeId) -> NodeView:
+def node_view(agent: ReportSource, node: Node, name: NodeId) -> NodeView:
     """A node, as this one sees it."""
     witness = name in node.state.cluster.witnesses
     upkeep = maintenance_view(node.state, maintenance.of_node(node.state, name))
@@ -83,7 +83,7 @@ def _heard_time(peer: PeerLife) -> float | None:
     return time.time() - ago_ms / 1_000
 
 
-def hierarchy_view(agent: Agent, node: Node, spec: Hierarchy) -> HierarchyView:
+def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> HierarchyView:
     """A hierarchy in the whole cluster."""
     reports = {name: _report(agent, node, name, spec) for name in spec.nodes}
     lines = {
@@ -135,7 +135,7 @@ def _reach_view(report: HierarchyReport | None) -> ReachView | None:
     return ReachView(reached=report.reach.reached, asked=report.reach.asked)
 
 
-def _resource_on(agent: Agent, node: NodeId, found: ResourceReport | None, tag: Tag) -> ResourceOnNode:
+def _resource_on(agent: ReportSource, node: NodeId, found: ResourceReport | None, tag: Tag) -> ResourceOnNode:
     if found is None:
         return ResourceOnNode(state="unknown")
     return ResourceOnNode(
@@ -146,7 +146,7 @@ def _resource_on(agent: Agent, node: NodeId, found: ResourceReport | None, tag: 
     )
 
 
-def _report(agent: Agent, node: Node, name: NodeId, spec: Hierarchy) -> HierarchyReport | None:
+def _report(agent: ReportSource, node: Node, name: NodeId, spec: Hierarchy) -> HierarchyReport | None:
     """What is known of the hierarchy on a node; None of a node that doesn't answer."""
     if name == agent.me:
         return reporting.report_of(node.parts, spec.name, boottime_ms())

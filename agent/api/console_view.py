@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from agent.api.reports import ConsoleReport, ConsoleUser, ConsoleWeb
+from agent.api.source import ReportSource
 from agent.config.console import ConsoleSetup
-from agent.runtime.agent import Agent
 
 
-def console_report(agent: Agent) -> ConsoleReport:
+def console_report(agent: ReportSource) -> ConsoleReport:
     """By the configuration in force."""
     config = agent.config
     return ConsoleReport(
         cluster=config.cluster.name,
         node=agent.me,
         nodes=list(config.cluster.nodes),
-        secrets=[secret.hex() for secret in agent.keyring.console_secrets()],
-        rights=[secret.hex() for secret in agent.keyring.rights_secrets()],
+        secrets=[secret.hex() for secret in agent.comm.keyring.console_secrets()],
+        rights=[secret.hex() for secret in agent.comm.keyring.rights_secrets()],
         web=_web(config.console) if config.console is not None else None,
     )
 

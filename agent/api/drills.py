@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Callable
 
 import msgspec
 from msgspec.structs import replace
@@ -11,8 +12,8 @@ from msgspec.structs import replace
 from agent.api.event_view import drill_notices, seconds
 from agent.api.picture import Bar, PictureRow, draw
 from agent.api.reports import DrilledHierarchy, DrillReport, DrillsReport
-from agent.runtime.agent import Agent
-from agent.runtime.clock import boottime_ms
+from agent.core.effects import Notice
+from agent.runtime.context import ServiceContext
 from agent.runtime.drillbook import DrillBook
 
 LONGEST = 110  # characters of a line in the picture
@@ -23,14 +24,16 @@ _log = logging.getLogger(__name__)
 class Drills:
     """Of one agent."""
 
-    def __init__(self, agent: Agent) -> None:
-        self._agent, self._book = agent, DrillBook(agent)
+    def __init__(
+        self, context: ServiceContext, book: DrillBook, add_notice: Callable[[Notice], None]
+    ) -> None:
+        self._context, self._book, self._add_notice = context, book, add_notice
 
     async def keep(self, report: DrillReport, user: str) -> DrillReport:
         """The same, with where it lies; `picture` stays empty where the disk doesn't take it."""
-        report = replace(report, node=self._agent.me, user=user)
-        for each in drill_notices(report, boottime_ms()):
-            self._agent.notices.add(each)
+        report = replace(report, node=self._context.me, user=user)
+        for each in drill_notices(report, self._context.clock.boottime_ms()):
+            self._add_notice(each)
         path = self._book.place(report.event)
         kept = replace(report, picture=str(path))
         try:

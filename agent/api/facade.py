@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import msgspec
@@ -13,7 +13,6 @@ from agent.api.asker import asker
 from agent.api.cluster_view import hierarchy_view, node_view
 from agent.api.console_view import console_report
 from agent.api.contract import Story
-from agent.api.drills import Drills
 from agent.api.event_view import event_view, event_views, source_view
 from agent.api.planned import incident, plan_report
 from agent.api.pools import BALANCERS
@@ -40,6 +39,8 @@ from agent.api.reports import (
     TimelinesReport,
     VersionView,
 )
+from agent.api.services import Services
+from agent.api.source import ReportSource
 from agent.api.timeline import every_timeline, timelines
 from agent.api.upgrading import plan_upgrade
 from agent.api.warnings import warnings
@@ -47,46 +48,29 @@ from agent.config.workers import is_worker
 from agent.core.events import Departing
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService, Command
-from agent.core.node import Node
 from agent.pools.shown import Order, PoolShown, Watched
 from agent.pools.together import Together
-from agent.runtime.agent import Agent
-from agent.runtime.announcements import Announcements
-from agent.runtime.applying import Applying
 from agent.runtime.clock import boottime_ms
 from agent.runtime.colleagues import Silent
-from agent.runtime.drilling import Drilling
-from agent.runtime.explaining import Explaining
-from agent.runtime.health import HierarchyHealth
+from agent.runtime.context import Submit
 from agent.runtime.history import NodeSource
-from agent.runtime.onlycluster import OnlyCluster
-from agent.runtime.planning import Planning
-from agent.runtime.pools.coordinator import Coordinator
-from agent.runtime.pools.worker import WorkerDuty
 from agent.runtime.readiness import ANSWER_WITHIN_S, StandbyLook
-from agent.runtime.reload import Reloader
 from agent.runtime.reloaded import FileRefused
 from agent.runtime.slices import in_slices
-from agent.runtime.tasks import Tasks
 from agent.words import in_english
 
 
 class Facade:
     """Fulfils `agent.api.contract.AgentFacade`."""
 
-    def __init__(self, agent: Agent, reloader: Reloader) -> None:
-        self._agent, self._reloader = agent, reloader
-        self.applying, self._explaining = Applying(agent, reloader), Explaining(agent)
-        self.announcements, self.only_cluster = Announcements(agent), OnlyCluster(agent)
-        self.pools = WorkerDuty(agent, reloader) if is_worker(agent.me, agent.config) else Coordinator(agent)
-        self.health = HierarchyHealth(agent)
-        self._tasks = Tasks(agent, self.announcements.open, self.pools.open, self.health.open)
-        self._planning, self._drilling = Planning(agent), Drilling(agent)
-        self._drills = Drills(agent)
+    def __init__(
+        self, agent: ReportSource, services: Services, submit: Submit, depart: Callable[[Departing], None]
+    ) -> None:
+        self._agent, self._services, self._submit, self._depart = agent, services, submit, depart
 
     def status(self) -> StatusReport:
         """The cluster as this node sees it now."""
-        agent, node = self._agent, self._node()
+        agent, node = self._agent, self._agent.node
         cluster, counters = node.state.cluster, agent.comm.counters()
         arbiter = arbiter_view(agent, node)
         return StatusReport(
@@ -97,8 +81,8 @@ class Facade:
             quorum=cluster.quorum.value,
             time=time.time(),
             warnings=[
-                *(in_english(each.warning) for each in [self.only_cluster.namesake] if each),
-                *warnings(agent, self._reloader, node, arbiter),
+                *(in_english(each.warning) for each in [self._services.only_cluster.namesake] if each),
+                *warnings(agent, self._services.reloader, node, arbiter),
             ],
             nodes=[node_view(agent, node, name) for name in cluster.nodes],
             hierarchies=[hierarchy_view(agent, node, spec) for spec in cluster.hierarchies],
@@ -108,15 +92,15 @@ class Facade:
                 heartbeats_heard=counters.heartbeats_heard,
                 dropped={str(reason): count for reason, count in counters.dropped.items()},
             ),
-            config_refused=_refused_view(agent.config.source, self._reloader.refused),
-            keys_refused=_refused_view(agent.config.key_file, self._reloader.key_file.refused),
+            config_refused=_refused_view(agent.config.source, self._services.reloader.refused),
+            keys_refused=_refused_view(agent.config.key_file, self._services.reloader.key_file.refused),
             pools=[str(each.name) for each in agent.config.pools],
             workers=[] if is_worker(agent.me, agent.config) else [*agent.config.guests],
         )
 
     def changes(self) -> object:
         """Equal while nothing has changed that people wait for: what nodes report, and what is told."""
-        state, newest = self._node().state, self._agent.notices.newest(1, 0)
+        state, newest = self._agent.node.state, self._agent.notices.newest(1, 0)
         reports = (state.published, *(peer.report for peer in state.peers.values()))
         return [each.revision for each in reports if each is not None], [each.id for each in newest]
 
@@ -168,7 +152,7 @@ class Facade:
         return ConfigReport(
             source=str(config.source),
             digest=config.digest,
-            loaded_time=self._reloader.loaded_time,
+            loaded_time=self._services.reloader.loaded_time,
             text=config.text,
             notes=list(config.notes),
             text_digest=config.text_digest,
@@ -180,45 +164,49 @@ class Facade:
 
     async def reload_config(self, *, dry_run: bool = False) -> AnswerReport:
         """Read the file again, or tell what that would do."""
-        result = await (self._reloader.preview() if dry_run else self._reloader.reload())
+        result = await (self._services.reloader.preview() if dry_run else self._services.reloader.reload())
         return AnswerReport(accepted=result.accepted, text=result.all_text)
 
     async def apply_config(
         self, text: str, *, dry_run: bool, instead_of: str = "", name: str = ""
     ) -> AnswerReport:
         """Put a configuration in force on every node."""
-        result = await self.applying.apply(
+        result = await self._services.applying.apply(
             text, dry_run=dry_run, instead_of=instead_of, name=name, user=asker()
         )
         return AnswerReport(accepted=result.accepted, text=result.all_text)
 
     async def explain(self, name: str) -> list[ExplanationView]:
         """Why each node runs that hierarchy or doesn't."""
-        told = await self._explaining.all(HierarchyId(name))
+        told = await self._services.explaining.all(HierarchyId(name))
         return [ExplanationView(**msgspec.structs.asdict(each)) for each in told]
 
     async def plan(self, wanted: PlanWanted) -> PlanReport:
         """What would happen; raises LookupError, with why, where that can't be known."""
         if wanted.event == "upgrade":
-            return await plan_upgrade(self._planning, wanted.name, self.status(), self._agent.config.notes)
-        return plan_report(wanted.event, wanted.name, await self._planning.foresee(incident(wanted)))
+            return await plan_upgrade(
+                self._services.planning, wanted.name, self.status(), self._agent.config.notes
+            )
+        return plan_report(wanted.event, wanted.name, await self._services.planning.foresee(incident(wanted)))
 
     async def plan_config(self, text: str, name: str) -> PlanReport:
         """What applying that configuration would do; raises LookupError, too."""
-        checked = await self.applying.apply(text, dry_run=True, name=name)
+        checked = await self._services.applying.apply(text, dry_run=True, name=name)
         if not checked.accepted:
             return PlanReport(event="config-apply", name=name, refused=checked.text, hierarchies=[])
-        rehearsed = await self._planning.foresee(await self._reloader.judge.incident(text, name))
+        rehearsed = await self._services.planning.foresee(
+            await self._services.reloader.judge.incident(text, name)
+        )
         return plan_report("config-apply", name, rehearsed, checked.all_text.splitlines())
 
     async def tasks(self) -> TasksReport:
         """What waits for an operator's word."""
-        tasks, silent = await self._tasks.all()
+        tasks, silent = await self._services.tasks.all()
         return TasksReport(tasks=[TaskView(**msgspec.structs.asdict(each)) for each in tasks], silent=silent)
 
     async def answer_task(self, number: int, *, accept: bool) -> AnswerReport:
         """An operator's word."""
-        taken = await self._tasks.answer(number, accept=accept, user=asker())
+        taken = await self._services.tasks.answer(number, accept=accept, user=asker())
         return AnswerReport(accepted=taken.accepted, text=taken.text)
 
     async def drill(self, wanted: PlanWanted) -> AnswerReport:
@@ -226,61 +214,59 @@ class Facade:
         happens = incident(wanted)
         if isinstance(happens, BringInService):
             return await self.command(happens)
-        why = await self._drilling.begin(wanted.event, wanted.name, asker())
+        why = await self._services.drilling.begin(wanted.event, wanted.name, asker())
         return AnswerReport(accepted=not why, text=why or f"begun: {wanted.event} {wanted.name}")
 
     async def keep_drill(self, report: DrillReport) -> DrillReport:
         """Tell in the events how a drill went, and keep its report."""
-        return await self._drills.keep(report, asker())
+        return await self._services.drills.keep(report, asker())
 
     async def kept_drills(self) -> DrillsReport:
         """The reports that nodes have kept."""
-        return await self._drills.all()
+        return await self._services.drills.all()
 
     async def run_pools(self) -> list[PoolShown]:
         """Every pool that the cluster runs."""
-        return await self.pools.show()
+        return await self._services.pools.show()
 
     def watched(self) -> Watched:
         """Pools and policies that this node looks after."""
-        pools = self.pools.watched()
-        return Watched(pools=pools.pools, policies=[*pools.policies, *self.health.views()])
+        pools = self._services.pools.watched()
+        return Watched(pools=pools.pools, policies=[*pools.policies, *self._services.health.views()])
 
     async def order_pool(self, order: Order) -> AnswerReport:
         """An operator's word on one."""
-        done = await self.pools.order(msgspec.structs.replace(order, user=asker()))
+        done = await self._services.pools.order(msgspec.structs.replace(order, user=asker()))
         return AnswerReport(accepted=done.accepted, text=done.text)
 
     async def together(self) -> list[Together]:
         """What is started and stopped in which order."""
-        return await self.pools.together(BALANCERS)
+        return await self._services.pools.together(BALANCERS)
 
     def versions(self) -> list[VersionView]:
         """The configurations that were in force here."""
-        return [VersionView(**msgspec.structs.asdict(each)) for each in self.applying.versions.all()]
+        return [
+            VersionView(**msgspec.structs.asdict(each)) for each in self._services.applying.versions.all()
+        ]
 
     async def config_of(self, node: str) -> ConfigText:
         """What a node has in force."""
         if node not in self._agent.config.cluster.nodes:
             raise LookupError(f"no node is called {node}")
-        found = await self.applying.of(NodeId(node))
+        found = await self._services.applying.of(NodeId(node))
         if found.why_unknown:
             raise LookupError(f"{node}: {found.why_unknown}")
         return ConfigText(node=node, text=found.text)
 
     def depart(self) -> AnswerReport:
         """The machine is about to stop."""
-        self._agent.feed(Departing(boottime_ms()))
+        self._depart(Departing(boottime_ms()))
         return AnswerReport(accepted=True, text=f"{self._agent.me} is leaving")
 
     async def command(self, command: Command) -> AnswerReport:
         """Begin what an operator asks."""
-        answer = await self._agent.command(command, asker())
+        answer = await self._submit(command, asker())
         return AnswerReport(accepted=answer.accepted, text=answer.text)
-
-    def _node(self) -> Node:
-        assert self._agent.node is not None  # the API is served only while the agent runs
-        return self._agent.node
 
 
 def _refused_view(source: Path, refused: FileRefused | None) -> RefusedView | None:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 
 from agent.api.reports import ArbiterView, AuthorityView, VoteView, WaitView
+from agent.api.source import ReportSource
 from agent.config.arbiter import KINDS
 from agent.core import gates
 from agent.core.authority.contract import Standing
@@ -18,10 +19,9 @@ from agent.core.messages import HierarchyReport, Register
 from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.reporting import arbiter_troubles
-from agent.runtime.agent import Agent
 
 
-def arbiter_view(agent: Agent, node: Node) -> ArbiterView | None:
+def arbiter_view(agent: ReportSource, node: Node) -> ArbiterView | None:
     """The arbiter, and since when it has been in trouble."""
     parameters = agent.config.arbiter
     if parameters is None:

@@ -6,18 +6,18 @@ import time
 
 from agent.api.quorum import missing_votes
 from agent.api.reports import ArbiterView
+from agent.api.source import ReportSource
 from agent.comm.wire import DropReason
 from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId
 from agent.core.node import Node
-from agent.runtime.agent import Agent
 from agent.runtime.reload import Reloader
 
 
-def warnings(agent: Agent, reloader: Reloader, node: Node, arbiter: ArbiterView | None) -> list[str]:
+def warnings(agent: ReportSource, reloader: Reloader, node: Node, arbiter: ArbiterView | None) -> list[str]:
     """What protects less than it should, and what to do about it."""
     found = list(agent.config.notes)
-    found += [f"a protection of this node is missing: {each}" for each in agent.lifeline.troubles]
+    found += [f"a protection of this node is missing: {each}" for each in agent.missing_protections()]
     if arbiter is not None and arbiter.trouble:
         since = f" (since {_clock(arbiter.since_time)})" if arbiter.since_time is not None else ""
         found.append(f"the arbiter is unavailable{since}: {arbiter.trouble}")
@@ -42,7 +42,7 @@ def warnings(agent: Agent, reloader: Reloader, node: Node, arbiter: ArbiterView 
     ]
 
 
-def _differs(agent: Agent, reloader: Reloader, peer: NodeId, digest: str) -> str:
+def _differs(agent: ReportSource, reloader: Reloader, peer: NodeId, digest: str) -> str:
     """A peer goes by another configuration: why, as far as it is known here, and what to do."""
     refused, mine = reloader.refused, agent.config.digest
     text = f"{peer} runs with another configuration ({digest}, here {mine}): "

@@ -1,5 +1,7 @@
 """`kage agent`: puts the agent's parts together and runs them until a signal ends them."""
 
+# ruff: noqa: PLC0415
+
 from __future__ import annotations
 
 import asyncio
@@ -9,10 +11,12 @@ import logging
 import signal
 import socket
 import sys
+from collections.abc import Awaitable, Callable
 from functools import partial
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
+from typing import TYPE_CHECKING
 
 from agent import version
 from agent.cli.whoami import this_node
@@ -24,14 +28,24 @@ from agent.core.ids import NodeId
 from agent.memory import give_back_large_blocks
 from agent.runtime import logs, systemd
 from agent.runtime.agent import Agent
+from agent.runtime.company import Company
+from agent.runtime.disk import Disk
+from agent.runtime.judging import Judge
+from agent.runtime.keyfile import KeyFile
 from agent.runtime.kitbox import KitBroken
 from agent.runtime.onlyone import AlreadyInUse, only_agent, say_back_soon
 from agent.runtime.realtime import take_precedence
-from agent.runtime.reload import Reloader
-from agent.runtime.starting import Contradiction, begin_with, begin_with_keys
+from agent.runtime.reload import READ_LIMIT_S, Reloader
+from agent.runtime.renewal import Renewal
+from agent.runtime.starting import Beginning, Contradiction, begin_with, begin_with_keys
 from agent.runtime.store import StoreError
+from agent.runtime.versions import HISTORY, VersionBook
 from agent.text import plain
 from recovery_kits.ports import holders
+
+if TYPE_CHECKING:
+    from agent.api.facade import Facade
+    from agent.api.services import Services
 
 LEAVE_WITHIN_S = 8.4  # once told to end; then the process ends anyway, showing where it stood
 LET_GO_S = 1.5  # for what is left, once the agent has ended
@@ -56,11 +70,16 @@ def run(config_path: Path, node: str | None, state_dir: Path, runtime_dir: Path)
             config = beginning.config
             me = _who_am_i(config, node)
             keyring = begin_with_keys(config, state_dir)
-            agent = Agent(
-                me, config, keyring, state_dir=state_dir, runtime_dir=runtime_dir, version=version()
+            open_agent = partial(
+                Agent.open,
+                me,
+                config,
+                keyring,
+                state_dir=state_dir,
+                runtime_dir=runtime_dir,
+                version=version(),
             )
-            reloader = Reloader(agent, beginning)
-            return _run_to_the_end(agent, reloader, runtime_dir / "agent.sock")
+            return _run_to_the_end(open_agent, beginning, runtime_dir / "agent.sock")
     except (
         *(ConfigError, Contradiction, CannotStart, keys.KeyFileError),
         *(AlreadyInUse, KitBroken, StoreError),
@@ -70,11 +89,124 @@ def run(config_path: Path, node: str | None, state_dir: Path, runtime_dir: Path)
         return _refuse(_where_and_why(error))
 
 
-def _run_to_the_end(agent: Agent, reloader: Reloader, socket_path: Path) -> int:
+def build_reloader(agent: Agent, beginning: Beginning | None = None) -> Reloader:
+    """Construct the services that change this node's configuration and keys."""
+    context, disk = agent.context, Disk(READ_LIMIT_S)
+    book = VersionBook(agent.state_dir / HISTORY, agent.me)
+    return Reloader(
+        context,
+        agent,
+        disk,
+        judge=Judge(
+            context, agent.node, disk, beginning=beginning, build_kits=agent.try_on, notices=agent.notices.all
+        ),
+        key_file=KeyFile(context, agent.comm, disk),
+        renewal=Renewal(context, agent.node, Company(context, agent.node.parts, agent), book),
+        book=book,
+        beginning=beginning,
+    )
+
+
+def build_services(agent: Agent, reloader: Reloader) -> Services:
+    """Construct the remaining services, each with only the capabilities that it needs.
+
+    The imports are local because the first heartbeat must not wait for them.
+    """
+    from agent.api.drills import Drills
+    from agent.api.services import Services
+    from agent.runtime.announcements import Announcements
+    from agent.runtime.applying import Applying
+    from agent.runtime.drillbook import DrillBook
+    from agent.runtime.drilling import Drilling, Faults
+    from agent.runtime.explaining import Explaining
+    from agent.runtime.health import HierarchyHealth
+    from agent.runtime.onlycluster import OnlyCluster
+    from agent.runtime.planning import Planning
+    from agent.runtime.pools.coordinator import Coordinator
+    from agent.runtime.pools.usage import Usage
+    from agent.runtime.pools.worker import WorkerDuty
+    from agent.runtime.tasks import Tasks
+    from agent.runtime.unlike import Unlike
+
+    context, outside = agent.context, agent.outside
+    announcements, health = Announcements(context), HierarchyHealth(context, agent.consumption, agent.feed)
+    pools = (
+        WorkerDuty(
+            context,
+            activate=reloader.take_up,
+            run_program=agent.run_program,
+            consumption=agent.consumption,
+            usage=Usage(),
+        )
+        if is_worker(agent.me, agent.config)
+        else Coordinator(context)
+    )
+    faults = Faults(
+        fence_this_node=agent.fence_this_node,
+        drop_path=agent.comm.deafen,
+        fail_resource=agent.pretences.fail,
+        depart=agent.feed,
+    )
+    return Services(
+        reloader=reloader,
+        applying=Applying(context, reloader, Unlike(context, agent.feed)),
+        announcements=announcements,
+        only_cluster=OnlyCluster(context, outside.arbiter, outside.warm, lambda: agent.keyring.ids),
+        pools=pools,
+        health=health,
+        tasks=Tasks(context, announcements.open, pools.open, health.open),
+        explaining=Explaining(context),
+        planning=Planning(context, agent.history.known, agent.comm.incarnation),
+        drilling=Drilling(context, faults),
+        drills=Drills(context, DrillBook(context), agent.notices.add),
+    )
+
+
+def build_facade(agent: Agent, services: Services) -> Facade:
+    """Construct the source of the API's reports."""
+    from agent.api.facade import Facade
+    from agent.api.source import ReportSource
+
+    source = ReportSource(
+        me=agent.me,
+        version=agent.version,
+        node=agent.node,
+        comm=agent.comm,
+        notices=agent.notices,
+        history=agent.history,
+        readiness=agent.readiness,
+        get_config=lambda: agent.config,
+        progress_of=agent.progress_of,
+        missing_protections=lambda: agent.lifeline.troubles,
+    )
+    return Facade(source, services, agent.command, agent.feed)
+
+
+class _Signals:
+    """Records the signals that arrive, also those that arrive before the agent exists."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.stop = asyncio.Event()
+        self.changes = asyncio.Queue[bool](1)  # did an operator ask for it?
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, self._terminate)
+        loop.add_signal_handler(signal.SIGHUP, lambda: _put_one(self.changes, asked=True))  # systemctl reload
+
+    def _terminate(self) -> None:
+        faulthandler.dump_traceback_later(LEAVE_WITHIN_S, exit=True)
+        self.stop.set()
+
+
+def _run_to_the_end(
+    open_agent: Callable[[], Awaitable[Agent]], beginning: Beginning, socket_path: Path
+) -> int:
     try:
         with asyncio.Runner() as runner:
+            signals = _Signals(runner.get_loop())
+            agent = runner.run(_open(open_agent))
+            reloader = build_reloader(agent, beginning)
             try:
-                runner.run(_run(agent, reloader, socket_path))
+                runner.run(_run(agent, reloader, signals, socket_path))
             except ExceptionGroup as group:
                 _say_why(agent, group)  # at once: the process may be ended while it waits for a thread
                 return 1
@@ -97,26 +229,28 @@ def _say_why(agent: Agent, group: ExceptionGroup[Exception]) -> None:
         _log.critical("the agent ends: %s", leaf, exc_info=leaf)
 
 
-async def _run(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
-    loop = asyncio.get_running_loop()
-    changes = asyncio.Queue[bool](1)  # did an operator ask for it?
-
-    def stop() -> None:
-        faulthandler.dump_traceback_later(LEAVE_WITHIN_S, exit=True)
-        agent.stop()
-
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop)
-    loop.add_signal_handler(signal.SIGHUP, lambda: _put_one(changes, asked=True))  # systemctl reload
+async def _open(open_agent: Callable[[], Awaitable[Agent]]) -> Agent:
     for refused in take_precedence():
         _log.info("running without %s", refused)
     try:
-        await agent.open()
+        return await open_agent()
+    except BaseException:
+        faulthandler.dump_traceback_later(LET_GO_S, exit=True)  # a hung disk must not keep the process
+        raise
+
+
+async def _run(agent: Agent, reloader: Reloader, signals: _Signals, socket_path: Path) -> None:
+    async def stop_on_signal() -> None:
+        await signals.stop.wait()
+        agent.stop()
+
+    try:
         async with asyncio.TaskGroup() as group:
             beside = [
+                group.create_task(stop_on_signal(), name="signals"),
                 group.create_task(_serve(agent, reloader, socket_path), name="api"),
                 group.create_task(_tell_systemd(agent), name="systemd"),
-                group.create_task(_reload_on_change(agent, reloader, changes), name="reload"),
+                group.create_task(_reload_on_change(agent, reloader, signals.changes), name="reload"),
                 group.create_task(reloader.renewal.run(), name="renewal"),
             ]
             await agent.run()
@@ -133,20 +267,20 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
     await agent.running.wait()
     await _load("agent.api.facade")
     await _load("agent.api.server")
-    from agent.api.facade import Facade  # noqa: PLC0415
-    from agent.api.server import serve, serve_console  # noqa: PLC0415
+    from agent.api.server import serve, serve_console
 
-    facade, runtime = Facade(agent, reloader), socket_path.parent
+    services = build_services(agent, reloader)
+    facade, runtime = build_facade(agent, services), socket_path.parent
     console = runtime.with_name(f"{runtime.name}-console")
     async with asyncio.TaskGroup() as group:
         group.create_task(serve(facade, socket_path), name="api")
         group.create_task(serve_console(facade, console), name="console's api")
-        group.create_task(facade.applying.run(), name="configurations")
-        group.create_task(facade.announcements.run(), name="announcements")
-        group.create_task(facade.only_cluster.run(), name="only cluster")
-        group.create_task(facade.pools.run(), name="pools")
+        group.create_task(services.applying.run(), name="configurations")
+        group.create_task(services.announcements.run(), name="announcements")
+        group.create_task(services.only_cluster.run(), name="only cluster")
+        group.create_task(services.pools.run(), name="pools")
         if not is_worker(agent.me, agent.config):  # whoever plans looks after the instances there
-            group.create_task(facade.health.run(), name="health")
+            group.create_task(services.health.run(), name="health")
 
 
 async def _load(module: str) -> ModuleType:

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from agent.comm.comm import Comm
 from agent.comm.keys import Keyring
@@ -48,9 +48,10 @@ from agent.core.phrases import Words, say
 from agent.fencing.myself import fence_myself
 from agent.notify.notifier import Notifier
 from agent.runtime import absence
-from agent.runtime.clock import boot_id, boottime_ms, tell_time
+from agent.runtime.clock import Clock, boot_id, boottime_ms, tell_time
 from agent.runtime.colleagues import Colleagues
 from agent.runtime.consumption import Consumption
+from agent.runtime.context import ServiceContext
 from agent.runtime.figures import figures
 from agent.runtime.history import History
 from agent.runtime.journal import Journal
@@ -65,26 +66,53 @@ from agent.runtime.readiness import Readiness
 from agent.runtime.replicas import Agreements
 from agent.runtime.requests import Requests
 from agent.runtime.standby_records import StandbyRecords
-from agent.runtime.stepping import Steps
-from agent.runtime.store import Store, StoreError
+from agent.runtime.stepping import AGREE_LIMIT_S, Steps
+from agent.runtime.store import Loaded, Store, StoreError
+from agent.runtime.view import ClusterView
 from agent.runtime.whichmachine import machine_id, watch_addresses
 from recovery_kits.contract import Kit
 
-AGREE_LIMIT_S = 2.0  # for peers to know what stays in service here when the agent stops
 LEAVE_LIMIT_S = 4.0  # for actions in progress to end when the agent stops
 OVERDUE_INTERVALS = 10  # without a step for so many heartbeat intervals the agent doesn't work any more
 
 _log = logging.getLogger(__name__)
 
 
+class _Stored(NamedTuple):
+    """The state that the previous run left on disk."""
+
+    store: Store
+    loaded: Loaded
+    notices: NoticeLog
+    ran_until: float | None  # end of the previous run, in seconds since the epoch
+
+
 class Agent:
-    """One node's agent, from `run` to its end."""
+    """One node's agent. Construct it with `open`, then call `run`."""
+
+    @classmethod
+    async def open(
+        cls, me: NodeId, config: Config, keyring: Keyring, *, state_dir: Path, runtime_dir: Path, version: str
+    ) -> Agent:
+        """Load the state of the previous run and construct the agent. Raise StoreError or KitBroken."""
+        store, notices = Store(state_dir / "state.db", version), NoticeLog(state_dir / "events.jsonl", me)
+        loaded = await store.load()
+        await notices.load()
+        stored = _Stored(store, loaded, notices, await absence.ran_until(state_dir / "journal"))
+        agent = cls(
+            me, config, keyring, stored, state_dir=state_dir, runtime_dir=runtime_dir, version=version
+        )
+        if loaded.by_the_first_release:  # from now on a configuration is kept beside it
+            with suppress(StoreError):
+                await store.save(loaded.durable, loaded.boot_id)
+        return agent
 
     def __init__(
         self,
         me: NodeId,
         config: Config,
         keyring: Keyring,
+        stored: _Stored,
         *,
         state_dir: Path,
         runtime_dir: Path,
@@ -93,9 +121,8 @@ class Agent:
         self.me, self.config, self.version = me, config, version
         self.keyring = keyring
         self.state_dir = state_dir
-        self.notices = NoticeLog(state_dir / "events.jsonl", me)
+        self._store, self.notices, self._ran_until = stored.store, stored.notices, stored.ran_until
         self.comm = self._make_comm()
-        self.node: Node | None = None  # until `open`
         self.colleagues = Colleagues(self.comm)
         self.history = History(
             me,
@@ -117,15 +144,12 @@ class Agent:
         self._agreements = Agreements(self.feed, boottime_ms)
         self._kits = self._make_kits(runtime_dir)
         self._standbys = StandbyRecords(runtime_dir / "standby", lambda: self.config)
-        self.readiness = self._make_readiness()
         self.outside = Outside(me, config, boottime_ms, self.feed)
         self.lifeline = Lifeline(config, runtime_dir, boottime_ms, self.tell)
         self._may_act_until: dict[HierarchyId, Instant] = {}
-        self._store = Store(state_dir / "state.db", version)
         self._journal = Journal(state_dir / "journal", version)
         self._steps = Steps(self._journal, self._stepped, self.stop)
         self._boot_id = boot_id()
-        self._ran_until: float | None = None  # the agent before this one, in seconds since the epoch
         self.running, self._stop, self._goodbye = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._keeper = StateKeeper(self._store, self._boot_id, boottime_ms, self.feed)
         self._requests = Requests(f"{me}-{self.comm.incarnation:x}", self.feed)
@@ -136,6 +160,29 @@ class Agent:
         self._tasks: asyncio.TaskGroup | None = None
         self._fencing: asyncio.Task[None] | None = None
         self._before_goodbye: Callable[[], Awaitable[None]] | None = None
+        self._kits.make(config)
+        self.node = Node.starting(  # after the slow steps, which the core would report as a pause
+            me,
+            config.cluster,
+            stored.loaded.durable,
+            boottime_ms(),
+            same_boot=stored.loaded.boot_id == self._boot_id,
+            machine=machine_id(),
+        )
+        self.readiness = self._make_readiness()
+        self.context = self._make_context()
+
+    def _make_context(self) -> ServiceContext:
+        return ServiceContext(
+            me=self.me,
+            state_dir=self.state_dir,
+            clock=Clock(),
+            rpc=self.colleagues,
+            cluster=ClusterView(self.node, self.comm.peer_info),
+            emit=self.tell,
+            submit=self.command,
+            get_config=lambda: self.config,
+        )
 
     def _make_comm(self) -> Comm:
         config = self.config
@@ -169,35 +216,18 @@ class Agent:
         )
 
     def _make_readiness(self) -> Readiness:
-        readiness = Readiness(
-            lambda: self.node,
+        return Readiness(
+            self.node,
             lambda: self._kits.made,
             lambda name: self.config.compare.get(name, ()),
             run=self._kits.run,
             colleagues=self.colleagues,
             state_dir=self.state_dir,
-        )
-        readiness.tell = self.notices.add
-        return readiness
-
-    async def open(self) -> None:
-        """Remember what an earlier life knew; raises StoreError if that can't be read, or KitBroken."""
-        self._kits.make(self.config)
-        loaded = await self._store.load()
-        if loaded.by_the_first_release:  # from now on a configuration is kept beside it
-            with suppress(StoreError):
-                await self._store.save(loaded.durable, loaded.boot_id)
-        await self.notices.load()
-        self._ran_until = await absence.ran_until(self.state_dir / "journal")
-        same_boot = loaded.boot_id == self._boot_id
-        cluster, at = self.config.cluster, boottime_ms()
-        self.node = Node.starting(
-            self.me, cluster, loaded.durable, at, same_boot=same_boot, machine=machine_id()
+            emit=self.notices.add,
         )
 
     async def run(self) -> None:
         """Run until `stop` is called; raises OSError (in a group) if a comm path's port is taken."""
-        assert self.node is not None, "open it first"
         try:
             self.feed(await self.lifeline.start())
             async with asyncio.TaskGroup() as group:
@@ -260,7 +290,7 @@ class Agent:
     def works(self) -> bool:
         """Is the core stepped as often as it must be? If not, a watchdog should end this."""
         overdue_ms = OVERDUE_INTERVALS * self.config.cluster.heartbeat.interval_ms
-        return self.node is not None and boottime_ms() < self.node.state.stepped_at + overdue_ms
+        return boottime_ms() < self.node.state.stepped_at + overdue_ms
 
     # What happens
 

@@ -16,12 +16,11 @@ import msgspec
 
 from agent.aws.announcements import Announcement, read_announcements
 from agent.aws.errors import AwsError
-from agent.core import maintenance
 from agent.core.effects import Kind, Severity
 from agent.core.messages import Maintain, Maintenance
 from agent.core.phrases import Phrase, say
 from agent.files import replace_file
-from agent.runtime.agent import Agent
+from agent.runtime.context import ServiceContext
 from agent.runtime.disk import Disk
 from agent.runtime.tasks import Open, Task, TaskResult, number_of
 from agent.words import in_english
@@ -50,15 +49,15 @@ class Announcements:
 
     def __init__(
         self,
-        agent: Agent,
+        context: ServiceContext,
         read: Callable[[], tuple[Announcement, ...]] = read_announcements,
     ) -> None:
-        self._agent, self._read = agent, read
+        self._context, self._read = context, read
         self._metadata, self._disk = (
             Blocking("the metadata service", limit_s=ASK_LIMIT_S, most=1),
             Disk(DISK_LIMIT_S),
         )
-        self._file = agent.state_dir / "announcements.json"
+        self._file = context.state_dir / "announcements.json"
         self._known: tuple[Announcement, ...] = ()
         self._answers: dict[str, bool | None] = {}  # by id; None: people were told, and nobody has answered
         self._begun = set[str]()  # what maintenance was begun for: an operator may have ended that since
@@ -66,11 +65,11 @@ class Announcements:
 
     async def run(self) -> None:
         """Look now and then, where the file asks for it."""
-        if self._agent.config.aws.announcements is None:
+        if self._context.config.aws.announcements is None:
             return
         await self.remember()
         while True:
-            await self.look(time.time())
+            await self.look(self._context.clock.time())
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def remember(self) -> None:
@@ -100,7 +99,7 @@ class Announcements:
         """The questions that wait for an answer."""
         for each in self._known:
             if self._answers.get(each.id, False) is None:
-                me = self._agent.me
+                me = self._context.me
                 question = f"{in_english(self._what(each))}. Move its services to other nodes 15 min earlier?"
                 yield Open(
                     Task(number=number_of(me, each.id), node=me, question=question),
@@ -108,20 +107,20 @@ class Announcements:
                 )
 
     async def _tell(self, each: Announcement) -> None:
-        asks = self._agent.config.aws.announcements == "ask"
-        number = number_of(self._agent.me, each.id)
+        asks = self._context.config.aws.announcements == "ask"
+        number = number_of(self._context.me, each.id)
         what = self._what(each)
         text = say("announced-ask", what=what, number=number) if asks else say("announced-move", what=what)
         severity = Severity.ALARM if asks else Severity.WARNING
-        self._agent.tell(Kind.ANNOUNCED, severity, text)
+        self._context.emit(Kind.ANNOUNCED, severity, text)
         await self._keep(each, None if asks else True)
 
     async def _answer(self, each: Announcement, accept: bool) -> TaskResult:
         await self._keep(each, accept)
         if not accept:
-            return TaskResult(accepted=True, says=say("keeps-services", node=self._agent.me))
-        await self._move(time.time())
-        says = say("moves-services", node=self._agent.me, when=_clock(each.begins - BEFORE_S))
+            return TaskResult(accepted=True, says=say("keeps-services", node=self._context.me))
+        await self._move(self._context.clock.time())
+        says = say("moves-services", node=self._context.me, when=_clock(each.begins - BEFORE_S))
         return TaskResult(accepted=True, says=says)
 
     async def _keep(self, each: Announcement, answer: bool | None) -> None:
@@ -135,9 +134,9 @@ class Announcements:
 
     async def _move(self, now: float) -> None:
         """Begin maintenance when it is time, and end what was begun for that once AWS is done."""
-        node, me = self._agent.node, self._agent.me
+        me = self._context.me
         due = [each for each in self._known if self._answers.get(each.id) and now >= each.begins - BEFORE_S]
-        word = maintenance.of_node(node.state, me) if node is not None else None
+        word = self._context.cluster.node_maintenance(me)
         now_ms = round(now * 1_000)
         if word is None and not self._begun.issuperset(each.id for each in due):
             self._begun.update(each.id for each in due)
@@ -150,12 +149,12 @@ class Announcements:
                 moves=True,
                 announced=True,
             )
-            await self._agent.command(Maintain(word=begun))
+            await self._context.submit(Maintain(word=begun))
         elif not due and word is not None and word.announced:
-            await self._agent.command(Maintain(word=Maintenance(node=me, since_ms=now_ms, until_ms=0)))
+            await self._context.submit(Maintain(word=Maintenance(node=me, since_ms=now_ms, until_ms=0)))
 
     def _what(self, each: Announcement) -> Phrase:
-        node, when = self._agent.me, _clock(each.begins)
+        node, when = self._context.me, _clock(each.begins)
         if each.code in DOES:
             return say(f"aws-{DOES[each.code]}", node=node, when=when)
         return say("aws-announces", code=each.code, node=node, when=when)

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Mapping
 from typing import Literal, NamedTuple
@@ -27,15 +26,14 @@ from agent.core.ids import NodeId
 from agent.core.messages import Question
 from agent.core.phrases import say
 from agent.core.vocabulary import KINDS
-from agent.runtime.agent import Agent
-from agent.runtime.clock import boottime_ms
 from agent.runtime.colleagues import Silent
+from agent.runtime.context import ServiceContext
 from agent.runtime.differences import Differences, InForce, describe
 from agent.runtime.reload import CHECK_LIMIT_S, Reloader
 from agent.runtime.reloaded import Reloaded
 from agent.runtime.succession import UNTIL_THEN, Succession
 from agent.runtime.unlike import Unlike
-from agent.runtime.versions import HISTORY, Expected, Version, VersionBook
+from agent.runtime.versions import Expected, Version
 
 TOPIC = "configuration"
 CHECK_S, TAKE_S, TELL_S = CHECK_LIMIT_S + 4.0, 12.0, 3.0  # for a peer's answer
@@ -88,26 +86,24 @@ class _Untaken(NamedTuple):
 class Applying:
     """Of one agent."""
 
-    def __init__(self, agent: Agent, reloader: Reloader) -> None:
-        self._agent, self._reloader = agent, reloader
-        self._book = VersionBook(agent.state_dir / HISTORY, agent.me)
+    def __init__(self, context: ServiceContext, reloader: Reloader, unlike: Unlike) -> None:
+        self._context, self._reloader = context, reloader
+        self._book = reloader.book
         self.versions = self._book.versions
-        reloader.renewal.book = self._book
         self._busy: tuple[str, float] = "", 0.0  # whose change is under way here, and until when at most
         self._untaken = _Untaken()
-        self._differences = Differences(agent.config.cluster.nodes, agent.me)
-        self._unlike = Unlike(agent)
+        self._differences = Differences(context.config.cluster.nodes, context.me)
+        self._unlike = unlike
         self._ask_all_s = 0.0
-        self._succession = Succession(agent, reloader.judge, lambda text: self.apply(text, dry_run=False))
-        reloader.on_loaded = self._book.enter
-        agent.colleagues.answer(TOPIC, self._tell)
+        self._succession = Succession(context, reloader.judge, lambda text: self.apply(text, dry_run=False))
+        context.rpc.answer(TOPIC, self._tell)
 
     async def run(self) -> None:
         """Until cancelled: keep what is in force, and take what was applied while this node was away."""
-        await self._book.open(self._agent.config)
+        await self._book.open(self._context.config)
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
-            await self._compare(time.monotonic())
+            await self._compare(self._context.clock.monotonic())
 
     async def apply(
         self, text: str, *, dry_run: bool, instead_of: str = "", name: str = "", user: str = ""
@@ -117,12 +113,12 @@ class Applying:
         `instead_of`: the digest of the text that it was made from, so that nobody's change is undone unseen.
         `name`: of the file that it is from; `user`: who wants it.
         """
-        me, heard = self._agent.me, self._heard()
+        me, heard = self._context.me, self._heard()
         if why := await self._book.why_closed() or self._why_not(text, heard):
             return Reloaded(accepted=False, text=why)
-        if instead_of not in {"", self._agent.config.text_digest}:
+        if instead_of not in {"", self._context.config.text_digest}:
             return Reloaded(accepted=False, text=self._came_between())
-        self._busy = me, time.monotonic() + BUSY_S
+        self._busy = me, self._context.clock.monotonic() + BUSY_S
         try:
             wanted, text = text, await self._succession.with_former(text, name)
             both = "" if text == wanted else f"\n{UNTIL_THEN}"
@@ -146,67 +142,62 @@ class Applying:
         later = "".join(f"\n{each}: {self._later(each)}" for each in away)
         accepted = all(each.accepted for each in taken.values())
         title = f"version {number}\n" if number else ""
-        text = f"{title}{_lines(taken)}{both}{later}{_replaced(before) if number else ''}"
+        replaced = _replaced(before, self._context.clock.time()) if number else ""
+        text = f"{title}{_lines(taken)}{both}{later}{replaced}"
         return Reloaded(accepted=accepted, text=text, warnings=warnings)
 
     async def of(self, node: NodeId) -> Difference:
         """The configuration that a node has in force."""
-        if node == self._agent.me:
-            return Difference(self._agent.config.text)
+        if node == self._context.me:
+            return Difference(self._context.config.text)
         try:
             return Difference((await self._ask(node, _Asked("text"), TELL_S)).text)
         except Silent as silent:
             return Difference("", str(silent))
 
     def _heard(self) -> list[NodeId]:
-        peers = (each for each in self._agent.config.cluster.nodes if each != self._agent.me)
-        return [each for each in peers if not self._agent.colleagues.why_silent(each)]
+        return [each for each in self._context.peers if not self._context.rpc.why_silent(each)]
 
     def _why_not(self, text: str, heard: list[NodeId]) -> str:
         """Why nothing can be applied from here now; empty if it can."""
-        agent, node = self._agent, self._agent.node
-        if is_worker(agent.me, agent.config):
-            voters = " or ".join(agent.config.guests)
+        context = self._context
+        if is_worker(context.me, context.config):
+            voters = " or ".join(context.config.guests)
             return (
-                f"{agent.me} is a worker, and gets its configuration from the other nodes: "
+                f"{context.me} is a worker, and gets its configuration from the other nodes: "
                 f"run this on {voters}"
             )
         if self._is_busy():
             return f"{self._busy[0]} is applying another configuration: try again in a moment"
         if len(text) > MOST_TEXT:
             return f"it has {len(text)} characters, and {MOST_TEXT} can be sent: write it on each node"
-        if node is None:
-            return "this agent has just started: try again in a moment"
-        nodes = agent.config.cluster.nodes
+        nodes = context.config.cluster.nodes
         for each in nodes:
-            if each not in heard and node.parts.standing_of(each) is PeerStanding.ALIVE:
-                return (
-                    f"{each}: {agent.colleagues.why_silent(each)}: upgrade it, or write the file on each node"
-                )
-        if node.parts.has_majority(boottime_ms()):
+            if each not in heard and context.cluster.peer_status(each) is PeerStanding.ALIVE:
+                return f"{each}: {context.rpc.why_silent(each)}: upgrade it, or write the file on each node"
+        if context.cluster.has_majority(self._context.clock.boottime_ms()):
             return ""
-        missing = ", ".join(each for each in nodes if each not in {agent.me, *heard})
+        missing = ", ".join(each for each in nodes if each not in {context.me, *heard})
         return (
             f"too few nodes are heard here (missing: {missing}): others may have a majority without this one"
         )
 
     def _staying(self) -> list[NodeId]:
         """The nodes, but for those whose machine is about to be removed or replaced."""
-        now, then = self._agent.config, self._reloader.renewal.next or self._agent.config
+        now, then = self._context.config, self._reloader.renewal.next or self._context.config
         gone = Counter(then.cluster.replaced) - Counter(now.cluster.replaced)
         return [each for each in now.cluster.nodes if each not in gone]
 
     def _later(self, away: NodeId) -> str:
         """What becomes of a node that isn't there."""
-        node = self._agent.node
-        if node is not None and node.state.peers[away].vocabulary >= KINDS[Question]:
+        if self._context.cluster.protocol_version(away) >= KINDS[Question]:
             return "away; gets it when it is back"
-        by_hand = f"write it into {self._agent.config.source} there before it starts"
+        by_hand = f"write it into {self._context.config.source} there before it starts"
         return f"away, and its agent may be too old to take it later: {by_hand}"
 
     def _came_between(self) -> str:
         newest = self.versions.newest
-        if newest is not None and newest.text != self._agent.config.text:
+        if newest is not None and newest.text != self._context.config.text:
             return (
                 f"comments in the file were changed after version {newest.number}: "
                 "make your change in that version"
@@ -219,8 +210,8 @@ class Applying:
 
     def _is_everywhere(self, text: str, told: Mapping[str, _Told]) -> bool:
         """Whether it was applied to all these nodes before, and is in force on them."""
-        config, newest = self._agent.config, self.versions.newest
-        peers = [each for name, each in told.items() if name != self._agent.me]
+        config, newest = self._context.config, self.versions.newest
+        peers = [each for name, each in told.items() if name != self._context.me]
         here = newest is not None and newest.applied and config.text == text
         return here and all(each.applied and each.digest == config.digest for each in peers)
 
@@ -229,7 +220,7 @@ class Applying:
         return 1 + max([newest.number if newest else 0, *(each.number for each in told.values())])
 
     def _is_busy(self) -> bool:
-        return bool(self._busy[0]) and time.monotonic() < self._busy[1]
+        return bool(self._busy[0]) and self._context.clock.monotonic() < self._busy[1]
 
     async def _everywhere(
         self, peers: list[NodeId], asked: _Asked, here: Awaitable[Reloaded], within_s: float
@@ -245,14 +236,14 @@ class Applying:
         own, *others = await asyncio.gather(here, *map(ask, peers))
         assert isinstance(own, Reloaded)
         mine = _Told(accepted=own.accepted, words=own.text, warnings=own.warnings)
-        told: dict[str, _Told] = {self._agent.me: mine}
+        told: dict[str, _Told] = {self._context.me: mine}
         return told | {
             peer: each for peer, each in zip(peers, others, strict=True) if isinstance(each, _Told)
         }
 
     async def _ask(self, peer: NodeId, asked: _Asked, within_s: float) -> _Told:
         """Raises Silent."""
-        answer = await self._agent.colleagues.ask(peer, TOPIC, msgspec.json.encode(asked), within_s)
+        answer = await self._context.rpc.ask(peer, TOPIC, msgspec.json.encode(asked), within_s)
         try:
             return msgspec.json.decode(answer, type=_Told)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -268,10 +259,10 @@ class Applying:
             words=result.text,
             number=newest.number if newest else 0,
             time=newest.time if newest else 0.0,
-            digest=self._agent.config.digest,
+            digest=self._context.config.digest,
             applied=newest is not None and newest.applied,
             earlier=[each.digest for each in self.versions.all()[:-1]],
-            text=self._agent.config.text if asked.do == "text" else "",
+            text=self._context.config.text if asked.do == "text" else "",
         )
         return msgspec.json.encode(told)
 
@@ -285,7 +276,7 @@ class Applying:
             return Reloaded(accepted=False, text=why)
         if self._is_busy() and self._busy[0] != asked.by:
             return Reloaded(accepted=False, text=f"{self._busy[0]} is applying another configuration")
-        self._busy = asked.by, time.monotonic() + BUSY_S
+        self._busy = asked.by, self._context.clock.monotonic() + BUSY_S
         try:
             if asked.do == "reserve":
                 return await self._reloader.preview(asked.text, asked.name)
@@ -297,20 +288,22 @@ class Applying:
     async def _take(self, asked: _Asked, *, late: bool = False) -> Reloaded:
         """Put it in force; without a number it is no new version, and only has to stand in the file."""
         number, text = asked.number, asked.text
-        version = Version(number=number, digest="", text=text, time=time.time(), node=asked.by, applied=True)
+        version = Version(
+            number=number, digest="", text=text, time=self._context.clock.time(), node=asked.by, applied=True
+        )
         how = say("applied-while-away" if late else "applied-to-all")
         how = say("applied-by", how=how, user=asked.user) if asked.user else how
         self._book.expected = Expected(version, how) if number else None
         result = await self._reloader.apply(text)
         if result.accepted:
-            self._book.enter(self._agent.config)  # by this node's own file it may have been in force before
+            self._book.enter(self._context.config)  # by this node's own file it may have been in force before
         else:
             self._book.expected = None
         return result
 
     async def _compare(self, at_s: float) -> None:
         """With every peer that is heard; nodes that stay apart are named."""
-        mine, infos = self._agent.config.digest, self._agent.comm.peer_info()
+        mine, infos = self._context.config.digest, self._context.cluster.peer_info()
         same = {peer: infos[peer].config_digest == mine for peer in self._heard() if peer in infos}
         asks_all = at_s >= self._ask_all_s
         if asks_all:
@@ -329,8 +322,8 @@ class Applying:
         if self._reloader.renewal.next is None:
             await self._succession.go_on(same, at_s)
         for peer in self._differences.over(same):
-            text = say("config-same", peer=peer, node=self._agent.me)
-            self._agent.tell(Kind.CONFIG_APART, Severity.INFO, text)
+            text = say("config-same", peer=peer, node=self._context.me)
+            self._context.emit(Kind.CONFIG_APART, Severity.INFO, text)
 
     async def _hear_apart(self, peer: NodeId, *, is_to_name: bool) -> None:
         """What a node that is apart goes by; people are told if nobody has."""
@@ -341,22 +334,25 @@ class Applying:
         await self._unlike.hear(peer, told.digest, told.text)
         newest = self.versions.newest
         if is_to_name and newest is not None and told.number and told.digest != newest.digest:
-            here = InForce(self._agent.me, newest.number, newest.text, newest.time)
+            here = InForce(self._context.me, newest.number, newest.text, newest.time)
             there = InForce(peer, told.number, told.text, told.time)
             text = describe(here, there, self._unlike.of(peer))
-            self._agent.tell(Kind.CONFIG_APART, Severity.ALARM, text)
+            self._context.emit(Kind.CONFIG_APART, Severity.ALARM, text)
             self._differences.named(peer)
 
     async def _catch_up(self, peer: NodeId) -> None:
         """Take the peer's configuration if it was applied to all, and this node's is an earlier one."""
         try:
             told = await self._ask(peer, _Asked("version"), TELL_S)
-            newest, mine = self.versions.newest, self._agent.config.digest
+            newest, mine = self.versions.newest, self._context.config.digest
             behind = newest is not None and newest.number < told.number and mine in told.earlier
-            tried = self._untaken.digest == told.digest and time.monotonic() < self._untaken.again_at
+            tried = (
+                self._untaken.digest == told.digest
+                and self._context.clock.monotonic() < self._untaken.again_at
+            )
             if not told.applied or not behind or tried or await self._reloader.is_edited():
                 return
-            if told.digest == mine and newest is not None and newest.text != self._agent.config.text:
+            if told.digest == mine and newest is not None and newest.text != self._context.config.text:
                 return  # comments were written here, and are in no version yet
             text = (await self._ask(peer, _Asked("text"), TELL_S)).text
         except Silent:
@@ -366,16 +362,16 @@ class Applying:
             result = await self._take(_Asked("apply", peer, told.number, text), late=True)
         if result.accepted:
             return
-        known, again_at = self._untaken, time.monotonic() + TAKE_AGAIN_S
+        known, again_at = self._untaken, self._context.clock.monotonic() + TAKE_AGAIN_S
         self._untaken = _Untaken(told.digest, result.text, again_at)
         if known[:2] != self._untaken[:2]:
             says = say("config-not-taken", number=told.number, peer=peer, why=result.text)
-            self._agent.tell(Kind.CONFIG_REFUSED, Severity.WARNING, says)
+            self._context.emit(Kind.CONFIG_REFUSED, Severity.WARNING, says)
 
 
-def _replaced(version: Version | None) -> str:
+def _replaced(version: Version | None, now: float) -> str:
     """Said of one that was just made: whoever applies another may not have seen it."""
-    age_s = time.time() - version.time if version is not None else RECENT_S
+    age_s = now - version.time if version is not None else RECENT_S
     if version is None or not version.applied or age_s >= RECENT_S:
         return ""
     return f"\nit replaces version {version.number}, made on {version.node} {max(age_s, 0):.1f} s ago"

@@ -19,6 +19,26 @@ def boottime_ms() -> Instant:
     return Instant(time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000)
 
 
+class Clock:
+    """The system's clocks as one object, so that a simulation can replace them."""
+
+    def boottime_ms(self) -> Instant:
+        """Return the time on the core's clock."""
+        return boottime_ms()
+
+    def monotonic(self) -> float:
+        """Return the monotonic time in seconds."""
+        return time.monotonic()
+
+    def time(self) -> float:
+        """Return the wall-clock time in seconds since the epoch."""
+        return time.time()
+
+    def time_ms(self) -> int:
+        """Return the wall-clock time in milliseconds since the epoch."""
+        return round(self.time() * 1_000)
+
+
 def boot_id() -> str:
     """Another one after each boot of the machine."""
     return _BOOT_ID.read_text().strip()

@@ -11,9 +11,10 @@ leaves running, with a majority's consent, needs no grants. Keeps:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from typing import Protocol
 
 from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding, Quorum
@@ -21,8 +22,9 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.parts import Parts
 from agent.core.phrases import Words, say
 from agent.core.reporting import arbiter_troubles
-from agent.runtime.agent import AGREE_LIMIT_S, Agent
 from agent.runtime.colleagues import Silent
+from agent.runtime.context import ServiceContext
+from agent.runtime.stepping import AGREE_LIMIT_S
 
 NEED, STOP = "need-vote", "stop-with"  # topics; a question is the voter's name
 SPARES_IT, NEEDS_IT, CANT_STOP = b"spares it", b"needs it", b"needs it, and can't stop"
@@ -31,16 +33,26 @@ STAY_S = ANSWER_S + 1.0  # for the voter to have all answers
 LOOK_S = 0.02
 
 
+class Shutdown(Protocol):
+    """The capability to stop this node's agent. Applications keep running."""
+
+    def stop(self) -> None:
+        """Stop the agent."""
+
+    def stop_with_others(self, before_goodbye: Callable[[], Awaitable[None]]) -> None:
+        """Stop the agent, but keep voting until `before_goodbye` returns."""
+
+
 class Company:
     """Of one agent, as a voter and as an owner."""
 
-    def __init__(self, agent: Agent) -> None:
-        self._agent = agent
+    def __init__(self, context: ServiceContext, parts: Parts, shutdown: Shutdown) -> None:
+        self._context, self._parts, self._shutdown = context, parts, shutdown
         self.follows: NodeId | None = None  # the voter for which this agent restarts
         self.has_failed = False  # an owner that was to end with this agent didn't answer
         self._has_consent = asyncio.Event()
-        agent.colleagues.answer(NEED, self._tell_need)
-        agent.colleagues.answer(STOP, self._follow)
+        context.rpc.answer(NEED, self._tell_need)
+        context.rpc.answer(STOP, self._follow)
 
     async def stop(self) -> Words:
         """End this agent, and those that must end with it; or say for what that waits."""
@@ -54,9 +66,9 @@ class Company:
         if unable := [peer for peer in owners if needs[peer] == CANT_STOP]:
             return say("needs-vote", node=unable[0])
         if NEEDS_IT in needs.values():  # all of them, for more than one vote is away then
-            self._agent.stop_with_others(partial(self._take_along, owners))
+            self._shutdown.stop_with_others(partial(self._take_along, owners))
         else:
-            self._agent.stop()
+            self._shutdown.stop()
         return ""
 
     async def _take_along(self, owners: list[NodeId]) -> None:
@@ -64,12 +76,7 @@ class Company:
             await self._ask(owners, STOP)
         except Silent as silent:
             self.has_failed = True
-            self._agent.tell(Kind.UNGUARDED, Severity.ALARM, say("may-need-vote", why=str(silent)))
-
-    @property
-    def _parts(self) -> Parts:
-        assert self._agent.node is not None, "it runs"
-        return self._agent.node.parts
+            self._context.emit(Kind.UNGUARDED, Severity.ALARM, say("may-need-vote", why=str(silent)))
 
     async def _ask(self, peers: Iterable[NodeId], topic: str) -> dict[NodeId, bytes]:
         """All at once; raises Silent."""
@@ -77,9 +84,7 @@ class Company:
 
         async def ask(peer: NodeId) -> None:
             try:
-                answers[peer] = await self._agent.colleagues.ask(
-                    peer, topic, self._agent.me.encode(), ANSWER_S
-                )
+                answers[peer] = await self._context.rpc.ask(peer, topic, self._context.me.encode(), ANSWER_S)
             except Silent as why:
                 silent.append(f"{peer}: {why}")
 
@@ -96,8 +101,8 @@ class Company:
         voter = NodeId(name.decode())
         if self.follows is None and voter in self._parts.state.peers:
             self.follows = voter
-            self._agent.tell(Kind.CONFIG_LOADED, Severity.INFO, say("restarts-with", node=voter))
-            self._agent.stop_with_others(partial(self._stay_for, voter))
+            self._context.emit(Kind.CONFIG_LOADED, Severity.INFO, say("restarts-with", node=voter))
+            self._shutdown.stop_with_others(partial(self._stay_for, voter))
         await self._has_consent.wait()
         return b""
 

@@ -16,8 +16,8 @@ import msgspec
 
 from agent.core.ids import NodeId
 from agent.files import replace_file
-from agent.runtime.agent import Agent
 from agent.runtime.colleagues import Silent
+from agent.runtime.context import ServiceContext
 from agent.runtime.disk import Disk
 
 TOPIC = "drills"
@@ -39,10 +39,10 @@ class Kept(NamedTuple):
 class DrillBook:
     """Of one agent."""
 
-    def __init__(self, agent: Agent) -> None:
-        self._agent, self._disk = agent, Disk(DISK_S)
-        self._folder = agent.state_dir / FOLDER
-        agent.colleagues.answer(TOPIC, self._tell)
+    def __init__(self, context: ServiceContext) -> None:
+        self._context, self._disk = context, Disk(DISK_S)
+        self._folder = context.state_dir / FOLDER
+        context.rpc.answer(TOPIC, self._tell)
 
     def place(self, event: str) -> Path:
         """Where the picture of a drill that is over lies; its report has the same name."""
@@ -62,19 +62,19 @@ class DrillBook:
 
     async def all(self) -> Kept:
         """The newest of every node; returns within `WITHIN_S`, or `DISK_S`."""
-        peers = [each for each in self._agent.config.cluster.nodes if each != self._agent.me]
+        peers = self._context.peers
         told = dict(zip(peers, await asyncio.gather(*map(self._ask, peers)), strict=True))
         known = [each for each in told.values() if not isinstance(each, str)]
         silent = {str(peer): each for peer, each in told.items() if isinstance(each, str)}
         try:
             known.append(await self._disk.do(self._newest))
         except OSError as error:
-            silent[self._agent.me] = f"{self._folder} can't be read: {error.strerror}"
+            silent[self._context.me] = f"{self._folder} can't be read: {error.strerror}"
         return Kept([bytes(report) for reports in known for report in reports], silent)
 
     async def _ask(self, peer: NodeId) -> Sequence[msgspec.Raw] | str:
         try:
-            told = await self._agent.colleagues.ask(peer, TOPIC, b"", WITHIN_S)
+            told = await self._context.rpc.ask(peer, TOPIC, b"", WITHIN_S)
             return msgspec.json.decode(
                 zlib.decompressobj().decompress(told, MOST_BYTES), type=list[msgspec.Raw]
             )

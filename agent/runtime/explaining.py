@@ -6,11 +6,9 @@ import asyncio
 
 import msgspec
 
-from agent.core.explanation import explain
 from agent.core.ids import FOREVER, HierarchyId, NodeId
-from agent.runtime.agent import Agent
-from agent.runtime.clock import boottime_ms
 from agent.runtime.colleagues import Silent
+from agent.runtime.context import ServiceContext
 
 TOPIC = "explain"
 WITHIN_S = 2.0
@@ -29,20 +27,20 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
 class Explaining:
     """Of one agent."""
 
-    def __init__(self, agent: Agent) -> None:
-        self._agent = agent
-        agent.colleagues.answer(TOPIC, self._tell)
+    def __init__(self, context: ServiceContext) -> None:
+        self._context = context
+        context.rpc.answer(TOPIC, self._tell)
 
     async def all(self, name: HierarchyId) -> list[Explanation]:
         """Every node that may run it, by priority."""
-        nodes = self._agent.config.cluster.hierarchy(name).nodes
+        nodes = self._context.config.cluster.hierarchy(name).nodes
         return list(await asyncio.gather(*(self._of(node, name) for node in nodes)))
 
     async def _of(self, node: NodeId, name: HierarchyId) -> Explanation:
-        if node == self._agent.me:
+        if node == self._context.me:
             return self._here(name)
         try:
-            answer = await self._agent.colleagues.ask(node, TOPIC, name.encode(), WITHIN_S)
+            answer = await self._context.rpc.ask(node, TOPIC, name.encode(), WITHIN_S)
             return msgspec.json.decode(answer, type=Explanation)
         except Silent as silent:
             return Explanation(node=node, why=str(silent))
@@ -53,9 +51,9 @@ class Explaining:
         return msgspec.json.encode(self._here(HierarchyId(body.decode(errors="replace"))))
 
     def _here(self, name: HierarchyId) -> Explanation:
-        me, node, at = self._agent.me, self._agent.node, boottime_ms()
-        if node is None or name not in node.parts.machines:
+        me, at = self._context.me, self._context.clock.boottime_ms()
+        if (answer := self._context.cluster.explain(name, at)) is None:
             return Explanation(node=me, why="it isn't in this node's configuration")
-        owns, reason, text, until = explain(node.parts, name, at)
+        owns, reason, text, until = answer
         left_ms = until - at if until < FOREVER else None
         return Explanation(node=me, owns=owns, reason=reason.word, why=text, left_ms=left_ms)

@@ -7,10 +7,8 @@ from agent.core.node import Node
 from agent.notify.cloudwatch import NodeFigures
 
 
-def figures(node: Node | None) -> NodeFigures:
-    """As of now; None: a node that hasn't begun yet."""
-    if node is None:
-        return NodeFigures(nodes_alive=1, in_service={})
+def figures(node: Node) -> NodeFigures:
+    """Return the current values."""
     alive = sum(peer.standing is PeerStanding.ALIVE for peer in node.state.peers.values())
     running = {name: machine.phase is Phase.RUNNING for name, machine in node.parts.machines.items()}
     return NodeFigures(nodes_alive=1 + alive, in_service={str(name): yes for name, yes in running.items()})

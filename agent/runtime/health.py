@@ -10,7 +10,6 @@ afterwards, if it is still true.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -19,14 +18,11 @@ from functools import partial
 from typing import NamedTuple
 
 from agent.config.health import HealthSetup
-from agent.core import maintenance
 from agent.core.effects import Kind, Severity
 from agent.core.events import BeginningAnew
-from agent.core.fitness import next_node
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService
 from agent.core.phrases import Phrase, Words, say
-from agent.core.reconcile import why_no_restart
 from agent.pools.health import (
     Figures,
     HealthRecord,
@@ -40,8 +36,8 @@ from agent.pools.health import (
     seen,
 )
 from agent.pools.shown import PolicyShown
-from agent.runtime.agent import Agent
-from agent.runtime.clock import boottime_ms
+from agent.runtime.consumption import Consumption
+from agent.runtime.context import ServiceContext
 from agent.runtime.tasks import Open, Task, TaskResult, number_of
 from agent.words import in_english
 
@@ -64,9 +60,14 @@ class HealthWatch:
     """Holds figures against the file's policies."""
 
     def __init__(
-        self, agent: Agent, restart: Restart, spares: Spares, *, hinders: Hinders = lambda _thing: ""
+        self,
+        context: ServiceContext,
+        restart: Restart,
+        spares: Spares,
+        *,
+        hinders: Hinders = lambda _thing: "",
     ) -> None:
-        self._agent, self._restart, self._spares, self._hinders = agent, restart, spares, hinders
+        self._context, self._restart, self._spares, self._hinders = context, restart, spares, hinders
         self._records: dict[tuple[str, PolicySubject], HealthRecord] = {}
         self._told: dict[tuple[str, PolicySubject], tuple[Words, Phrase | None]] = {}  # why, and what follows
         self._asked: dict[int, tuple[HealthSetup, PolicySubject, Words]] = {}
@@ -79,12 +80,12 @@ class HealthWatch:
             dict[int, tuple[HealthSetup, PolicySubject, Words]](),
             dict[tuple[str, PolicySubject], bool](),
         )
-        for setup in self._agent.config.health:
+        for setup in self._context.config.health:
             things = [each for each in figures if each.name in setup.policy.of]
             self._see(setup.policy, things, figures)
             for thing in things:
                 record = self._records[setup.policy.name, thing]
-                why = breach(setup.policy, record, figures[thing], _now_ms()) or ""
+                why = breach(setup.policy, record, figures[thing], self._context.clock.time_ms()) or ""
                 breached[setup.policy.name, thing] = bool(why)
                 mode = setup.policy.mode if why and self._may_begin_anew(setup, thing) else None
                 number = number_of("health", setup.policy.name, thing)
@@ -116,7 +117,7 @@ class HealthWatch:
         """What operators are asked."""
         for number, (setup, thing, why) in self._asked.items():
             what = say("unwell", name=thing.name, node=thing.node, why=why, policy=setup.policy.name, then="")
-            task = Task(number=number, node=self._agent.me, question=f"{in_english(what)}. Restart it?")
+            task = Task(number=number, node=self._context.me, question=f"{in_english(what)}. Restart it?")
             yield Open(task, partial(self._answer, number))
 
     def _see(
@@ -126,14 +127,18 @@ class HealthWatch:
         known = [thing for name, thing in self._records if name == policy.name]
         for thing in {*things, *known}:
             record = self._records.get((policy.name, thing), HealthRecord())
-            now = seen(policy, record, figures.get(thing, Figures()), _now_ms())
+            now = seen(policy, record, figures.get(thing, Figures()), self._context.clock.time_ms())
             self._records[policy.name, thing] = now
 
     def _tell(self, policy: Policy, thing: PolicySubject, why: Words, number: int | None) -> None:
         """What is wrong, and what operators can do: each once. `number`: of the question to them."""
         key, then = (policy.name, thing), None
         record = self._records[key]
-        gives_up = bool(why) and is_hopeless(policy, record) and is_due(policy, record, _now_ms())
+        gives_up = (
+            bool(why)
+            and is_hopeless(policy, record)
+            and is_due(policy, record, self._context.clock.time_ms())
+        )
         if gives_up:
             then = say("unwell-hopeless", restarts=record.in_a_row)
         elif why and policy.mode is not PolicyMode.MONITOR and (hindrance := self._hinders(thing)):
@@ -146,14 +151,17 @@ class HealthWatch:
             text = say(
                 "unwell", name=thing.name, node=thing.node, why=why, policy=policy.name, then=then or ""
             )
-            self._agent.tell(Kind.UNWELL, Severity.ALARM if gives_up else Severity.WARNING, text)
+            self._context.emit(Kind.UNWELL, Severity.ALARM if gives_up else Severity.WARNING, text)
 
     def _may_begin_anew(self, setup: HealthSetup, thing: PolicySubject) -> bool:
-        now, policy, record = datetime.now(UTC), setup.policy, self._records[setup.policy.name, thing]
+        policy, record = setup.policy, self._records[setup.policy.name, thing]
+        now = datetime.fromtimestamp(self._context.clock.time(), UTC)
         if any(each.include(now) for each in setup.spared) or self._spares(policy, thing):
             return False
         return (
-            is_due(policy, record, _now_ms()) and not is_hopeless(policy, record) and not self._hinders(thing)
+            is_due(policy, record, self._context.clock.time_ms())
+            and not is_hopeless(policy, record)
+            and not self._hinders(thing)
         )
 
     async def _begin_anew(self, setup: HealthSetup, thing: PolicySubject, why: Words) -> str:
@@ -161,10 +169,10 @@ class HealthWatch:
         if trouble := await self._restart(setup.policy, thing):
             return trouble
         key = setup.policy.name, thing
-        self._records[key] = restarted(self._records.get(key, HealthRecord()), _now_ms())
+        self._records[key] = restarted(self._records.get(key, HealthRecord()), self._context.clock.time_ms())
         self._restarts[key] += 1
         text = say("restarted", name=thing.name, node=thing.node, why=why)
-        self._agent.tell(Kind.UNWELL, Severity.INFO, text)
+        self._context.emit(Kind.UNWELL, Severity.INFO, text)
         return ""
 
     async def _answer(self, number: int, accept: bool) -> TaskResult:
@@ -174,7 +182,9 @@ class HealthWatch:
         setup, thing, why = asked
         if not accept:
             key = setup.policy.name, thing
-            self._records[key] = replace(self._records[key], restarted_ms=_now_ms())  # asked again as late
+            self._records[key] = replace(
+                self._records[key], restarted_ms=self._context.clock.time_ms()
+            )  # asked again as late
             return TaskResult(accepted=True, says=say("keeps-running"))
         trouble = await self._begin_anew(setup, thing, why)
         return TaskResult(accepted=not trouble, says=trouble or say("is-restarted", name=thing.name))
@@ -183,8 +193,11 @@ class HealthWatch:
 class HierarchyHealth:
     """The watch over what this node has in service."""
 
-    def __init__(self, agent: Agent) -> None:
-        self._agent, self._watch = agent, HealthWatch(agent, self._begin_anew, self._spares)
+    def __init__(
+        self, context: ServiceContext, consumption: Consumption, restart: Callable[[BeginningAnew], None]
+    ) -> None:
+        self._consumption, self._restart = consumption, restart
+        self._context, self._watch = context, HealthWatch(context, self._begin_anew, self._spares)
         self.open, self.views = self._watch.open, self._watch.views
 
     async def run(self) -> None:
@@ -195,9 +208,10 @@ class HierarchyHealth:
 
     async def look(self) -> None:
         """At what this node has in service now."""
-        hierarchies = {each.name for each in self._agent.config.cluster.hierarchies}
-        if self._agent.config.health:
-            found = {each: figures for each, figures in figures_here(self._agent) if each.name in hierarchies}
+        hierarchies = {each.name for each in self._context.config.cluster.hierarchies}
+        if self._context.config.health:
+            here = figures_here(self._context, self._consumption)
+            found = {each: figures for each, figures in here if each.name in hierarchies}
             await self._watch.look(found)
 
     def _spares(self, policy: Policy, thing: PolicySubject) -> bool:
@@ -205,48 +219,43 @@ class HierarchyHealth:
 
         Only the node that gave it away remembers that.
         """
-        node = self._agent.node
-        machine = node.parts.machines.get(thing.name) if node is not None else None
-        if node is None or machine is None or maintenance.of_node(node.state, self._agent.me) is not None:
+        cluster = self._context.cluster
+        hierarchy = cluster.local_hierarchies().get(thing.name)
+        if (
+            hierarchy is None
+            or hierarchy.has_stopped_resource
+            or cluster.node_maintenance(self._context.me) is not None
+        ):
             return True
-        if any(each.stopped for each in machine.life.resources.values()):
-            return True
-        since_ms = boottime_ms() - machine.life.goal_since
-        is_new = since_ms < policy.restart_every_ms
-        return is_new or maintenance.of_hierarchy(node.state, thing.name) is not None
+        is_new = self._context.clock.boottime_ms() - hierarchy.since < policy.restart_every_ms
+        return is_new or cluster.hierarchy_maintenance(thing.name) is not None
 
     async def _begin_anew(self, policy: Policy, thing: PolicySubject) -> str:
         if policy.reaction is Reaction.SWITCH_OVER:
             return await self._switch_over(thing)
-        node, at = self._agent.node, boottime_ms()
-        if node is None:
-            return "this agent has just started"
-        if why_not := why_no_restart(node.parts, thing.name, at):
+        at = self._context.clock.boottime_ms()
+        if why_not := self._context.cluster.restart_blocker(thing.name, at):
             return why_not
-        self._agent.feed(BeginningAnew(at, thing.name, f"by the health policy {policy.name}"))
+        self._restart(BeginningAnew(at, thing.name, f"by the health policy {policy.name}"))
         return ""
 
     async def _switch_over(self, thing: PolicySubject) -> str:
-        node = self._agent.node
-        to = next_node(node.parts, thing.name, boottime_ms()) if node is not None else None
+        to = self._context.cluster.switchover_target(thing.name, self._context.clock.boottime_ms())
         if to is None:
             return f"no other node can take {thing.name} now"
-        answer = await self._agent.command(BringInService(hierarchy=thing.name, node=to))
+        answer = await self._context.submit(BringInService(hierarchy=thing.name, node=to))
         return "" if answer.accepted else answer.text
 
 
-def figures_here(agent: Agent) -> Iterable[tuple[PolicySubject, Figures]]:
+def figures_here(
+    context: ServiceContext, consumption: Consumption
+) -> Iterable[tuple[PolicySubject, Figures]]:
     """Of all that this node has in service."""
-    for name, machine in agent.node.parts.machines.items() if agent.node is not None else ():
-        if machine.life.arrived and machine.some_active:
-            age_ms = boottime_ms() - machine.life.goal_since
+    for name, hierarchy in context.cluster.local_hierarchies().items():
+        if hierarchy.in_service:
             figures = Figures(
-                age_ms=age_ms,
-                memory=agent.consumption.memory_percent(machine.spec),
-                answer_ms=agent.consumption.check_ms(machine.spec),
+                age_ms=context.clock.boottime_ms() - hierarchy.since,
+                memory=consumption.memory_percent(hierarchy.spec),
+                answer_ms=consumption.check_ms(hierarchy.spec),
             )
-            yield PolicySubject(name, agent.me), figures
-
-
-def _now_ms() -> int:
-    return round(time.time() * 1_000)
+            yield PolicySubject(name, context.me), figures

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,12 +13,14 @@ from agent.config.load import parse, read_text
 from agent.config.model import Config
 from agent.config.workers import seen_by
 from agent.core.ids import NodeId, Tag
+from agent.core.node import Node
 from agent.fencing.secretfiles import exposed_by
 from agent.plan.incidents import ConfigReplaced
-from agent.runtime.agent import Agent
+from agent.runtime.context import ServiceContext
 from agent.runtime.disk import Disk
 from agent.runtime.hostcheck import objections
 from agent.runtime.kitbox import KitBroken
+from agent.runtime.noticelog import LoggedNotice
 from agent.runtime.starting import Beginning, cut_off_by
 from agent.runtime.trial import altered, ended_by, hurt_by, moved_by, stranded_by
 from agent.runtime.whereabouts import in_service
@@ -49,17 +50,27 @@ class NeedsRestart(Refusal):
 class Judge:
     """Holds configurations against the one in force, this host, and what runs anywhere."""
 
-    def __init__(self, agent: Agent, disk: Disk, beginning: Beginning | None) -> None:
-        self._agent, self._disk, self._beginning = agent, disk, beginning
+    def __init__(
+        self,
+        context: ServiceContext,
+        node: Node,
+        disk: Disk,
+        *,
+        beginning: Beginning | None,
+        build_kits: Callable[[Config], Mapping[Tag, Kit[Any]]],
+        notices: Callable[[], Iterable[LoggedNotice]],
+    ) -> None:
+        self._context, self._node, self._disk, self._beginning = context, node, disk, beginning
+        self._build_kits, self._notices = build_kits, notices
 
     async def read(self, text: str | None = None, name: str = "") -> Config:
         """The file, or a text that could stand there, from a file of that name; raises Refusal."""
-        borne = self._agent.config.borne
-        source = Path(name) if name else self._agent.config.source
+        borne = self._context.config.borne
+        source = Path(name) if name else self._context.config.source
 
         def load() -> Config:
             config = parse(read_text(source) if text is None else text, source, kits(), borne)
-            return seen_by(self._agent.me, config)
+            return seen_by(self._context.me, config)
 
         try:
             config = await self._disk.do(load)
@@ -67,9 +78,9 @@ class Judge:
             raise Refusal(str(error)) from error
         except OSError as error:
             raise Refusal(f"{source}: {error.strerror}") from error
-        if self._agent.me not in config.cluster.nodes:  # alone: all else that differs comes of it
+        if self._context.me not in config.cluster.nodes:  # alone: all else that differs comes of it
             nodes = ", ".join(sorted(config.cluster.nodes))
-            raise Refusal(f"{source}: this machine is {self._agent.me}, and the file has only {nodes}")
+            raise Refusal(f"{source}: this machine is {self._context.me}, and the file has only {nodes}")
         return config
 
     async def examine(self, config: Config) -> tuple[Plan, Mapping[Tag, Kit[Any]]]:
@@ -81,9 +92,9 @@ class Judge:
         raise Refusal("something is being started or stopped again and again: try again later")
 
     async def _examine(self, config: Config) -> tuple[Plan, Mapping[Tag, Kit[Any]]]:
-        agent, before, beginning = self._agent, self._agent.config, self._beginning
+        before, beginning = self._context.config, self._beginning
         await self._refuse_open_secrets(config)
-        if agent.node is not None and (stranded := "\n".join(stranded_by(agent.node, config.cluster))):
+        if stranded := "\n".join(stranded_by(self._node, config.cluster)):
             raise Refusal(stranded)
         found = self.plan(config)
         if reasons := [*found.restarts, *found.stops]:
@@ -103,7 +114,7 @@ class Judge:
                 why = beginning.refused  # a restart alone was tried already
             raise NeedsRestart(why, config, touched, found.refusals)
         try:
-            made = agent.try_on(config)
+            made = self._build_kits(config)
         except KitBroken as error:
             raise Refusal(str(error)) from error
         active = self.active()
@@ -116,8 +127,8 @@ class Judge:
 
     def would(self, found: Plan, config: Config) -> str:
         """What putting it in force would do here: one line for each thing that becomes of resources."""
-        node, before, active = self._agent.node, self._agent.config, self.active()
-        moves = moved_by(node, config.cluster) if node is not None else []
+        before, active = self._context.config, self.active()
+        moves = moved_by(self._node, config.cluster)
         parts = (
             ("taken out of service and restarted", found.replaced),
             ("taken out of service and deleted", found.removed),
@@ -146,7 +157,7 @@ class Judge:
             replaced=found.replaced,
             removed=found.removed,
             grown=found.grown,
-            altered=altered(self._agent.config, config),
+            altered=altered(self._context.config, config),
         )
 
     async def after_others(self, config: Config, tags: Collection[Tag]) -> None:
@@ -154,9 +165,9 @@ class Judge:
 
         Raises Refusal.
         """
-        until = time.monotonic() + AGREE_S
+        until = self._context.clock.monotonic() + AGREE_S
         while behind := self._behind(config, tags):
-            if time.monotonic() > until:
+            if self._context.clock.monotonic() > until:
                 where = "; ".join(f"{', '.join(each.tags)} on {each.node}" for each in behind)
                 raise Refusal(
                     f"still in service with the previous configuration: {where}: run kage config reload "
@@ -166,16 +177,14 @@ class Judge:
 
     def active(self) -> set[Tag]:
         """What runs here, or may."""
-        node = self._agent.node
-        return {tag for tag in self._agent.config.resources if node and node.parts.resource_is_active(tag)}
+        return {tag for tag in self._context.config.resources if self._node.parts.resource_is_active(tag)}
 
     def plan(self, config: Config) -> Plan:
-        node = self._agent.node
-        return plan(self._agent.config, config, in_service(node) if node is not None else {})
+        return plan(self._context.config, config, in_service(self._node))
 
     async def _refuse_open_secrets(self, config: Config) -> None:
         """Take no fencing secret into force that other users can read; raises Refusal."""
-        before = self._agent.config
+        before = self._context.config
         try:
             exposed = await self._disk.do(lambda: exposed_by(config, before))
         except OSError as error:
@@ -185,30 +194,26 @@ class Judge:
 
     async def _against(self, config: Config, found: Plan, made: Mapping[Tag, Kit[Any]]) -> list[str]:
         """Why what is in service wouldn't go on as it does."""
-        if (node := self._agent.node) is None:
-            return []
-        notices = [each.notice for each in self._agent.notices.all()]
+        notices = [each.notice for each in self._notices()]
         return await hurt_by(
-            node, self._agent.config, config, retuned=found.retuned, kits=made, notices=notices
+            self._node, self._context.config, config, retuned=found.retuned, kits=made, notices=notices
         )
 
     def _owners_that_go_by(self, config: Config) -> list[NodeId]:
         """The owners of all that runs, where these are other nodes, and have this configuration in force."""
-        node, known = self._agent.node, self._agent.comm.peer_info()
-        owners = sorted({each.node for each in in_service(node).values()}) if node is not None else []
+        known = self._context.cluster.peer_info()
+        owners = sorted({each.node for each in in_service(self._node).values()})
         agreed = all(each in known and known[each].config_digest == config.digest for each in owners)
         return owners if agreed else []
 
     def _behind(self, config: Config, tags: Collection[Tag]) -> list[InService]:
         """Other nodes that run some of these and don't go by this configuration yet."""
-        if (node := self._agent.node) is None:
-            return []
-        known = {name: each.config_digest for name, each in self._agent.comm.peer_info().items()}
+        known = {name: each.config_digest for name, each in self._context.cluster.peer_info().items()}
         new = {config.digest, config.text_digest}
         there = [
             InService(each.node, sorted(set(each.tags).intersection(tags)))
-            for each in in_service(node).values()
-            if each.node != self._agent.me and known.get(each.node) not in new
+            for each in in_service(self._node).values()
+            if each.node != self._context.me and known.get(each.node) not in new
         ]
         return [each for each in there if each.tags]
 

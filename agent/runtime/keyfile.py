@@ -6,10 +6,11 @@ Keeps: keys are on this node's disk for the next start before they are in force.
 from __future__ import annotations
 
 from agent.comm import keys
+from agent.comm.comm import Comm
 from agent.comm.keys import Keyring
 from agent.core.effects import Kind, Severity
 from agent.core.phrases import say
-from agent.runtime.agent import Agent
+from agent.runtime.context import ServiceContext
 from agent.runtime.disk import Disk
 from agent.runtime.judging import Refusal
 from agent.runtime.kept import KEYS
@@ -19,9 +20,14 @@ from agent.runtime.reloaded import FileRefused, Reloaded, tell_refused
 class KeyFile:
     """Of one agent."""
 
-    def __init__(self, agent: Agent, disk: Disk) -> None:
-        self._agent, self._disk = agent, disk
+    def __init__(self, context: ServiceContext, comm: Comm, disk: Disk) -> None:
+        self._context, self._comm, self._disk = context, comm, disk
         self.refused: FileRefused | None = None  # as long as its keys aren't those in force
+
+    @property
+    def active(self) -> Keyring:
+        """The keys in use."""
+        return self._comm.keyring
 
     async def reload(self, *, asked: bool) -> Reloaded | None:
         """What became of it, reported as well; None if it holds what is in force."""
@@ -29,17 +35,17 @@ class KeyFile:
             ring = await self._take()
         except Refusal as refusal:
             stays, why = say("keys-stay"), str(refusal)
-            self.refused = tell_refused(self._agent, stays, why, self.refused, again=asked)
+            self.refused = tell_refused(self._context.emit, stays, why, self.refused, again=asked)
             return Reloaded(accepted=False, text=why)
         self.refused = None
         if ring is None:
             return None
-        self._agent.tell(Kind.CONFIG_LOADED, Severity.INFO, say("keys-in-force", keys=str(ring)))
+        self._context.emit(Kind.CONFIG_LOADED, Severity.INFO, say("keys-in-force", keys=str(ring)))
         return Reloaded(accepted=True, text=f"keys in force now: {ring}")
 
     async def _take(self) -> Keyring | None:
         """Put its keys in force; None if they are. Raises Refusal."""
-        comm, path, kept = self._agent.comm, self._agent.config.key_file, self._agent.state_dir / KEYS
+        comm, path, kept = self._comm, self._context.config.key_file, self._context.state_dir / KEYS
         try:
             ring = await self._disk.do(lambda: keys.load(path))
             if ring.ids == comm.key_ids:

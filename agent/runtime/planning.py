@@ -7,20 +7,20 @@ from __future__ import annotations
 
 import asyncio
 import zlib
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
 
-from agent.core.enums import PeerStanding
 from agent.core.ids import Instant, NodeId
 from agent.core.state import NodeState
 from agent.plan.course import Course, follow
 from agent.plan.incidents import Incident
 from agent.plan.lengths import Lengths
 from agent.plan.rehearsal import Rehearsal, Snapshot
-from agent.runtime.agent import Agent
-from agent.runtime.clock import boottime_ms
 from agent.runtime.colleagues import Silent
+from agent.runtime.context import ServiceContext
+from agent.runtime.noticelog import LoggedNotice
 from agent.runtime.slices import in_slices
 
 TOPIC = "state"
@@ -33,7 +33,7 @@ class _NodeTold(msgspec.Struct, frozen=True):
 
     at: Instant
     incarnation: int
-    state: NodeState
+    state: msgspec.Raw  # a NodeState
 
 
 class Rehearsed(NamedTuple):
@@ -47,31 +47,35 @@ class Rehearsed(NamedTuple):
 class Planning:
     """Of one agent."""
 
-    def __init__(self, agent: Agent) -> None:
-        self._agent = agent
+    def __init__(
+        self,
+        context: ServiceContext,
+        notices: Callable[[], Mapping[str, Sequence[LoggedNotice]]],
+        incarnation: int,
+    ) -> None:
+        """`notices` returns each node's notices, from which the durations of actions are estimated."""
+        self._context, self._notices, self._incarnation = context, notices, incarnation
         self._at_work = asyncio.Lock()  # one plan at a time
-        agent.colleagues.answer(TOPIC, self._tell)
+        context.rpc.answer(TOPIC, self._tell)
 
     async def foresee(self, incident: Incident) -> Rehearsed:
         """Have it happen to copies; raises LookupError where a node's state isn't to be had."""
         async with self._at_work:
-            known = self._agent.history.known().values()
+            known = self._notices().values()
             lengths = Lengths((each.node, each.notice) for notices in known for each in notices)
             rehearsal = Rehearsal(await self._snapshots(), lengths)
-            courses = await in_slices(follow(rehearsal, incident, self._agent.me))
+            courses = await in_slices(follow(rehearsal, incident, self._context.me))
             return Rehearsed(rehearsal, courses, lengths)
 
     async def _snapshots(self) -> dict[NodeId, Snapshot]:
-        node = self._agent.node
-        assert node is not None  # plans are asked for by the API, which is served while the agent runs
-        peers = [name for name, peer in node.state.peers.items() if peer.standing is PeerStanding.ALIVE]
+        peers = self._context.cluster.alive_peers()
         told = await asyncio.gather(*(self._ask(each) for each in peers))
         mine = _read(self._written())
-        return {self._agent.me: mine, **dict(zip(peers, told, strict=True))}
+        return {self._context.me: mine, **dict(zip(peers, told, strict=True))}
 
     async def _ask(self, peer: NodeId) -> Snapshot:
         try:
-            return _read(await self._agent.colleagues.ask(peer, TOPIC, b"", WITHIN_S))
+            return _read(await self._context.rpc.ask(peer, TOPIC, b"", WITHIN_S))
         except Silent as silent:
             raise LookupError(f"the state of {peer} isn't known: {silent}") from None
         except (msgspec.MsgspecError, UnicodeDecodeError, zlib.error):
@@ -82,12 +86,13 @@ class Planning:
 
     def _written(self) -> bytes:
         """A thousand resources are 700 kB, and 20 kB in a letter, which holds up no vote."""
-        assert self._agent.node is not None
-        told = _NodeTold(boottime_ms(), self._agent.comm.incarnation, self._agent.node.state)
+        at, state = self._context.clock.boottime_ms(), self._context.cluster.encoded_state()
+        told = _NodeTold(at, self._incarnation, state)
         return zlib.compress(msgspec.json.encode(told), level=1)
 
 
 def _read(written: bytes) -> Snapshot:
     """A copy that shares nothing with the state."""
     told = msgspec.json.decode(zlib.decompressobj().decompress(written, MOST_BYTES), type=_NodeTold)
-    return Snapshot(state=told.state, at=told.at, incarnation=told.incarnation)
+    state = msgspec.json.decode(told.state, type=NodeState)
+    return Snapshot(state=state, at=told.at, incarnation=told.incarnation)

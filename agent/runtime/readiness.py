@@ -13,7 +13,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -21,6 +21,7 @@ from agent.core import reach
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy
+from agent.core.node import Node
 from agent.core.phrases import say
 from agent.core.reporting import arbiter_troubles
 from agent.runtime.clock import boottime_ms
@@ -28,9 +29,6 @@ from agent.runtime.colleagues import Colleagues, Silent
 from agent.runtime.hostcheck import absent, findings
 from agent.runtime.sameness import ABSENT, KINDS, HostFacts, days_left
 from recovery_kits.contract import CommandFailed, Kit, KitError, Run, Same
-
-if TYPE_CHECKING:
-    from agent.core.node import Node
 
 EVERY_S = 300.0
 FIRST_S = 60.0  # after the start
@@ -93,20 +91,21 @@ class Readiness:
 
     def __init__(
         self,
-        node: Callable[[], Node | None],
+        node: Node,
         kits: Kits,
         files: Callable[[HierarchyId], Sequence[Path]],  # that the configuration wants compared
         *,
         run: Run,
         colleagues: Colleagues,
         state_dir: Path,
+        emit: Callable[[Notice], None],
     ) -> None:
         self._node, self._kits, self._files = node, kits, files
         self._colleagues, self._state_dir = colleagues, state_dir
         self._facts, self._one_at_a_time = HostFacts(run), asyncio.Lock()
         self._looks, self._looked_at = dict[HierarchyId, StandbyLook](), float("-inf")
         self._told = dict[HierarchyId, frozenset[str]]()
-        self.tell: Callable[[Notice], None] = lambda _notice: None
+        self._emit = emit
         colleagues.answer(RELIED_ON, self._relied_on)
         colleagues.answer(LOOKED, self._answer)
 
@@ -120,8 +119,8 @@ class Readiness:
     async def look(self) -> list[StandbyLook]:
         """What is found now, for each hierarchy that this node may run and doesn't."""
         async with self._one_at_a_time:
-            node = self._node()
-            if node is not None and time.monotonic() - self._looked_at > FRESH_S:
+            node = self._node
+            if time.monotonic() - self._looked_at > FRESH_S:
                 owners = [(each, self._owner(node, each)) for each in node.state.cluster.hierarchies]
                 standby = [
                     (each, owner)
@@ -197,8 +196,8 @@ class Readiness:
 
     async def _relied_on(self, body: bytes) -> bytes:
         """A standby asks what this node's kits rely on."""
-        name, node, kits = msgspec.json.decode(body, type=str), self._node(), self._kits()
-        hierarchies = node.state.cluster.hierarchies if node is not None else ()
+        name, node, kits = msgspec.json.decode(body, type=str), self._node, self._kits()
+        hierarchies = node.state.cluster.hierarchies
         tags = [
             one.tag for each in hierarchies if each.name == name for one in each.resources if one.tag in kits
         ]
@@ -230,7 +229,7 @@ class Readiness:
             first, *others = shortfalls
             text = say("about", what=first.about, why=first.problem)
             text = say("not-ready", first=text, more=len(others), hierarchy=name) if others else text
-        self.tell(notify(boottime_ms(), kind, severity, text, hierarchy=name).notice)
+        self._emit(notify(boottime_ms(), kind, severity, text, hierarchy=name).notice)
 
     @staticmethod
     def _owner(node: Node, spec: Hierarchy) -> NodeId | None:

@@ -13,10 +13,10 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, Protocol
 
 from agent.comm import keys
 from agent.comm.keys import Keyring
@@ -28,11 +28,11 @@ from agent.core.effects import Kind, Severity
 from agent.core.events import Retiring
 from agent.core.ids import Tag
 from agent.core.node import Node
-from agent.core.phrases import Words, say
+from agent.core.phrases import say
 from agent.core.state import Activity
 from agent.fencing.secretfiles import all_exposed
-from agent.runtime.agent import Agent
 from agent.runtime.clock import boottime_ms
+from agent.runtime.context import ServiceContext
 from agent.runtime.disk import Disk
 from agent.runtime.judging import Judge, NeedsRestart, Refusal, lines
 from agent.runtime.kept import KEYS, KeptDamaged, keep, read_kept, replace_source
@@ -41,7 +41,8 @@ from agent.runtime.reloaded import FileRefused, Reloaded, tell_refused
 from agent.runtime.renewal import RESTARTS, Renewal
 from agent.runtime.starting import Beginning
 from agent.runtime.trial import altered, ended_by, moved_by
-from agent.runtime.versions import forget_restart
+from agent.runtime.versions import VersionBook, forget_restart
+from recovery_kits.contract import Kit
 
 READ_LIMIT_S = 5.0
 ANSWER_S = 8.0  # an operator is told by then, if only that it goes on
@@ -51,22 +52,53 @@ LOOK_S = 0.05
 ONLY_WORDS = "only comments, or the order of keys,"
 
 
+class ConfigTarget(Protocol):
+    """The capability to replace the running agent's configuration."""
+
+    @property
+    def node(self) -> Node:
+        """The core, whose state decides whether a change is safe."""
+
+    def feed(self, event: Retiring) -> None:
+        """Take the listed resources out of service. An empty list cancels that."""
+
+    def adopt(
+        self,
+        config: Config,
+        kits: Mapping[Tag, Kit[Any]],
+        changed: tuple[Tag, ...],
+        *,
+        grown: tuple[Tag, ...],
+        altered: tuple[Tag, ...],
+    ) -> None:
+        """Activate a validated configuration."""
+
+    def reword(self, config: Config) -> None:
+        """Replace the text of the active configuration with an equivalent one."""
+
+
 class Reloader:
     """Reloads one agent's configuration and its keys."""
 
-    def __init__(self, agent: Agent, beginning: Beginning | None = None) -> None:
-        self._agent, self._source = agent, agent.config.source
+    def __init__(
+        self,
+        context: ServiceContext,
+        target: ConfigTarget,
+        disk: Disk,
+        *,
+        judge: Judge,
+        key_file: KeyFile,
+        renewal: Renewal,
+        book: VersionBook,
+        beginning: Beginning | None,
+    ) -> None:
+        self._context, self._target, self._disk, self._source = context, target, disk, context.config.source
+        self.judge, self.key_file, self.renewal, self.book = judge, key_file, renewal, book
         self.loaded_time = time.time()  # of the configuration in force
         self.refused: FileRefused | None = None  # as long as the file isn't what is in force
         self.unkept = ""  # why what is in force isn't on disk for the next start
-        # Told each configuration that comes into force; answers what to call it.
-        self.on_loaded: Callable[[Config], Words] = lambda _config: "a new configuration"
         if beginning is not None and beginning.refused:
             self.refused = FileRefused(beginning.refused, time.time(), beginning.refused_digest)
-        self._disk = Disk(READ_LIMIT_S)
-        self.key_file = KeyFile(agent, self._disk)
-        self.judge = Judge(agent, self._disk, beginning)
-        self.renewal = Renewal(agent)
         self._one_at_a_time = asyncio.Lock()
         self._under_way = set[asyncio.Task[Reloaded]]()
 
@@ -76,30 +108,30 @@ class Reloader:
             self._tell_refused(self.refused.why, self.refused.digest)
         await self.keep()
         await self._tell_exposed()
-        await self._settled(self._agent.config.cluster.startup_grace_ms / 1_000 + SETTLE_LIMIT_S)
+        await self._settled(self._context.config.cluster.startup_grace_ms / 1_000 + SETTLE_LIMIT_S)
         await self.changed()
 
     async def _tell_exposed(self) -> None:
         """An agent goes on with secrets that it went by before, whoever can read them."""
-        levels = self._agent.config.fencing_levels
+        levels = self._context.config.fencing_levels
         with suppress(OSError):
             for each in await self._disk.do(lambda: all_exposed(levels)):
-                self._agent.tell(Kind.UNGUARDED, Severity.ALARM, say("secret-exposed", file=str(each)))
+                self._context.emit(Kind.UNGUARDED, Severity.ALARM, say("secret-exposed", file=str(each)))
 
     async def keep(self) -> None:
         """Have what is in force on disk for the next start; `unkept` says why it isn't."""
         async with self._one_at_a_time:
-            config, ring, before = self._agent.config, self._agent.comm.keyring, self.unkept
+            config, ring, before = self._context.config, self.key_file.active, self.unkept
             try:
                 await self._disk.do(lambda: self._keep_if_new(config, ring))
             except OSError as error:
-                self.unkept = f"{self._agent.state_dir}: {error.strerror}"
+                self.unkept = f"{self._context.state_dir}: {error.strerror}"
             else:
                 self.unkept = ""
         if self.unkept and not before:
-            self._agent.tell(Kind.STORE_FAILED, Severity.ALARM, say("config-not-saved", why=self.unkept))
+            self._context.emit(Kind.STORE_FAILED, Severity.ALARM, say("config-not-saved", why=self.unkept))
         elif before and not self.unkept:
-            self._agent.tell(Kind.STORE_MENDED, Severity.INFO, say("config-saved"))
+            self._context.emit(Kind.STORE_MENDED, Severity.INFO, say("config-saved"))
 
     async def reload(self) -> Reloaded:
         """Read both files, by an operator's word; put in force what is right and may replace the old."""
@@ -139,9 +171,9 @@ class Reloader:
             await self._settled(SETTLE_LIMIT_S)
             try:
                 config = await self.judge.read(text, name)
-                if config.digest == self._agent.config.digest:
+                if config.digest == self._context.config.digest:
                     same = f"nothing would change: {self._source} is in force already ({config.digest})"
-                    if config.text != self._agent.config.text:
+                    if config.text != self._context.config.text:
                         same = f"{ONLY_WORDS} would change ({config.digest})"
                     return Reloaded(accepted=True, text=same)
                 found, _ = await self.judge.examine(config)
@@ -151,13 +183,13 @@ class Reloader:
                 return await self.renewal.foresee(refusal)
             except Refusal as refusal:
                 return Reloaded(accepted=False, text=str(refusal))
-        warnings = _new_notes(self._agent.config, config)
+        warnings = _new_notes(self._context.config, config)
         return Reloaded(accepted=True, text=self.judge.would(found, config), warnings=warnings)
 
     async def is_edited(self) -> bool:
         """Does the file say anything else than what is in force? Also if it can't be read."""
         try:
-            return await self._disk.do(lambda: read_text(self._source)) != self._agent.config.text
+            return await self._disk.do(lambda: read_text(self._source)) != self._context.config.text
         except (ConfigError, OSError):
             return True
 
@@ -171,7 +203,7 @@ class Reloader:
         async with self._one_at_a_time:
             if self.renewal.next is not None and text == self.renewal.next.text:
                 return  # its turn comes
-            if text != self._agent.config.text:
+            if text != self._context.config.text:
                 await self._reload(asked=False, may_restart=lambda _: resumes)
             else:
                 self.refused = None
@@ -190,7 +222,7 @@ class Reloader:
     async def _apply(self, text: str) -> Reloaded:
         async with self._one_at_a_time:
             await self._settled(SETTLE_LIMIT_S)
-            in_force = self._agent.config.text
+            in_force = self._context.config.text
             try:
                 put_back, edits = await self._disk.do(lambda: replace_source(self._source, text, in_force))
             except OSError as error:
@@ -210,7 +242,7 @@ class Reloader:
     async def _reload(
         self, *, asked: bool, may_restart: Callable[[NeedsRestart], bool] = lambda _: False
     ) -> Reloaded:
-        digest, before = "", self._agent.config
+        digest, before = "", self._context.config
         try:
             config = await self.judge.read()
             digest = config.digest
@@ -235,24 +267,24 @@ class Reloader:
         if self.renewal.next is not None:
             self.renewal.next = None
             with suppress(OSError):  # then one node may take it up again, if its file says so again
-                await self._disk.do(lambda: forget_restart(self._agent.state_dir))
+                await self._disk.do(lambda: forget_restart(self._context.state_dir))
 
     def _tell_refused(self, why: str, digest: str, *, again: bool = True) -> None:
         stays = say("config-stays")
         self.refused = replace(
-            tell_refused(self._agent, stays, why, self.refused, again=again), digest=digest
+            tell_refused(self._context.emit, stays, why, self.refused, again=again), digest=digest
         )
 
     async def _put_in_force(self, config: Config, *, asked: bool) -> str:
-        agent, before = self._agent, self._agent.config
+        target, before = self._target, self._context.config
         if config.digest == before.digest:
             if config.text == before.text:
                 return f"nothing changed: {self._source} is in force already ({config.digest})"
             await self._keep(config)
-            agent.reword(config)
+            target.reword(config)
             return f"{ONLY_WORDS} changed ({config.digest})"
         found, made = await self.judge.examine(config)
-        serving = [tag for tag in found.retiring if agent.node is None or _serves(agent.node, tag)]
+        serving = [tag for tag in found.retiring if _serves(target.node, tag)]
         if serving and not asked:
             raise Refusal(
                 f"{', '.join(serving)} would have to be taken out of service, and saving a file stops "
@@ -260,7 +292,7 @@ class Reloader:
             )
         if (ends := ended_by(before, config)) and not asked:
             raise Refusal(f"{'; '.join(ends)}, and saving a file stops nothing. To do it: kage config apply")
-        moves = moved_by(agent.node, config.cluster) if agent.node is not None else []
+        moves = moved_by(target.node, config.cluster)
         if moves and not asked:
             raise Refusal(
                 f"{'; '.join(moves)}, and saving a file moves nothing. To move it: kage config reload. To "
@@ -268,31 +300,32 @@ class Reloader:
             )
         await self.judge.after_others(config, found.retiring)
         active = self.judge.active()
-        if agent.node is not None:
-            await self._take_out(agent.node, found.retiring)
+        await self._take_out(target.node, found.retiring)
         try:
             await self._keep(config)
         except Refusal:
-            agent.feed(Retiring(boottime_ms(), ()))
+            target.feed(Retiring(boottime_ms(), ()))
             raise
         after = self.judge.plan(config)  # something may have started while it was taken out or written
         started = sorted(self.judge.active().intersection(after.retiring))
         reasons = [*after.refusals, *(f"{tag} was started meanwhile: try again" for tag in started)]
-        if agent.node is not None and agent.node.state.stopping:
+        if target.node.state.stopping:
             # It would check nothing that is new, and the next agent couldn't know that this doesn't run.
             reasons.append("this agent is stopping: the next one reads the file")
         if reasons:
-            agent.feed(Retiring(boottime_ms(), ()))
+            target.feed(Retiring(boottime_ms(), ()))
             await self._keep(before)
             raise Refusal("\n".join(reasons))
-        agent.adopt(config, made, changed=found.replaced, grown=found.grown, altered=altered(before, config))
+        target.adopt(config, made, changed=found.replaced, grown=found.grown, altered=altered(before, config))
         self.loaded_time = time.time()
-        agent.tell(Kind.CONFIG_LOADED, Severity.INFO, say("config-in-force", which=self.on_loaded(config)))
+        self._context.emit(
+            Kind.CONFIG_LOADED, Severity.INFO, say("config-in-force", which=self.book.enter(config))
+        )
         return "; ".join([f"in force now: {config.digest}", *_did(found, active), *moves])
 
     async def _keep(self, config: Config) -> None:
         """Have it on disk for the next start; raises Refusal."""
-        directory, before, accepted_time = self._agent.state_dir, self._agent.config, time.time()
+        directory, before, accepted_time = self._context.state_dir, self._context.config, time.time()
         refused = threading.Event()
 
         def write() -> None:
@@ -317,12 +350,12 @@ class Reloader:
             if each.tag in tags
         ]
         until = boottime_ms() + sum(limits_ms) + 1_000 * len(limits_ms)
-        self._agent.feed(Retiring(boottime_ms(), tags))
+        self._target.feed(Retiring(boottime_ms(), tags))
         while active := [tag for tag in tags if node.parts.resource_is_active(tag)]:
             lives = [each.resources for each in node.state.hierarchies.values()]
             stays = [tag for each in lives for tag in active if tag in each and not each[tag].retiring]
             if stays or boottime_ms() > until:
-                self._agent.feed(Retiring(boottime_ms(), ()))
+                self._target.feed(Retiring(boottime_ms(), ()))
                 names = ", ".join(stays or active)
                 raise Refusal(
                     f"{names} can't be taken out of service, so nothing was changed: kage events shows why"
@@ -333,15 +366,12 @@ class Reloader:
         """Wait until it is known what runs here and elsewhere, but no longer than that."""
         until = asyncio.get_running_loop().time() + within_s
         while asyncio.get_running_loop().time() < until:
-            node = self._agent.node
-            if node is None or all(
-                each.probed and each.life.settled for each in node.parts.machines.values()
-            ):
+            if all(each.probed and each.life.settled for each in self._target.node.parts.machines.values()):
                 return
             await asyncio.sleep(LOOK_S)
 
     def _keep_if_new(self, config: Config, ring: Keyring) -> None:
-        directory = self._agent.state_dir
+        directory = self._context.state_dir
         try:
             kept = read_kept(directory)
         except KeptDamaged:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from agent.core.effects import Kind, Severity
 from agent.core.phrases import Phrase, say
-from agent.runtime.agent import Agent
+from agent.runtime.context import Emit
 
 
 @dataclass(frozen=True)
@@ -33,10 +33,10 @@ class FileRefused:
 
 
 def tell_refused(
-    agent: Agent, stays: Phrase, why: str, before: FileRefused | None, *, again: bool
+    emit: Emit, stays: Phrase, why: str, before: FileRefused | None, *, again: bool
 ) -> FileRefused:
     """Say why the file isn't in force, and what is instead; what is known already only if `again`."""
     known = before is not None and before.why == why
     if again or not known:
-        agent.tell(Kind.CONFIG_REFUSED, Severity.WARNING, say("about", what=stays, why=why))
+        emit(Kind.CONFIG_REFUSED, Severity.WARNING, say("about", what=stays, why=why))
     return before if before is not None and known else FileRefused(why, time.time())

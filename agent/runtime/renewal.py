@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from contextlib import suppress
 
 import msgspec
@@ -26,9 +25,8 @@ from agent.core.enums import PeerStanding
 from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId, later
 from agent.core.node import Node
 from agent.core.phrases import Words, say
-from agent.runtime.agent import Agent
-from agent.runtime.clock import boottime_ms
 from agent.runtime.company import Company
+from agent.runtime.context import ServiceContext
 from agent.runtime.judging import NeedsRestart
 from agent.runtime.kept import keep
 from agent.runtime.reloaded import Reloaded
@@ -51,13 +49,11 @@ _log = logging.getLogger(__name__)
 class Renewal:
     """Of one agent."""
 
-    def __init__(self, agent: Agent) -> None:
-        self._agent = agent
+    def __init__(self, context: ServiceContext, node: Node, company: Company, book: VersionBook) -> None:
+        self._context, self._node, self._company, self._book = context, node, company, book
         self.next: Config | None = None  # what this agent's next life begins with
-        self.book: VersionBook | None = None
         self._others = tuple[NodeId, ...]()
         self._begun = asyncio.Event()
-        self._company = Company(agent)
 
     @property
     def comes_back(self) -> bool:
@@ -78,17 +74,18 @@ class Renewal:
     async def foresee(self, needs: NeedsRestart) -> Reloaded:
         """What comes of applying it to all nodes."""
         if not (why := self.why_not(needs)):
-            unfit = await why_unfit(self._agent.config, needs.config)  # which nothing done by hand would mend
+            unfit = await why_unfit(
+                self._context.config, needs.config
+            )  # which nothing done by hand would mend
             return Reloaded(accepted=not unfit, text=unfit or RESTARTS)
         if self.next is not None:
-            node = self._agent.node
-            harm = self._harm(node, self.next) if node is not None else ""
+            harm = self._harm(self.next)
             again = harm or "try again when `kage nodes` shows it for all nodes"
             text = f"this agent restarts with configuration {self.next.digest} first: {again}"
             return Reloaded(accepted=False, text=text)
         if needs.harm:  # which says the way out, and isn't done by hand either
             return Reloaded(accepted=False, text=why)
-        now = self._agent.config
+        now = self._context.config
         write = f"write the new configuration into {now.source}"
         by_hand = f"{needs}\nbefore that, {write}"
         if needs.config.cluster.voters_mark != now.cluster.voters_mark:  # whatever else it changes
@@ -96,16 +93,13 @@ class Renewal:
         return Reloaded(accepted=False, text=f"{why}\nor by hand: {by_hand}")
 
     def _why_not(self, config: Config, at: Instant) -> str:
-        if (node := self._agent.node) is None:
-            return "this agent has just started: try again in a moment"
-        voters = node.parts.authority.why_no_change(config.cluster, at)
-        reasons = [*why_not_one_by_one(self._agent.config, config), voters]
+        voters = self._node.parts.authority.why_no_change(config.cluster, at)
+        reasons = [*why_not_one_by_one(self._context.config, config), voters]
         return "\n".join(filter(None, reasons))
 
     def begin(self, config: Config) -> None:
         """End when it is this agent's turn."""
-        node = self._agent.node
-        assert node is not None, "it was asked whether it can"
+        node = self._node
         staying = [name for name in node.state.peers if name in config.cluster.nodes]
         self._others = tuple(name for name in staying if node.parts.standing_of(name) is PeerStanding.ALIVE)
         self.next = config
@@ -113,88 +107,93 @@ class Renewal:
 
     def note(self) -> None:
         """So that an agent that is killed before its turn waits for it in its next life, too. Blocks."""
-        if self.book is not None and self.book.expected is not None:
-            await_restart(self._agent.state_dir, self.book.expected)
+        if self._book.expected is not None:
+            await_restart(self._context.state_dir, self._book.expected)
 
     def resumes(self, text: str) -> bool:
         """Was an earlier life to end for this text, and killed before its turn? Blocks."""
-        expected = awaited(self._agent.state_dir, text)
-        if expected is None or text == self._agent.config.text:
+        expected = awaited(self._context.state_dir, text)
+        if expected is None or text == self._context.config.text:
             return False
-        if self.book is not None:
-            self.book.expected = expected
+        self._book.expected = expected
         return True
 
     async def run(self) -> None:
         """Until cancelled."""
-        quiet_since = time.monotonic()
+        quiet_since = self._context.clock.monotonic()
         told: Words = ""
         while True:
             if self.next is None:
                 await self._begun.wait()
-                quiet_since, told = time.monotonic(), ""
+                quiet_since, told = self._context.clock.monotonic(), ""
             self._begun.clear()
             await asyncio.sleep(LOOK_S)
             if (config := self.next) is None or self._company.follows is not None:
                 continue
             if not (why := self._why_wait(config) or await self._company.stop()):
-                self._agent.tell(Kind.CONFIG_LOADED, Severity.INFO, say("restarts", digest=config.digest))
+                self._context.emit(Kind.CONFIG_LOADED, Severity.INFO, say("restarts", digest=config.digest))
                 return
-            if why != told and time.monotonic() - quiet_since > TELL_AFTER_S:
-                quiet_since, told = time.monotonic(), why
+            if why != told and self._context.clock.monotonic() - quiet_since > TELL_AFTER_S:
+                quiet_since, told = self._context.clock.monotonic(), why
                 text = say("restart-waits", digest=config.digest, why=why)
-                self._agent.tell(Kind.CONFIG_REFUSED, Severity.WARNING, text)
+                self._context.emit(Kind.CONFIG_REFUSED, Severity.WARNING, text)
 
     def finish(self) -> None:
         """Once the agent has ended: have its next life begin with it, if the disk takes it."""
-        if (config := self.next) is None or (node := self._agent.node) is None:
+        if (config := self.next) is None:
             return
+        node = self._node
         voters = node.parts.authority.why_no_change(config.cluster, node.state.stepped_at)
-        if why := voters or self._harm(node, config):
+        if why := voters or self._harm(config):
             if self._company.follows is None:  # else its own turn is still to come
                 _log.warning("the previous configuration stays in force: %s", why)
             if self._company.has_failed:  # each try puts an owner at risk: an operator begins the next one
                 with suppress(OSError):
-                    forget_restart(self._agent.state_dir)
+                    forget_restart(self._context.state_dir)
             return
-        now = time.time()
+        now = self._context.clock.time()
         try:
-            keep(self._agent.state_dir, config, now)
-            if self.book is not None and (expected := self.book.expected) is not None:
+            keep(self._context.state_dir, config, now)
+            if self._book.versions.loaded and (expected := self._book.expected) is not None:
                 version = msgspec.structs.replace(expected.version, digest=config.digest, time=now)
-                self.book.versions.add(version)
-                self.book.versions.save()
-                forget_restart(self._agent.state_dir)
+                self._book.versions.add(version)
+                self._book.versions.save()
+                forget_restart(self._context.state_dir)
         except OSError as error:
             _log.warning(
                 "configuration %s can't be saved (%s: %s): if it isn't in force afterwards, apply it again",
                 config.digest,
-                self._agent.state_dir,
+                self._context.state_dir,
                 error.strerror,
             )
 
     def _why_wait(self, config: Config) -> Words:
         """For what this agent's restart waits."""
-        agent, node = self._agent, self._agent.node
-        assert node is not None, "it runs"
-        known, rest_ms = agent.comm.peer_info(), REST_GRANTS * agent.config.cluster.heartbeat.dead_after_ms
+        context, node = self._context, self._node
+        known, rest_ms = (
+            context.cluster.peer_info(),
+            REST_GRANTS * context.config.cluster.heartbeat.dead_after_ms,
+        )
         for name in self._others:
             peer = node.state.peers[name]
-            if peer.standing is not PeerStanding.ALIVE or boottime_ms() < later(peer.since, rest_ms):
+            if peer.standing is not PeerStanding.ALIVE or self._context.clock.boottime_ms() < later(
+                peer.since, rest_ms
+            ):
                 return say("not-back-yet", node=name)
             if (
-                self._rank(node, name) < self._rank(node, agent.me)
+                self._rank(node, name) < self._rank(node, context.me)
                 and known[name].config_digest != config.digest
             ):
                 return say("restarts-first", node=name)
-        return self._why_not(config, node.state.stepped_at) or self._harm(node, config)
+        return self._why_not(config, node.state.stepped_at) or self._harm(config)
 
-    def _harm(self, node: Node, config: Config) -> str:
+    def _harm(self, config: Config) -> str:
         """To what runs by the configuration in force, here or on a node that stays.
 
         A node that this agent has never heard counts if it left the hierarchy running, unless it is off.
         """
-        me, now, heard = self._agent.me, self._agent.config, self._agent.comm.peer_info()
+        node = self._node
+        me, now, heard = self._context.me, self._context.config, self._context.cluster.peer_info()
         alike = {
             name
             for name, each in heard.items()

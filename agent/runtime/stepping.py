@@ -20,6 +20,8 @@ from agent.core.parts import Parts
 from agent.runtime.clock import boottime_ms
 from agent.runtime.journal import Journal
 
+AGREE_LIMIT_S = 2.0  # for peers to know what stays in service here when the agent stops
+
 
 class Steps:
     """Gives the core of one agent what happens, and passes on what it answers."""

@@ -19,7 +19,7 @@ from agent.config.voters import arbiter_mark
 from agent.core.effects import Kind, Severity
 from agent.core.ids import NodeId
 from agent.core.phrases import say
-from agent.runtime.agent import Agent
+from agent.runtime.context import ServiceContext
 from agent.runtime.judging import Judge, Refusal
 from agent.runtime.reloaded import Reloaded
 
@@ -31,15 +31,17 @@ UNTIL_THEN = "the old arbiter votes, too, until every node has the new one"
 class Succession:
     """Seen from one agent."""
 
-    def __init__(self, agent: Agent, judge: Judge, apply: Callable[[str], Awaitable[Reloaded]]) -> None:
+    def __init__(
+        self, context: ServiceContext, judge: Judge, apply: Callable[[str], Awaitable[Reloaded]]
+    ) -> None:
         """`apply`: to all nodes."""
-        self._agent, self._judge, self._apply = agent, judge, apply
+        self._context, self._judge, self._apply = context, judge, apply
         self._since_s: float | None = None  # it could have ended
         self._told = ""
 
     async def with_former(self, text: str, name: str) -> str:
         """What to apply instead, where another arbiter votes by that text; raises CantEdit."""
-        before = self._agent.config
+        before = self._context.config
         try:
             cluster = (await self._judge.read(text, name)).cluster
         except Refusal:  # it will be told
@@ -51,11 +53,11 @@ class Succession:
 
     async def go_on(self, same: Mapping[NodeId, bool], at_s: float) -> None:
         """Let the former arbiter go; `same`: which nodes are heard, and have this configuration."""
-        config = self._agent.config
+        config = self._context.config
         first, *others = config.cluster.nodes
         if config.former_arbiter is None:
             self._since_s, self._told = None, ""
-        elif first == self._agent.me and all(map(same.get, others)):
+        elif first == self._context.me and all(map(same.get, others)):
             self._since_s = at_s if self._since_s is None else self._since_s
             try:
                 result = await self._apply(without_former_arbiter(config.text))
@@ -63,7 +65,7 @@ class Succession:
                 result = Reloaded(accepted=False, text=str(error))
             if not result.accepted and at_s - self._since_s > TELL_AFTER_S and result.text != self._told:
                 self._told = result.text
-                self._agent.tell(Kind.CONFIG_REFUSED, Severity.WARNING, say("old-arbiter", why=result.text))
+                self._context.emit(Kind.CONFIG_REFUSED, Severity.WARNING, say("old-arbiter", why=result.text))
 
 
 async def why_unfit(before: Config, after: Config) -> str:

@@ -6,7 +6,6 @@ Keeps: a question is in the list for as long as its reason; its own node takes t
 from __future__ import annotations
 
 import asyncio
-import time
 import zlib
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
@@ -14,15 +13,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.core import gates
 from agent.core.effects import Kind, Severity
-from agent.core.enums import Reason
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Confirm
 from agent.core.phrases import Words, say
-from agent.runtime.agent import Agent
-from agent.runtime.clock import boottime_ms
 from agent.runtime.colleagues import Silent
+from agent.runtime.context import ServiceContext
 from agent.words import in_english
 
 LIST_TOPIC, ANSWER_TOPIC = "tasks", "task-answer"
@@ -85,14 +81,14 @@ def number_of(*key: str | int | tuple[str, str] | None) -> int:
 class Tasks:
     """Of one agent; `sources` tell its own questions."""
 
-    def __init__(self, agent: Agent, *sources: Callable[[], Iterable[Open]]) -> None:
-        self._agent, self._sources = agent, (self._confirmations, *sources)
-        agent.colleagues.answer(LIST_TOPIC, self._list)
-        agent.colleagues.answer(ANSWER_TOPIC, self._answer)
+    def __init__(self, context: ServiceContext, *sources: Callable[[], Iterable[Open]]) -> None:
+        self._context, self._sources = context, (self._confirmations, *sources)
+        context.rpc.answer(LIST_TOPIC, self._list)
+        context.rpc.answer(ANSWER_TOPIC, self._answer)
 
     async def all(self) -> tuple[list[Task], dict[str, str]]:
         """Those of every node; and why there may be more, by node."""
-        peers = [each for each in self._agent.config.cluster.nodes if each != self._agent.me]
+        peers = self._context.peers
         answers = await asyncio.gather(*map(self._of, peers))
         silent = {str(peer): each for peer, each in zip(peers, answers, strict=True) if isinstance(each, str)}
         others = [task for each in answers if not isinstance(each, str) for task in each]
@@ -109,18 +105,18 @@ class Tasks:
             )
             return Taken(accepted=False, text=text)
         node, given = NodeId(found[0].node), Given(number=number, accept=accept, user=user)
-        if node == self._agent.me:
+        if node == self._context.me:
             return await self._take(given)
         try:
             body = msgspec.json.encode(given)
-            told = await self._agent.colleagues.ask(node, ANSWER_TOPIC, body, ANSWERED_WITHIN_S)
+            told = await self._context.rpc.ask(node, ANSWER_TOPIC, body, ANSWERED_WITHIN_S)
             return msgspec.json.decode(told, type=Taken)
         except Silent as silence:
             return Taken(accepted=False, text=f"{node} asked, and doesn't answer: {silence}")
 
     async def _of(self, peer: NodeId) -> list[Task] | str:
         try:
-            told = await self._agent.colleagues.ask(peer, LIST_TOPIC, b"", LISTED_WITHIN_S)
+            told = await self._context.rpc.ask(peer, LIST_TOPIC, b"", LISTED_WITHIN_S)
             return msgspec.json.decode(told, type=list[Task])
         except Silent as silence:
             return str(silence)
@@ -141,7 +137,7 @@ class Tasks:
         result = await asked.take(given.accept)
         what = f"{'accept' if given.accept else 'deny'} {given.number}"
         by = say("asked-by", what=what, user=given.user or say("an-operator"))
-        self._agent.tell(Kind.COMMAND, Severity.INFO, say("about", what=by, why=result.says))
+        self._context.emit(Kind.COMMAND, Severity.INFO, say("about", what=by, why=result.says))
         return Taken(accepted=result.accepted, text=in_english(result.says))
 
     def _here(self) -> list[Open]:
@@ -149,25 +145,19 @@ class Tasks:
 
     def _confirmations(self) -> Iterator[Open]:
         """`confirm_failover`: shall this node take over what a lost one ran?"""
-        node, me = self._agent.node, self._agent.me
-        if node is None:
-            return
-        for name, machine in node.parts.machines.items():
-            question = gates.question(node.parts, name)
-            is_open = machine.life.candidacy.waits_for is Reason.CONFIRMING
-            if question is None or question.asked.answer is not None or not is_open:
-                continue
-            asked, left_ms = question.asked, question.until - boottime_ms()
+        me = self._context.me
+        for name, question in self._context.cluster.pending_confirmations().items():
+            asked, left_ms = question.asked, question.until - self._context.clock.boottime_ms()
             task = Task(
                 number=number_of(me, name, asked.owner, asked.since),
                 node=me,
                 question=f"{asked.owner} is lost. Shall {me} take {name} over?",
                 default=question.default,
-                default_time=time.time() + left_ms / 1_000,
+                default_time=self._context.clock.time() + left_ms / 1_000,
                 confirms=name,
             )
             yield Open(task, partial(self._confirm, name))
 
     async def _confirm(self, name: HierarchyId, accept: bool) -> TaskResult:
-        answer = await self._agent.command(Confirm(hierarchy=name, take=accept))
+        answer = await self._context.submit(Confirm(hierarchy=name, take=accept))
         return TaskResult(accepted=answer.accepted, says=answer.text)

@@ -7,14 +7,15 @@ read speaks against nothing.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from agent.config.diff import unlike
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.model import Config
 from agent.core.events import PeerApart
 from agent.core.ids import HierarchyId, NodeId
-from agent.runtime.agent import Agent
-from agent.runtime.clock import boottime_ms
+from agent.runtime.context import ServiceContext
 from agent.runtime.disk import Disk
 from recovery_kits.registry import kits
 
@@ -24,8 +25,9 @@ READ_LIMIT_S = 5.0
 class Unlike:
     """As one node sees its peers."""
 
-    def __init__(self, agent: Agent) -> None:
-        self._agent, self._disk = agent, Disk(READ_LIMIT_S)
+    def __init__(self, context: ServiceContext, report: Callable[[PeerApart], None]) -> None:
+        self._report = report
+        self._context, self._disk = context, Disk(READ_LIMIT_S)
         self._theirs = dict[NodeId, tuple[str, Config | None]]()  # with the digest that the peer gave it
         self._told = dict[NodeId, tuple[HierarchyId, ...]]()
 
@@ -35,7 +37,7 @@ class Unlike:
 
     async def hear(self, peer: NodeId, digest: str, text: str) -> None:
         """A peer that is apart has this one."""
-        source, borne = self._agent.config.source, self._agent.config.borne
+        source, borne = self._context.config.source, self._context.config.borne
         try:
             theirs = await self._disk.do(lambda: parse(text, source, kits(), borne))
         except (ConfigError, OSError):
@@ -49,7 +51,7 @@ class Unlike:
     def of(self, peer: NodeId) -> tuple[HierarchyId, ...]:
         """By the configuration that is in force here."""
         _, theirs = self._theirs.get(peer, ("", None))
-        return unlike(theirs.cluster, self._agent.config.cluster) if theirs is not None else ()
+        return unlike(theirs.cluster, self._context.config.cluster) if theirs is not None else ()
 
     def tell(self) -> None:
         """Have the core know."""
@@ -57,4 +59,4 @@ class Unlike:
             found = self.of(peer)
             if found != self._told.get(peer, ()):
                 self._told[peer] = found
-                self._agent.feed(PeerApart(boottime_ms(), peer, found))
+                self._report(PeerApart(self._context.clock.boottime_ms(), peer, found))

@@ -10,14 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from agent.api.facade import Facade
 from agent.api.reports import NodeView, PlanWanted, StatusReport, WaitView
+from agent.cli.daemon import build_facade
 from agent.core.events import PersistFailed
 from agent.core.messages import TakeOutOfService
 from agent.runtime.clock import boottime_ms
-from agent.runtime.planning import Planning
-from agent.runtime.reload import Reloader
-from tests.runtime.inside import NAME, make_agent, running, told, write_config
+from tests.runtime.inside import NAME, make_agent, make_facade, running, told, write_config
 from tests.runtime.loopback import NOBODY_DIES, AgentProcess, Loopback, loopback
 from tests.runtime.members import DEAD_AFTER, both, until_b_stands_by
 from tests.runtime.waiting import on_loop, until, wait_until
@@ -256,9 +254,8 @@ def test_an_owner_whose_agent_was_stopped_is_told_from_one_that_is_lost(cluster:
 @on_loop
 async def test_what_people_want_to_change_is_foreseen(tmp_path: Path) -> None:
     text = write_config(tmp_path, dead_after=DEAD_AFTER).read_text()
-    async with both(tmp_path, text) as (a, b):
-        facade, _ = Facade(a.agent, a.reloader), Planning(b.agent)
-        facade.applying = a.applying  # which has begun
+    async with both(tmp_path, text) as (a, _):
+        facade = build_facade(a.agent, a.services)
         await until_b_stands_by(a)
         upgrade = await facade.plan(PlanWanted(event="upgrade", name="kagemusha_0.2.0-1+py3.11_amd64.deb"))
         (app,) = upgrade.hierarchies
@@ -279,8 +276,8 @@ async def test_what_people_want_to_change_is_foreseen(tmp_path: Path) -> None:
 
 @on_loop
 async def test_what_the_agent_has_is_what_is_shown(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
-    facade = Facade(agent, Reloader(agent))
+    agent = await make_agent(tmp_path)
+    facade = make_facade(agent)
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         config = facade.config()
@@ -297,7 +294,6 @@ async def test_what_the_agent_has_is_what_is_shown(tmp_path: Path) -> None:
         assert answer.accepted
         await until(lambda: facade.status().hierarchies[0].held)
 
-        assert agent.node is not None
         newest = agent.node.state.ownership.serial
         agent.feed(PersistFailed(boottime_ms(), newest, "disk full"))
         assert "this node can't write its state to disk: disk full" in facade.status().warnings

@@ -12,17 +12,15 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.client import AgentClient
-from agent.api.facade import Facade
 from agent.api.mirrors import MirrorReport
 from agent.api.server import serve
 from agent.cli.main import main
 from agent.runtime.agent import Agent
-from agent.runtime.reload import Reloader
 from recovery_kits.contract import Check
 from recovery_kits.generic import GenericKit
 from tests.api.exposition import read
 from tests.api.fake_agent import until_it_listens
-from tests.runtime.inside import PEER, make_agent, read_config, running, told, write_config
+from tests.runtime.inside import PEER, make_agent, make_facade, read_config, running, told, write_config
 from tests.runtime.members import DEAD_AFTER
 from tests.runtime.waiting import on_loop, until
 
@@ -88,7 +86,7 @@ class Pretended:
 async def serving(agent: Agent, socket_path: Path) -> AsyncIterator[None]:
     """The agent and its API, until the end of the block."""
     async with running(agent):
-        task = asyncio.create_task(serve(Facade(agent, Reloader(agent)), socket_path))
+        task = asyncio.create_task(serve(make_facade(agent), socket_path))
         try:
             await until_it_listens(socket_path)
             yield
@@ -117,7 +115,7 @@ async def test_from_the_first_copy_to_a_forced_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pretended, socket_path = Pretended(monkeypatch), tmp_path / "agent.sock"
-    agent, kage = make_agent(tmp_path), Kage(socket_path)
+    agent, kage = await make_agent(tmp_path), Kage(socket_path)
     async with serving(agent, socket_path):
         born = await kage.mirror()
         assert born.remarks == [
@@ -170,7 +168,7 @@ async def test_a_copy_is_waited_for_on_a_node_that_is_too_busy_to_tell(
 ) -> None:
     Pretended(monkeypatch)
     socket_path, asked = tmp_path / "agent.sock", list[MirrorReport]()
-    agent, kage, mirror = make_agent(tmp_path), Kage(socket_path), AgentClient.mirror
+    agent, kage, mirror = await make_agent(tmp_path), Kage(socket_path), AgentClient.mirror
 
     def busy(client: AgentClient, tag: str) -> MirrorReport:
         asked.append(report := mirror(client, tag))
@@ -195,8 +193,8 @@ async def test_the_other_node_is_asked_through_this_one(
     for home in (here, there):
         home.mkdir()
     config = read_config(write_config(here, dead_after=DEAD_AFTER))
-    agent, kage = make_agent(here, config), Kage(here / "agent.sock")
-    peer = make_agent(there, agent.config, PEER)
+    agent, kage = await make_agent(here, config), Kage(here / "agent.sock")
+    peer = await make_agent(there, agent.config, PEER)
     async with serving(agent, here / "agent.sock"):
         async with running(peer):
             await until(lambda: told(agent, "peer-alive") and told(peer, "peer-alive"))
@@ -219,7 +217,7 @@ async def test_the_figures_of_a_real_agent_can_be_read(
 ) -> None:
     Pretended(monkeypatch)
     socket_path = tmp_path / "agent.sock"
-    agent, kage = make_agent(tmp_path), Kage(socket_path)
+    agent, kage = await make_agent(tmp_path), Kage(socket_path)
     async with serving(agent, socket_path):
         assert await kage("mirror", "create", "db", "a", "--lose-writes-of", "b") == 0
         capsys.readouterr()

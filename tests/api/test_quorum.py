@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.api.facade import Facade
 from agent.api.quorum import authority_view, missing_votes, wait_view
 from agent.api.reports import ArbiterView, AuthorityView, VoteView, WaitView
 from agent.arbiters.marks import ClusterMark, Namesake, mark_of
+from agent.cli.daemon import build_facade, build_reloader, build_services
 from agent.core.authority.seat import ARBITER
 from agent.core.effects import Durable, Kind, Notice, Severity
 from agent.core.enums import Fencing, Quorum
@@ -25,8 +25,7 @@ from agent.runtime.agent import Agent
 from agent.runtime.clock import boottime_ms
 from agent.runtime.lifeline import Lifeline
 from agent.runtime.readiness import NO_ARBITER
-from agent.runtime.reload import Reloader
-from tests.runtime.inside import ME, NAME, make_agent, read_config, write_config
+from tests.runtime.inside import ME, NAME, make_agent, make_facade, read_config, write_config
 from tests.simulated.world import World
 from tests.spec.reference import GROUPWARE, A, B, C, cluster, groupware, running
 
@@ -166,14 +165,11 @@ def agent(tmp_path: Path) -> Agent:
     path = write_config(tmp_path)
     text = path.read_text().replace('quorum = "none"', 'quorum = "majority"')
     path.write_text(text + '[arbiter]\nkind = "dynamodb"\ntable = "kagemusha"\nregion = "ap-northeast-1"\n')
-    made = make_agent(tmp_path, read_config(path))
-    made.node = Node.starting(ME, made.config.cluster, Durable(), boottime_ms(), same_boot=True)
-    return made
+    return asyncio.run(make_agent(tmp_path, read_config(path)))
 
 
 def test_an_arbiter_in_trouble_is_told_with_since_when(agent: Agent) -> None:
-    assert agent.node is not None
-    facade, seat = Facade(agent, Reloader(agent)), agent.node.state.quorum.seats[NAME]
+    facade, seat = make_facade(agent), agent.node.state.quorum.seats[NAME]
     assert facade.status().arbiter == ArbiterView(kind="dynamodb", needed=True)
     assert not any("arbiter" in each for each in facade.status().warnings)
 
@@ -194,7 +190,6 @@ def test_an_arbiter_in_trouble_is_told_with_since_when(agent: Agent) -> None:
 
 
 def test_a_standby_that_needs_the_arbiter_isnt_ready_without_it_and_has_no_second_alarm(agent: Agent) -> None:
-    assert agent.node is not None
     agent.node.state.quorum.seats[NAME].arbiter.trouble = "AccessDenied"
     (look,) = asyncio.run(agent.readiness.look())
     assert NO_ARBITER in look.shortfalls
@@ -203,17 +198,15 @@ def test_a_standby_that_needs_the_arbiter_isnt_ready_without_it_and_has_no_secon
 
 def test_an_arbiter_that_knows_newer_voters_is_not_counted_among_the_available_votes(agent: Agent) -> None:
     """As on a node that was removed, or whose configuration is from an old backup."""
-    assert agent.node is not None
     newer = VoterList(number=2, mark="0123456789ab")
     record = ArbiterRecord(register=Register(hierarchy=NAME), term=4, candidate=ME, voter_list=newer)
     agent.node.state.quorum.seats[NAME].arbiter.record = record
-    warnings = Facade(agent, Reloader(agent)).status().warnings
+    warnings = make_facade(agent).status().warnings
     assert f"the arbiter is unavailable: {OUTDATED}" in warnings
     assert any(each.startswith("1 of 3 votes are available (missing: the arbiter, b)") for each in warnings)
 
 
 def test_the_arbiters_vote_is_told_like_a_nodes(agent: Agent) -> None:
-    assert agent.node is not None
     record = ArbiterRecord(register=Register(hierarchy=NAME), term=4, candidate=NodeId("b"))
     agent.node.state.quorum.seats[NAME].arbiter.record = record
     view = authority_view(agent.node, HierarchyId(NAME), boottime_ms())
@@ -223,13 +216,14 @@ def test_the_arbiters_vote_is_told_like_a_nodes(agent: Agent) -> None:
 
 def test_what_does_not_guard_this_node_is_a_warning(agent: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Lifeline, "troubles", ["watchdog: no such device"])
-    warnings = Facade(agent, Reloader(agent)).status().warnings
+    warnings = make_facade(agent).status().warnings
     assert "a protection of this node is missing: watchdog: no such device" in warnings
 
 
 def test_another_cluster_of_the_same_name_is_the_first_warning(agent: Agent) -> None:
-    facade, mine = Facade(agent, Reloader(agent)), mark_of(agent.config, agent.keyring.ids)
+    services = build_services(agent, build_reloader(agent))
+    facade, mine = build_facade(agent, services), mark_of(agent.config, agent.keyring.ids)
     its = ClusterMark(("0badc0de",), {"app-1": ("10.9.0.1",)})
-    facade.only_cluster.namesake = Namesake("shop", mine, its, runs=True)
+    services.only_cluster.namesake = Namesake("shop", mine, its, runs=True)
     assert facade.status().warnings[0].startswith("another cluster called shop runs with the same arbiter")
     assert "app-1 (10.9.0.1)" in facade.status().warnings[0]

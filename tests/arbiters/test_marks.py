@@ -11,14 +11,17 @@ from agent.arbiters.conditional import PROBE
 from agent.arbiters.contract import ArbiterUnanswered
 from agent.arbiters.marks import ClusterMark, Marks, decode_marks, encode_marks, namesake
 from agent.comm.keys import KEY_BYTES, Keyring
+from agent.core.effects import Kind, Notice, Severity, notify
+from agent.core.ids import Instant
+from agent.core.phrases import Words
 from agent.runtime import onlycluster
-from agent.runtime.agent import Agent
 from agent.runtime.onlycluster import SETTLED, OnlyCluster
 from agent.words import in_english
 from tests.arbiters.benches import Bench
 from tests.arbiters.fake import ScriptedArbiter, ScriptedStore, Trouble
-from tests.runtime.inside import ME, PEER, make_agent, read_config, told, write_config
+from tests.runtime.inside import ME, PEER, read_config, write_config
 from tests.runtime.waiting import until
+from tests.services import make_context
 
 BY_FIRST_RELEASE = b'{"kagemusha": "written by kage check"}'
 OLD, NEW, OTHERS = bytes([1] * KEY_BYTES), bytes([2] * KEY_BYTES), bytes([3] * KEY_BYTES)
@@ -30,12 +33,15 @@ class Looker:
     def __init__(self, home: Path, store: ScriptedStore, *keys: bytes, second: bool = False) -> None:
         home.mkdir(exist_ok=True)
         config = read_config(write_config(home))
-        self.agent: Agent = make_agent(home, config, PEER if second else ME)
-        self.agent.keyring.become(Keyring(keys))
-        self._arbiter, self._one = ScriptedArbiter(store), OnlyCluster(self.agent)
+        self._keyring, self._arbiter, self.notices = Keyring(keys), ScriptedArbiter(store), list[Notice]()
+        context = make_context(PEER if second else ME, config, emit=self._emit)
+        self._one = OnlyCluster(context, self._arbiter, asyncio.Event(), lambda: self._keyring.ids)
+
+    def _emit(self, kind: Kind, severity: Severity, says: Words) -> None:
+        self.notices.append(notify(Instant(0), kind, severity, says).notice)
 
     def hold(self, *keys: bytes) -> None:
-        self.agent.keyring.become(Keyring(keys))
+        self._keyring.become(Keyring(keys))
 
     async def look(self) -> str:
         """What `kage status` warns of then."""
@@ -60,14 +66,14 @@ def test_two_running_clusters_of_one_name_are_told_on_both_with_both_ones_nodes(
         for each in (ours, theirs, ours):
             await each.look()
         for each in (ours, theirs):
-            (alarm,) = told(each.agent, "unguarded")
-            assert alarm.notice.text == await each.look()
-            assert "another cluster called inside runs with the same arbiter" in alarm.notice.text
-            assert alarm.notice.text.count("a (127.92.1.1), b (127.92.1.2)") == 2
+            (alarm,) = each.notices
+            assert in_english(alarm.phrase) == await each.look()
+            assert "another cluster called inside runs with the same arbiter" in in_english(alarm.phrase)
+            assert in_english(alarm.phrase).count("a (127.92.1.1), b (127.92.1.2)") == 2
         for _ in range(SETTLED + 3):  # they got a name of their own
             await ours.look()
         assert await ours.look() == ""
-        assert [each.notice.severity.value for each in told(ours.agent, "unguarded")] == ["alarm", "info"]
+        assert [each.severity.value for each in ours.notices] == ["alarm", "info"]
 
     asyncio.run(scene())
 
@@ -108,10 +114,10 @@ def test_an_agent_goes_on_looking_when_the_arbiter_was_away(
     store.trouble("read", Trouble.THROTTLED)
 
     async def scene() -> None:
-        agent = make_agent(tmp_path)
-        monkeypatch.setattr(agent.outside, "_arbiters", (ScriptedArbiter(store),))
-        agent.outside.warm.set()
-        looking = asyncio.create_task(OnlyCluster(agent).run())
+        context, warm = make_context(ME, read_config(write_config(tmp_path))), asyncio.Event()
+        warm.set()
+        only = OnlyCluster(context, ScriptedArbiter(store), warm, lambda: Keyring([OLD]).ids)
+        looking = asyncio.create_task(only.run())
         await until(lambda: PROBE in store.documents)
         looking.cancel()
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from agent.cli.daemon import build_reloader
 from agent.config.model import Config
 from agent.core.effects import Kind, Severity, notify
 from agent.core.ids import Instant
@@ -20,7 +21,6 @@ from agent.notify.notifier import Notifier
 from agent.runtime.agent import Agent
 from agent.runtime.figures import figures
 from agent.runtime.noticelog import NoticeLog
-from agent.runtime.reload import Reloader
 from tests.notify.messages import ME, notice
 from tests.notify.servers import odd_server, web_server
 from tests.ports import free_port
@@ -189,12 +189,12 @@ async def test_an_outage_and_a_restart_in_the_middle_lose_nothing_and_keep_the_o
 @on_loop
 async def test_a_running_agent_tells_and_reloads_without_a_restart(tmp_path: Path) -> None:
     ops, more = script(tmp_path, "ops"), script(tmp_path, "more")
-    agent: Agent = make_agent(tmp_path, read_config(write_config(tmp_path, more=ops)))
+    agent: Agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more=ops)))
     async with running(agent):
         await until(lambda: "in service here" in got(tmp_path, "ops"))
         assert figures(agent.node) == NodeFigures(nodes_alive=1, in_service={"app": True})
         write_config(tmp_path, more=ops + more, port=agent.config.paths[0].port)
-        assert (await Reloader(agent).reload()).accepted
+        assert (await build_reloader(agent).reload()).accepted
         await until((tmp_path / "state" / "notify" / "more.position").exists)
         agent.tell(Kind.PAUSED, Severity.WARNING, "a test")
         await until(lambda: "a test" in got(tmp_path, "more") and "a test" in got(tmp_path, "ops"))
@@ -208,12 +208,8 @@ async def test_a_running_agent_tells_and_reloads_without_a_restart(tmp_path: Pat
 @on_loop
 async def test_each_destination_is_told_in_its_language(tmp_path: Path) -> None:
     more = script(tmp_path, "en") + script(tmp_path, "ja") + 'language = "ja"\n'
-    async with running(make_agent(tmp_path, read_config(write_config(tmp_path, more=more)))):
+    async with running(await make_agent(tmp_path, read_config(write_config(tmp_path, more=more)))):
         await until(lambda: "in service here" in got(tmp_path, "en"))
         await until(lambda: "このノードで稼働しています" in got(tmp_path, "ja"))
     first = json.loads((tmp_path / "ja.got").read_text().splitlines()[0])
     assert not any(first[key].isascii() for key in ("happened", "did", "left"))
-
-
-def test_a_node_that_has_not_begun_sees_itself() -> None:
-    assert figures(None) == NodeFigures(nodes_alive=1, in_service={})

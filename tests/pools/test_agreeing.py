@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -70,7 +69,7 @@ def test_people_are_told_once_that_a_rolling_change_halted(
         await asyncio.sleep(80)
         assert farm.touched[-1] == f"start {first}", "after one more elsewhere"
         silent = {node: farm.tellers[node].pop(AGREE) for node in (B, C)}
-        farm.instances[first].life.trouble = SimpleNamespace(tag="shop-app", why="exit 1")
+        farm.instances[first].failure = "shop-app: exit 1"
         await asyncio.sleep(20)
         assert farm.told("halted") == [], "nobody has agreed"
         for node, teller in silent.items():

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from types import SimpleNamespace
-from typing import cast
 
 import pytest
 
-from agent.runtime.agent import Agent
 from agent.runtime.pools import errands
 from agent.runtime.pools.errands import Errands
 from agent.runtime.pools.wire import Errand, Ran
 from recovery_kits.contract import CommandFailed
+from tests.services import make_context
 
 UPGRADE = Errand(pool="shop", roll=7, program="/opt/upgrade 2.1")
 
@@ -37,9 +35,7 @@ class Machine:
 
     def agent(self, *asked: Errand) -> dict[str, Ran]:
         """Start one, and stop it when all is done, or amid a program that lasts."""
-        made = Errands(
-            cast(Agent, SimpleNamespace(me="w1", state_dir=self.home, run_program=self._run_program))
-        )
+        made = Errands(make_context("w1", state_dir=self.home), self._run_program)
 
         async def life() -> None:
             self._began = asyncio.Event()

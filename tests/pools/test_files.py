@@ -38,11 +38,11 @@ def test_a_file_that_was_edited_on_the_planning_node_alone_stops_nothing(
 
     async def story() -> None:
         await asyncio.sleep(20)
-        before = vars(farm.configs[A]).copy()
-        vars(farm.configs[A]).update(without(farm, what))
+        before = farm.configs[A]
+        farm.configs[A] = replace(before, **without(farm, what))
         await asyncio.sleep(60)
         assert len(farm.touched) == 2, farm.touched
-        vars(farm.configs[A]).update(before)
+        farm.configs[A] = before
         farm.kill(NodeId(farm.touched[0].split()[1]))
         await asyncio.sleep(20)
         assert len(farm.touched) == 3, "it is planned again"

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from types import SimpleNamespace
-from typing import cast
 
 import pytest
 
@@ -26,10 +24,9 @@ from agent.pools.health import (
     restarted,
     seen,
 )
-from agent.runtime import health
-from agent.runtime.agent import Agent
 from agent.runtime.health import HealthWatch, PolicySubject
 from agent.words import in_english, texts
+from tests.services import FakeClock, make_config, make_context
 
 SHOP, AT_MS, HOUR_MS = HierarchyId("shop"), 10**12, 3_600_000
 LEAK = Policy(name="leak", of=(SHOP,), memory_above=85, lasting_ms=300_000)
@@ -114,7 +111,6 @@ class Watched:
     def __init__(
         self,
         mode: PolicyMode,
-        monkeypatch: pytest.MonkeyPatch,
         spares: str = "",
         policy: Policy | None = None,
     ) -> None:
@@ -122,9 +118,9 @@ class Watched:
         setup = HealthSetup(policy, (parse_hours(spares),) if spares else ())
         self.told, self.begun, self.now_ms, self.spares = list[str](), list[PolicySubject](), AT_MS, False
         self.alarms, self.japanese = list[str](), list[str]()
-        agent = SimpleNamespace(me="db-01", config=SimpleNamespace(health=(setup,)), tell=self._tell)
-        self.watch = HealthWatch(cast(Agent, agent), self._begin, lambda *_: self.spares)
-        monkeypatch.setattr(health, "_now_ms", lambda: self.now_ms)
+        clock = FakeClock(lambda: self.now_ms / 1_000)
+        context = make_context("db-01", make_config(health=(setup,)), clock=clock, emit=self._tell)
+        self.watch = HealthWatch(context, self._begin, lambda *_: self.spares)
 
     def _tell(self, kind: Kind, severity: Severity, says: Phrase) -> None:
         assert kind is Kind.UNWELL
@@ -142,8 +138,8 @@ class Watched:
         asyncio.run(self.watch.look({THING: Figures(age_ms=2 * HOUR_MS, memory=90.0)}))
 
 
-def test_a_policy_that_monitors_tells_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    watched = Watched(PolicyMode.MONITOR, monkeypatch)
+def test_a_policy_that_monitors_tells_once() -> None:
+    watched = Watched(PolicyMode.MONITOR)
     watched.look()
     watched.look()
     assert watched.told == ["shop on app-01: it has run for more than 60 min (health policy old)"]
@@ -151,22 +147,20 @@ def test_a_policy_that_monitors_tells_once(monkeypatch: pytest.MonkeyPatch) -> N
     assert watched.begun == []
 
 
-def test_an_automatic_one_begins_it_anew_but_not_at_hours_that_are_spared(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    now = datetime.now(UTC)
+def test_an_automatic_one_begins_it_anew_but_not_at_hours_that_are_spared() -> None:
+    now = datetime.fromtimestamp(AT_MS / 1_000, UTC)
     spared = f"{now - timedelta(hours=1):%H:%M}-{now + timedelta(hours=1):%H:%M}"
-    watched = Watched(PolicyMode.AUTOMATIC, monkeypatch, spares=spared)
+    watched = Watched(PolicyMode.AUTOMATIC, spares=spared)
     watched.look()
     assert watched.begun == []
-    watched = Watched(PolicyMode.AUTOMATIC, monkeypatch)
+    watched = Watched(PolicyMode.AUTOMATIC)
     watched.look()
     watched.look()
     assert watched.begun == [THING], "once in an hour"
 
 
-def test_a_supervised_one_asks_and_an_answer_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    watched = Watched(PolicyMode.SUPERVISED, monkeypatch)
+def test_a_supervised_one_asks_and_an_answer_counts_once() -> None:
+    watched = Watched(PolicyMode.SUPERVISED)
     watched.look()
     (asked,) = watched.watch.open()
     assert asked.task.question.endswith("(health policy old). Restart it?")
@@ -178,8 +172,8 @@ def test_a_supervised_one_asks_and_an_answer_counts_once(monkeypatch: pytest.Mon
     assert watched.begun == [THING]
 
 
-def test_who_refuses_is_asked_again_after_the_time_between_two(monkeypatch: pytest.MonkeyPatch) -> None:
-    watched = Watched(PolicyMode.SUPERVISED, monkeypatch)
+def test_who_refuses_is_asked_again_after_the_time_between_two() -> None:
+    watched = Watched(PolicyMode.SUPERVISED)
     for count in range(1, 6):
         watched.look()
         assert len(watched.told) == count
@@ -192,9 +186,9 @@ def test_who_refuses_is_asked_again_after_the_time_between_two(monkeypatch: pyte
 
 @pytest.mark.parametrize("mode", [PolicyMode.SUPERVISED, PolicyMode.AUTOMATIC])
 def test_what_operators_want_left_alone_is_only_told(
-    mode: PolicyMode, monkeypatch: pytest.MonkeyPatch
+    mode: PolicyMode,
 ) -> None:
-    watched = Watched(mode, monkeypatch)
+    watched = Watched(mode)
     watched.spares = True
     watched.look()
     assert (watched.begun, [*watched.watch.open()]) == ([], [])
@@ -204,8 +198,8 @@ def test_what_operators_want_left_alone_is_only_told(
     assert len(watched.begun) + len([*watched.watch.open()]) == 1
 
 
-def test_there_is_one_alarm_when_new_starts_dont_help(monkeypatch: pytest.MonkeyPatch) -> None:
-    watched = Watched(PolicyMode.AUTOMATIC, monkeypatch, policy=replace(LEAK, mode=PolicyMode.AUTOMATIC))
+def test_there_is_one_alarm_when_new_starts_dont_help() -> None:
+    watched = Watched(PolicyMode.AUTOMATIC, policy=replace(LEAK, mode=PolicyMode.AUTOMATIC))
     for _ in range(10 * 12):  # every five minutes, for ten hours
         watched.look()
         watched.now_ms += HOUR_MS // 12

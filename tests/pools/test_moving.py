@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 from agent.config.health import HealthSetup
 from agent.core.effects import Kind
 from agent.core.events import Event
-from agent.core.ids import Instant, NodeId
+from agent.core.ids import NodeId
 from agent.core.messages import Command, Maintain, Maintenance
+from agent.core.model import Hierarchy
 from agent.core.reconcile import why_no_restart
 from agent.pools.health import Policy, PolicyMode, Reaction
-from agent.runtime import health
-from agent.runtime.agent import Agent
 from agent.runtime.health import HierarchyHealth
+from tests.services import FakeClock, NoConsumption, SimulatedView, make_config, make_context
 from tests.spec.reference import GROUPWARE, A, B, running
 
 MINUTE_MS = 60_000
@@ -35,26 +34,25 @@ LEAK = Policy(
 class Leaking:
     """A hierarchy that has too much memory a minute after its start, wherever that is."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, policy: Policy = LEAK) -> None:
+    def __init__(self, policy: Policy = LEAK) -> None:
         self.world, self.policy = running(), policy
         self.moves = list[int]()  # when
-        monkeypatch.setattr(health, "boottime_ms", lambda: self.world.machines[A].clock(self.world.now))
-        monkeypatch.setattr(health, "_now_ms", lambda: 10**12 + self.world.now)
-        self.watches = [HierarchyHealth(cast(Agent, self._agent(each))) for each in (A, B)]
+        self.clock = FakeClock(lambda: self.world.machines[A].clock(self.world.now) / 1_000, epoch_s=10**9)
+        self.watches = [self._watch(each) for each in (A, B)]
 
-    def _agent(self, me: NodeId) -> Any:
+    def _watch(self, me: NodeId) -> HierarchyHealth:
         async def command(given: Command) -> Any:
             self.moves.append(self.world.now)
             request = self.world.command(me, given)
             self.world.run(1_000)
             return self.world.answers[request]
 
-        def memory_percent(_: object) -> float:
-            since = self.world.node(me).parts.machines[GROUPWARE].life.goal_since
-            return 90.0 if health.boottime_ms() - since > MINUTE_MS else 10.0
+        view, clock = SimulatedView(self.world, me), self.clock
 
-        consumption = SimpleNamespace(memory_percent=memory_percent, check_ms=lambda _: None)
-        config = SimpleNamespace(health=(HealthSetup(self.policy, ()),), cluster=self.world.cluster)
+        class Leak(NoConsumption):
+            def memory_percent(self, spec: Hierarchy) -> float:
+                since = view.local_hierarchies()[spec.name].since
+                return 90.0 if clock.boottime_ms() - since > MINUTE_MS else 10.0
 
         def feed(event: Event) -> None:
             machine = self.world.machines[me]
@@ -62,8 +60,9 @@ class Leaking:
             self.moves.append(self.world.now)
             self.world.step(machine, machine.agent, event)
 
-        parts = {"feed": feed, "node": self.world.node(me), "command": command, "tell": lambda *_: None}
-        return SimpleNamespace(me=me, config=config, consumption=consumption, **parts)
+        config = make_config(self.world.cluster, health=(HealthSetup(self.policy, ()),))
+        context = make_context(me, config, clock=clock, cluster=view, submit=command, emit=lambda *_: None)
+        return HierarchyHealth(context, Leak(), feed)
 
     def run(self, minutes: int) -> None:
         until = self.world.now + minutes * MINUTE_MS
@@ -73,18 +72,16 @@ class Leaking:
                 asyncio.run(each.look())
 
 
-def test_a_hierarchy_that_moved_for_its_health_stays_for_the_time_between_two(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    leaking = Leaking(monkeypatch)
+def test_a_hierarchy_that_moved_for_its_health_stays_for_the_time_between_two() -> None:
+    leaking = Leaking()
     leaking.run(18)
     assert len(leaking.moves) == 6, "three from each node: it doesn't help"
     pauses = [after - before for before, after in zip(leaking.moves, leaking.moves[1:], strict=False)]
     assert min(pauses) >= LEAK.restart_every_ms
 
 
-def test_a_hierarchy_may_begin_anew_where_it_is_and_no_more_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    leaking = Leaking(monkeypatch, replace(LEAK, reaction=Reaction.RESTART))
+def test_a_hierarchy_may_begin_anew_where_it_is_and_no_more_often() -> None:
+    leaking = Leaking(replace(LEAK, reaction=Reaction.RESTART))
     leaking.run(18)
     assert leaking.world.in_service(GROUPWARE) == [A]
     begun = [each.kind for _, _, each in leaking.world.notices if each.kind is Kind.IN_SERVICE]
@@ -94,9 +91,9 @@ def test_a_hierarchy_may_begin_anew_where_it_is_and_no_more_often(monkeypatch: p
 
 @pytest.mark.parametrize("about", [{"hierarchy": GROUPWARE}, {"node": A}])
 def test_a_hierarchy_in_maintenance_is_moved_for_its_health_only_afterwards(
-    about: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+    about: dict[str, Any],
 ) -> None:
-    leaking = Leaking(monkeypatch)
+    leaking = Leaking()
     until_ms = leaking.world.now + 5 * MINUTE_MS
     leaking.world.command(A, Maintain(word=Maintenance(since_ms=0, until_ms=until_ms, **about)))
     leaking.run(4)
@@ -108,12 +105,12 @@ def test_a_hierarchy_in_maintenance_is_moved_for_its_health_only_afterwards(
 
 @pytest.mark.parametrize("reaction", Reaction)
 def test_a_hierarchy_of_which_an_operator_stopped_a_part_is_left_alone(
-    reaction: Reaction, monkeypatch: pytest.MonkeyPatch
+    reaction: Reaction,
 ) -> None:
-    leaking = Leaking(monkeypatch, replace(LEAK, reaction=reaction))
+    leaking = Leaking(replace(LEAK, reaction=reaction))
     parts = leaking.world.node(A).parts
     resource = next(iter(parts.machines[GROUPWARE].life.resources.values()))
     resource.stopped = True
     leaking.run(4)
     assert leaking.moves == []
-    assert "an operator stopped" in why_no_restart(parts, GROUPWARE, Instant(health.boottime_ms()))
+    assert "an operator stopped" in why_no_restart(parts, GROUPWARE, leaking.clock.boottime_ms())

@@ -6,7 +6,6 @@ import asyncio
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -238,7 +237,7 @@ def test_a_pool_is_down_for_no_longer_than_a_worker_is_there_for_it(
     async def story() -> None:
         await asyncio.sleep(20)
         first = NodeId(farm.touched[0].split()[1])
-        farm.instances[first].life.trouble = SimpleNamespace(tag="shop-app", why="killed")
+        farm.instances[first].failure = "shop-app: killed"
         await asyncio.sleep(10)
         assert farm.up() == 1
         for each in WORKERS:

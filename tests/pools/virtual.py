@@ -7,46 +7,112 @@ from __future__ import annotations
 
 import asyncio
 import types
-from collections.abc import Awaitable, Callable, Coroutine, Generator
-from datetime import datetime, tzinfo
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from random import Random
-from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
 
 from agent.config.health import HealthSetup
+from agent.config.model import Config
 from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding, Phase
-from agent.core.ids import HierarchyId, NodeId
-from agent.core.messages import BringInService
-from agent.core.model import Hierarchy
+from agent.core.ids import HierarchyId, Instant, NodeId
+from agent.core.messages import BringInService, Command
+from agent.core.model import Cluster, Heartbeat, Hierarchy
 from agent.core.phrases import Phrase
 from agent.pools.model import Mode, PoolSpec
-from agent.runtime import health
-from agent.runtime.colleagues import Silent
-from agent.runtime.pools import agreeing, balancers, coordinator, heard, lasting, views, worker
+from agent.runtime.colleagues import Colleagues, Silent
+from agent.runtime.context import ServiceContext
+from agent.runtime.pools import agreeing
 from agent.runtime.pools.coordinator import Coordinator
 from agent.runtime.pools.worker import WorkerDuty
+from agent.runtime.reloaded import Reloaded
+from agent.runtime.view import ClusterView, LocalHierarchy
 from agent.words import texts
+from tests.services import FakeClock, NoConsumption, Unavailable, make_config, make_context
 from tests.virtual_time import VirtualTime
 
 SHOP, DEAD_S, BOOTED_S = HierarchyId("shop"), 2.0, 1_000.0
 VOTERS, WORKERS = [tuple(map(NodeId, each)) for each in (("a", "b", "c"), ("w1", "w2", "w3", "w4"))]
+BOOT = Instant(0)
 START_S, STOP_S = 3.0, 1.0
-MODULES: tuple[ModuleType, ...] = (agreeing, balancers, coordinator, heard, lasting, views, worker, health)
 Teller = Callable[[bytes], Awaitable[bytes]]
 
 
+@dataclass
 class Instance:
-    """Of the pool, on one worker: what a HierarchyMachine tells of it."""
+    """The state of the pool's instance on one worker."""
 
-    spec, some_active, all_active = None, True, True
+    phase: Phase = Phase.STOPPED
+    held: bool = True
+    arrived: bool = False
+    since: Instant = BOOT
+    failure: str = ""
 
-    def __init__(self) -> None:
-        self.phase, self.held = Phase.STOPPED, True
-        self.life = SimpleNamespace(trouble=None, arrived=False, goal_since=0)
+
+class _View(ClusterView):
+    """The cluster as one node of the farm sees it. Only workers run a hierarchy."""
+
+    def __init__(self, farm: Farm, me: NodeId) -> None:
+        self._farm, self._me = farm, me
+
+    def peer_status(self, node: NodeId) -> PeerStanding | None:
+        if node == self._me:
+            return None
+        return PeerStanding.LOST if self._farm.lost(self._me, node) else PeerStanding.ALIVE
+
+    def has_majority(self, at: Instant) -> bool:
+        return sum(not self._farm.lost(self._me, voter) for voter in VOTERS) > len(VOTERS) / 2
+
+    def register(self, name: HierarchyId) -> None:
+        return None
+
+    def running_hierarchies(self) -> frozenset[HierarchyId]:
+        return frozenset()
+
+    def node_maintenance(self, node: NodeId) -> None:
+        return None
+
+    def local_hierarchies(self) -> dict[HierarchyId, LocalHierarchy]:
+        instance = self._farm.instances[self._me]
+        return {
+            SHOP: LocalHierarchy(
+                spec=self._farm.pools[0].hierarchy,
+                phase=instance.phase,
+                held=instance.held,
+                since=instance.since,
+                in_service=instance.arrived,
+                all_active=True,
+                failure=instance.failure,
+            )
+        }
+
+
+class _Rpc(Colleagues):
+    """The RPC of one node, over the farm's network."""
+
+    def __init__(self, farm: Farm, me: NodeId) -> None:
+        super().__init__(Unavailable())
+        self._farm, self._me, self._tellers = farm, me, farm.tellers[me]
+
+    def why_silent(self, peer: NodeId) -> str:
+        return "lost" if peer in VOTERS and self._farm.lost(self._me, peer) else ""
+
+    async def ask(self, peer: NodeId, topic: str, body: bytes, within_s: float) -> bytes:
+        return await self._farm.exchange(self._me, peer, topic, body, within_s)
+
+
+class _InstantDisk:
+    """A `Disk` without a thread, which virtual time would not wait for."""
+
+    def __init__(self, _limit_s: float) -> None: ...
+
+    async def do(self, work: Callable[[], Any]) -> Any:
+        return work()
 
 
 class _Busy:
@@ -79,7 +145,7 @@ class Farm:
         dead_s: float = DEAD_S,
     ) -> None:
         self.random, self._home, self._clock = Random(seed), home, VirtualTime(BOOTED_S)
-        self._begins_s, self._dead_s = begins_s, dead_s  # since 1970
+        self._dead_s, self._node_clock = dead_s, FakeClock(self.now_s, epoch_s=begins_s - BOOTED_S)
         self.touched, self.touched_s = list[str](), list[float]()
         self.notices: list[tuple[Kind, Severity, str]] = []
         self.language = "en"  # of those
@@ -89,7 +155,7 @@ class Farm:
         self.silent: dict[NodeId, float] = {}  # nodes that are cut off, or killed, and since when
         self.planners: dict[NodeId, Coordinator] = {}
         self.files: dict[NodeId, dict[str, Any]] = {}  # what a starting agent's configuration has instead
-        self.configs: dict[NodeId, Any] = {}  # in force
+        self.configs: dict[NodeId, Config] = {}  # in force
         self.taken_up: list[tuple[NodeId, str]] = []  # by workers, from whoever plans
         self.broken = ""  # a configuration with which no instance works
         self.instances: dict[NodeId, Instance] = {}
@@ -97,39 +163,20 @@ class Farm:
         self._thawed: dict[NodeId, asyncio.Event] = {}  # of those that are frozen
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
         spec = Hierarchy(name=SHOP, resources=(), nodes=WORKERS)
-        heartbeat = SimpleNamespace(dead_after_ms=round(dead_s * 1_000))
+        heartbeat = Heartbeat(dead_after_ms=round(dead_s * 1_000))
         self.pools = (PoolSpec(hierarchy=spec, least=least, most=most, mode=mode),)
-        self._config = {
-            "cluster": SimpleNamespace(nodes=VOTERS, hierarchies=(), heartbeat=heartbeat),
-            "pools": self.pools,
-            "digest": "d",
-            "text": "d",
-            "health": health_policies,
-            "after": {},
-        }
-        clock = SimpleNamespace(monotonic=self.now_s, time=self._since_1970_s)
-        for module in MODULES:
-            for name, value in {"time": clock, "boottime_ms": lambda: round(self.now_s() * 1_000)}.items():
-                if hasattr(module, name):
-                    monkeypatch.setattr(module, name, value)
-        monkeypatch.setattr(health, "datetime", SimpleNamespace(now=self._date))
-        monkeypatch.setattr(worker, "Usage", lambda: _Busy(self))
-        monkeypatch.setattr(agreeing, "Disk", lambda _limit: SimpleNamespace(do=_at_once))
+        cluster = Cluster(name="farm", nodes=VOTERS, paths=(), hierarchies=(), heartbeat=heartbeat)
+        self._config = make_config(cluster, pools=self.pools, health=health_policies)
+        monkeypatch.setattr(agreeing, "Disk", _InstantDisk)
         monkeypatch.setattr(agreeing, "replace_file", lambda path, data: path.write_bytes(data))
 
     def now_s(self) -> float:
         return self._clock.now_s
 
-    def _since_1970_s(self) -> float:
-        return self._begins_s + self.now_s() - BOOTED_S
-
-    def _date(self, zone: tzinfo) -> datetime:
-        return datetime.fromtimestamp(self._since_1970_s(), zone)
-
     def up(self) -> int:
         """How many instances run."""
         living = [each for node, each in self.instances.items() if node not in self.silent]
-        return sum(each.phase is Phase.RUNNING and each.life.trouble is None for each in living)
+        return sum(each.phase is Phase.RUNNING and not each.failure for each in living)
 
     def _tell(self, kind: Kind, severity: Severity, says: Phrase) -> None:
         self.notices.append((kind, severity, texts(self.language).tell(says)))
@@ -193,57 +240,53 @@ class Farm:
         self._tasks[node].cancel()
 
     def _planner(self, me: NodeId) -> Coordinator:
-        parts = SimpleNamespace(
-            machines={},
-            standing_of=lambda node: None if node == me else self._standing(me, node),
-            has_majority=lambda _at: sum(not self._lost(me, each) for each in VOTERS) > len(VOTERS) / 2,
-        )
-        guests: dict[NodeId, Any] = {each: {} for each in WORKERS}
-        node = SimpleNamespace(parts=parts, state=SimpleNamespace(peers={}))
-        self.planners[me] = Coordinator(self._agent(me, node, guests))
+        self.planners[me] = Coordinator(self._context(me, WORKERS))
         return self.planners[me]
 
     def _worker(self, me: NodeId) -> WorkerDuty:
         instance = self.instances[me]
-        authority = SimpleNamespace(register=lambda _name: instance)
-        parts = SimpleNamespace(machines={SHOP: instance}, authority=authority)
-        node = SimpleNamespace(parts=parts, state=SimpleNamespace(maintenance=()))
-        agent = self._agent(me, node, {each: {} for each in VOTERS})
-        agent.command = lambda command: self._touch(me, instance, starts=isinstance(command, BringInService))
-        reloader: Any = SimpleNamespace(take_up=lambda text: self._take_up(me, text))
-        return WorkerDuty(agent, reloader)
 
-    async def _take_up(self, me: NodeId, text: str) -> Any:
+        def submit(command: Command) -> Awaitable[None]:
+            return self._touch(me, instance, starts=isinstance(command, BringInService))
+
+        return WorkerDuty(
+            self._context(me, VOTERS, submit=submit),
+            activate=partial(self._take_up, me),
+            run_program=Unavailable(),
+            consumption=NoConsumption(),
+            usage=_Busy(self),
+        )
+
+    async def _take_up(self, me: NodeId, text: str) -> Reloaded:
         self.taken_up.append((me, text))
-        self.configs[me].digest = self.configs[me].text = text
+        self.configs[me] = replace(self.configs[me], digest=text, text=text)
         self._judge(me)
-        return SimpleNamespace(accepted=True, text="")
+        return Reloaded(accepted=True, text="")
 
     def _judge(self, me: NodeId) -> None:
         instance = self.instances[me]
         fails = instance.phase is Phase.RUNNING and self.configs[me].digest == self.broken
-        instance.life.trouble = SimpleNamespace(tag="shop-app", why="exit 1") if fails else None
+        instance.failure = "shop-app: exit 1" if fails else ""
 
     def apply(self, text: str) -> None:
         """Have the nodes that vote use another configuration."""
         for each in VOTERS:
-            self.configs[each].digest = self.configs[each].text = text
+            self.configs[each] = replace(self.configs[each], digest=text, text=text)
 
-    def _agent(self, me: NodeId, node: Any, guests: dict[NodeId, Any]) -> Any:
+    def _context(self, me: NodeId, guests: Sequence[NodeId], **fields: Any) -> ServiceContext:
         (self._home / me).mkdir(exist_ok=True)
-        unknown = SimpleNamespace(
-            **dict.fromkeys(("cpu_s", "memory_percent", "check_ms"), lambda _spec: None)
+        self.configs[me] = replace(
+            self._config, guests={node: {} for node in guests}, **self.files.get(me, {})
         )
-        colleagues = SimpleNamespace(
-            answer=self.tellers[me].__setitem__,
-            why_silent=lambda peer: "lost" if peer in VOTERS and self._lost(me, peer) else "",
-            ask=lambda peer, topic, body, within_s: self._ask(me, peer, topic, body, within_s),
-        )
-        in_force = {**self._config, "guests": guests, **self.files.get(me, {})}
-        config = self.configs[me] = SimpleNamespace(**in_force)
-        told = {"tell": self._tell, "consumption": unknown}
-        return SimpleNamespace(
-            me=me, node=node, config=config, colleagues=colleagues, state_dir=self._home / me, **told
+        return make_context(
+            me,
+            state_dir=self._home / me,
+            clock=self._node_clock,
+            rpc=_Rpc(self, me),
+            cluster=_View(self, me),
+            emit=self._tell,
+            get_config=lambda: self.configs[me],
+            **fields,
         )
 
     async def _touch(self, node: NodeId, instance: Instance, *, starts: bool) -> None:
@@ -253,18 +296,15 @@ class Farm:
         await asyncio.sleep(self.start_s if starts else STOP_S)
         instance.phase = Phase.RUNNING if starts else Phase.STOPPED
         self._judge(node)
-        instance.life.arrived, instance.life.goal_since = starts, round(self.now_s() * 1_000)
+        instance.arrived, instance.since = starts, self._node_clock.boottime_ms()
 
-    def _lost(self, one: NodeId, other: NodeId) -> bool:
+    def lost(self, one: NodeId, other: NodeId) -> bool:
         since = [self.silent[each] for each in (one, other) if each in self.silent]
         return one != other and bool(since) and self.now_s() - min(since) > self._dead_s
 
-    def _standing(self, me: NodeId, node: NodeId) -> PeerStanding:
-        return PeerStanding.LOST if self._lost(me, node) else PeerStanding.ALIVE
-
-    async def _ask(self, me: NodeId, peer: NodeId, topic: str, body: bytes, within_s: float) -> bytes:
+    async def exchange(self, me: NodeId, peer: NodeId, topic: str, body: bytes, within_s: float) -> bytes:
         """A question or its answer may be lost; then the one who asks can't tell which."""
-        if me in WORKERS or peer in WORKERS or not self._lost(me, peer):  # they send each other no heartbeats
+        if me in WORKERS or peer in WORKERS or not self.lost(me, peer):  # they send each other no heartbeats
             await asyncio.sleep(self.random.uniform(0.001, 0.05))
             if not {me, peer} & self.silent.keys() and topic in self.tellers[peer]:
                 told = await self.tellers[peer][topic](body)
@@ -273,7 +313,3 @@ class Farm:
                     return told
             await asyncio.sleep(within_s)
         raise Silent("no answer")
-
-
-async def _at_once(work: Callable[[], Any]) -> Any:
-    return work()

@@ -6,8 +6,6 @@ import asyncio
 import json
 import shutil
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import msgspec
 import pytest
@@ -18,10 +16,14 @@ from agent.cli.bundle import read_bundle
 from agent.comm import keys
 from agent.core.ids import HierarchyId
 from agent.runtime import kept, versions
+from agent.runtime.colleagues import Colleagues
+from agent.runtime.context import ServiceContext
+from agent.runtime.drillbook import DrillBook
 from agent.runtime.pools.agreeing import Agreement
 from agent.runtime.store import Store
 from tests.released.checkout import LATER_RELEASES, recorded
 from tests.released.plain import missing
+from tests.services import Unavailable, make_context
 
 HERE = Path(__file__).parent
 pytestmark = pytest.mark.parametrize("commit", LATER_RELEASES)
@@ -40,14 +42,9 @@ def losses(loaded: object, document: bytes) -> list[str]:
     return missing(json.loads(msgspec.json.encode(loaded)), json.loads(document))
 
 
-def single_node(state: Path) -> Any:
-    """Return as much of an agent without peers as the services need to read their files."""
-    return SimpleNamespace(
-        me="db-01",
-        state_dir=state,
-        config=SimpleNamespace(cluster=SimpleNamespace(nodes=("db-01",))),
-        colleagues=SimpleNamespace(answer=lambda *_: None),
-    )
+def single_node(state: Path) -> ServiceContext:
+    """Return as much of a context without peers as the services need to read their files."""
+    return make_context("a", state_dir=state, rpc=Colleagues(Unavailable()))
 
 
 def test_active_configuration_and_keys_load(commit: str, state: Path) -> None:
@@ -79,7 +76,8 @@ def test_pool_state_loads(state: Path) -> None:
 
 def test_drill_reports_load(state: Path) -> None:
     async def load() -> object:
-        (report,) = (await Drills(single_node(state)).all()).drills
+        context = single_node(state)
+        (report,) = (await Drills(context, DrillBook(context), Unavailable()).all()).drills
         return report
 
     (path,) = (state / "drills").glob("*.json")

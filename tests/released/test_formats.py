@@ -24,6 +24,7 @@ from agent.comm.codec import (
 )
 from agent.core.effects import Durable
 from agent.core.messages import Question, Register, Told
+from agent.core.state import NodeState
 from agent.pools.shown import Order, PoolShown
 from agent.runtime import (
     applying,
@@ -49,6 +50,13 @@ from tests.released.plain import missing
 from tests.released.schema import schema
 
 pytestmark = pytest.mark.parametrize("commit", LATER_RELEASES)
+
+
+class _DecodedState(planning._NodeTold, frozen=True):
+    """The response of the topic "state", whose last field the planner decodes in a second step."""
+
+    state: NodeState
+
 
 # The current type of each recorded format. The keys never change.
 TYPES: dict[str, Any] = {
@@ -83,7 +91,7 @@ TYPES: dict[str, Any] = {
     "readiness response": list[readiness.StandbyLook],
     "relied-on request": str,
     "relied-on response": list[readiness._Fact],
-    "state response": planning._NodeTold,
+    "state response": _DecodedState,
     "task-answer request": tasks.Given,
     "task-answer response": tasks.Taken,
     "tasks response": list[tasks.Task],

@@ -1,47 +1,60 @@
-"""An agent as its tasks see it: a simulated node, and colleagues that answer at once."""
+"""The service context of a simulated node, whose peers answer at once."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
+from typing import Literal
 
+from agent.config.model import AwsSetup
 from agent.core.effects import Answer, Kind, Severity
 from agent.core.ids import NodeId
 from agent.core.messages import Command
 from agent.core.phrases import Words
-from agent.runtime.colleagues import Silent, Teller
-from agent.words import texts
+from agent.runtime.colleagues import Colleagues, Silent
+from agent.words import in_english
+from tests.services import SimulatedView, Unavailable, make_config, make_context
 from tests.simulated.world import World
+
+
+class _DirectRpc(Colleagues):
+    """Calls a peer's handler directly."""
+
+    def __init__(self, world: World, desks: dict[NodeId, Desk]) -> None:
+        super().__init__(Unavailable())
+        self._world, self._desks = world, desks
+
+    async def ask(self, peer: NodeId, topic: str, body: bytes, within_s: float) -> bytes:
+        if peer not in self._desks or self._world.machines[peer].agent is None:
+            raise Silent("it doesn't answer")
+        return await self._desks[peer].context.rpc._tellers[topic](body)
 
 
 class Desk:
     """One of `others`, which are all of them."""
 
     def __init__(
-        self, world: World, me: NodeId, others: dict[NodeId, Desk], state_dir: Path = Path("/nowhere")
+        self,
+        world: World,
+        me: NodeId,
+        others: dict[NodeId, Desk],
+        state_dir: Path = Path("/nowhere"),
+        announcements: Literal["ask", "move"] = "ask",
     ) -> None:
-        self.me, self.colleagues, self.state_dir = me, self, state_dir
-        self._world, self._others = world, others
-        self.config = SimpleNamespace(cluster=world.cluster, aws=SimpleNamespace(announcements="ask"))
-        self.tellers = dict[str, Teller]()
+        self._world, self._me = world, me
         self.told = list[tuple[Kind, Severity, str]]()
+        self.context = make_context(
+            me,
+            make_config(world.cluster, aws=AwsSetup(announcements=announcements)),
+            state_dir=state_dir,
+            rpc=_DirectRpc(world, others),
+            cluster=SimulatedView(world, me),
+            emit=self._emit,
+            submit=self._submit,
+        )
         others[me] = self
 
-    @property
-    def node(self) -> Any:
-        return self._world.node(self.me)
+    async def _submit(self, command: Command) -> Answer:
+        return self._world.answers[self._world.command(self._me, command)]
 
-    def answer(self, topic: str, teller: Teller) -> None:
-        self.tellers[topic] = teller
-
-    async def ask(self, peer: NodeId, topic: str, body: bytes, _within_s: float) -> bytes:
-        if peer not in self._others or self._world.machines[peer].agent is None:
-            raise Silent("it doesn't answer")
-        return await self._others[peer].tellers[topic](body)
-
-    async def command(self, command: Command) -> Answer:
-        return self._world.answers[self._world.command(self.me, command)]
-
-    def tell(self, kind: Kind, severity: Severity, says: Words) -> None:
-        self.told.append((kind, severity, says if isinstance(says, str) else texts().tell(says)))
+    def _emit(self, kind: Kind, severity: Severity, says: Words) -> None:
+        self.told.append((kind, severity, in_english(says)))

@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+from agent.api.facade import Facade
+from agent.cli.daemon import build_facade, build_reloader, build_services
 from agent.comm.keys import KEY_BYTES, Keyring
 from agent.config.load import load
 from agent.config.model import Config
@@ -73,12 +75,17 @@ def read_config(path: Path) -> Config:
     return load(path, kits())
 
 
-def make_agent(home: Path, config: Config | None = None, node: NodeId = ME) -> Agent:
+async def make_agent(home: Path, config: Config | None = None, node: NodeId = ME) -> Agent:
     config = config or read_config(write_config(home))
     harmless.require_of(config.self_fence.command, config.watchdog)
-    return Agent(
+    return await Agent.open(
         node, config, Keyring([KEY]), state_dir=home / "state", runtime_dir=home / "run", version="0.1.0"
     )
+
+
+def make_facade(agent: Agent) -> Facade:
+    """Return the agent's facade, wired as in the daemon. No service runs."""
+    return build_facade(agent, build_services(agent, build_reloader(agent)))
 
 
 def told(agent: Agent, kind: str) -> list[LoggedNotice]:
@@ -89,7 +96,6 @@ def told(agent: Agent, kind: str) -> list[LoggedNotice]:
 @asynccontextmanager
 async def running(agent: Agent) -> AsyncIterator[None]:
     """From when it runs until it has ended cleanly; a crash of it fails the test."""
-    await agent.open()
     task = asyncio.create_task(agent.run(), name="agent under test")
     try:
         await until(lambda: agent.running.is_set() or task.done())

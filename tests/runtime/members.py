@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from agent.api.services import Services
+from agent.cli.daemon import build_reloader, build_services
 from agent.core.enums import Phase
 from agent.core.ids import NodeId
 from agent.core.parts import Parts
@@ -38,6 +40,7 @@ class Member:
     reloader: Reloader
     applying: Applying
     file: Path
+    services: Services
 
     @property
     def digest(self) -> str:
@@ -45,7 +48,6 @@ class Member:
 
     @property
     def parts(self) -> Parts:
-        assert self.agent.node is not None
         return self.agent.node.parts
 
 
@@ -68,14 +70,15 @@ def _made(home: Path, text: str) -> Path:
 async def member(home: Path, node: NodeId, text: str) -> AsyncIterator[Member]:
     """It lives until the end of the block."""
     file = _made(home, text)
-    agent = make_agent(home, read_config(file), node)
-    reloader = Reloader(agent)
-    applying = Applying(agent, reloader)
+    agent = await make_agent(home, read_config(file), node)
+    reloader = build_reloader(agent)
+    services = build_services(agent, reloader)
+    applying = services.applying
     async with running(agent):
         following = asyncio.create_task(applying.run())
         try:
             await until(lambda: applying.versions.newest)  # a change before that would be no version
-            yield Member(agent, reloader, applying, file)
+            yield Member(agent, reloader, applying, file, services)
         finally:
             following.cancel()
 

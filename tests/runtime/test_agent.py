@@ -29,7 +29,7 @@ START = BringInService(hierarchy=NAME, node=ME)
 
 @on_loop
 async def test_what_runs_is_adopted_and_commands_are_answered(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         assert told(agent, "adopted")
@@ -38,9 +38,8 @@ async def test_what_runs_is_adopted_and_commands_are_answered(tmp_path: Path) ->
         refused = await agent.command(BringInService(hierarchy=NAME, node=PEER))
         assert not refused.accepted
         assert not agent._requests
-    again = make_agent(tmp_path, agent.config)
+    again = await make_agent(tmp_path, agent.config)
     async with running(again):
-        assert again.node is not None
         assert again.node.parts.authority.register(NAME).held, "what an operator asked survives a restart"
 
 
@@ -48,7 +47,7 @@ async def test_what_runs_is_adopted_and_commands_are_answered(tmp_path: Path) ->
 async def test_the_core_is_stepped_though_nothing_happens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent, steps = make_agent(tmp_path), list[Event]()
+    agent, steps = await make_agent(tmp_path), list[Event]()
     step = Node.step
 
     def record(node: Node, event: Event) -> list[Effect]:
@@ -67,8 +66,7 @@ async def test_the_core_is_stepped_though_nothing_happens(
 async def test_an_agent_whose_core_is_not_stepped_does_not_work(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent = make_agent(tmp_path)
-    assert agent.works is False
+    agent = await make_agent(tmp_path)
     async with running(agent):
         await until(lambda: agent.works)
         monkeypatch.setattr(agent._steps, "_tick", lambda: None)
@@ -80,7 +78,7 @@ async def test_an_agent_whose_core_is_not_stepped_does_not_work(
 async def test_a_step_that_breaks_ends_the_agent_and_is_never_followed_by_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent, steps = make_agent(tmp_path), list[Event]()
+    agent, steps = await make_agent(tmp_path), list[Event]()
     step = Node.step
 
     def break_on_a_command(node: Node, event: Event) -> list[Effect]:
@@ -89,7 +87,6 @@ async def test_a_step_that_breaks_ends_the_agent_and_is_never_followed_by_anothe
         return step(node, event)
 
     monkeypatch.setattr(Node, "step", break_on_a_command)
-    await agent.open()
     task = asyncio.create_task(agent.run())
     await until(agent.running.is_set)
     asking = asyncio.create_task(agent.command(STOP))
@@ -104,10 +101,9 @@ async def test_a_step_that_breaks_ends_the_agent_and_is_never_followed_by_anothe
 
 @on_loop
 async def test_a_port_in_use_is_told_with_its_address_before_the_agent_runs(tmp_path: Path) -> None:
-    first = make_agent(tmp_path)
+    first = await make_agent(tmp_path)
     async with running(first):
-        second = make_agent(tmp_path / "second", first.config)
-        await second.open()
+        second = await make_agent(tmp_path / "second", first.config)
         with pytest.raises(ExceptionGroup) as ended:
             await second.run()
         assert ended.group_contains(OSError, match=r"Address already in use: '127.92.1.1 port \d+'")
@@ -118,7 +114,7 @@ async def test_a_port_in_use_is_told_with_its_address_before_the_agent_runs(tmp_
 async def test_a_store_that_fails_is_an_alarm_and_mends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent, saved = make_agent(tmp_path), list[Durable]()
+    agent, saved = await make_agent(tmp_path), list[Durable]()
     save = agent._store.save
 
     async def fail(durable: Durable, boot_id: str) -> None:
@@ -143,7 +139,7 @@ async def test_a_node_that_fences_itself_does_not_leave_in_good_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A reboot ends the agent, too: were it to say goodbye, peers would think that all is well here."""
-    agent, goodbyes = make_agent(tmp_path), list[str]()
+    agent, goodbyes = await make_agent(tmp_path), list[str]()
 
     async def goodbye() -> None:
         goodbyes.append("said")
@@ -156,7 +152,7 @@ async def test_a_node_that_fences_itself_does_not_leave_in_good_order(
         await until(lambda: (tmp_path / "fenced").exists() and (tmp_path / "fenced").read_text())
     assert not goodbyes
     assert (tmp_path / "fenced").read_text() == "fenced\n", "once a round, not once for each reason"
-    again = make_agent(tmp_path, agent.config)
+    again = await make_agent(tmp_path, agent.config)
     monkeypatch.setattr(again.comm, "goodbye", goodbye)
     async with running(again):
         pass
@@ -167,7 +163,7 @@ async def test_a_node_that_fences_itself_does_not_leave_in_good_order(
 async def test_a_kit_that_cannot_be_made_is_refused_and_the_kits_before_it_stay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
 
     def refuse(*_: object) -> None:
         raise ZeroDivisionError("oops")
@@ -180,7 +176,7 @@ async def test_a_kit_that_cannot_be_made_is_refused_and_the_kits_before_it_stay(
             with pytest.raises(KitBroken, match="db: the kit generic can't be made: ZeroDivisionError: oops"):
                 agent.adopt(other)
             with pytest.raises(KitBroken):
-                await make_agent(tmp_path / "other", other).open()
+                await make_agent(tmp_path / "other", other)
         assert agent._kits.made is before
         assert agent.config.digest == digest == agent.comm.config_digest
         agent.adopt(other)
@@ -189,7 +185,7 @@ async def test_a_kit_that_cannot_be_made_is_refused_and_the_kits_before_it_stay(
 
 @on_loop
 async def test_an_unknown_or_late_answer_is_nobodys(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
     async with running(agent):
         asking = asyncio.create_task(agent.command(STOP))
         asking.cancel()
@@ -205,7 +201,7 @@ def open_files() -> int:
 @on_loop
 async def test_a_long_run_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "WRITE_EVERY_S", 0.01)
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
 
     async def some(count: int) -> None:
         for _ in range(count):

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import cast
 
 from agent.aws.announcements import Announcement
 from agent.core import maintenance
 from agent.core.effects import Kind, Severity
 from agent.core.messages import Maintain, Maintenance
-from agent.runtime.agent import Agent
 from agent.runtime.announcements import BEFORE_S, Announcements
 from agent.runtime.tasks import Tasks
 from tests.runtime.desk import Desk
@@ -26,14 +24,13 @@ class Machine:
 
     def __init__(self, state_dir: Path, wants: str = "ask") -> None:
         self.world: World = running()
-        self.desk = Desk(self.world, A, {}, state_dir)
-        self.desk.config.aws.announcements = wants
+        self.desk = Desk(self.world, A, {}, state_dir, wants)
         self.announced: tuple[Announcement, ...] = (RETIREMENT,)
         self.begin()
 
     def begin(self) -> None:
-        self.watch = Announcements(cast(Agent, self.desk), lambda: self.announced)
-        self.tasks = Tasks(cast(Agent, self.desk), self.watch.open)
+        self.watch = Announcements(self.desk.context, lambda: self.announced)
+        self.tasks = Tasks(self.desk.context, self.watch.open)
 
     def look(self, at: float) -> None:
         asyncio.run(self.watch.look(at))
@@ -93,6 +90,6 @@ def test_maintenance_that_an_operator_began_is_never_ended_because_aws_is_done(t
     machine.world.command(A, Maintain(word=word))
     machine.announced = ()
     machine.look(AT)
-    left = maintenance.of_node(machine.desk.node.state, A)
+    left = maintenance.of_node(machine.world.node(A).state, A)
     assert left is not None
     assert left.why == word.why

@@ -9,12 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from agent.cli.daemon import build_reloader
 from agent.config.edit import with_machine, with_node
 from agent.config.load import digest_of
-from agent.runtime.applying import CHECK_S, TOPIC, Applying
+from agent.runtime.applying import CHECK_S, TOPIC
 from agent.runtime.differences import LASTS_S
-from agent.runtime.explaining import Explaining
-from agent.runtime.reload import Reloader
 from agent.runtime.renewal import RESTARTS
 from agent.runtime.starting import begin_with
 from tests.runtime.inside import ME, NAME, PEER, make_agent, running, told
@@ -186,9 +185,8 @@ async def test_what_would_harm_a_running_service_is_refused_beside_what_needs_a_
 
 @on_loop
 async def test_each_node_explains_for_itself_why_it_doesnt_run_it(tmp_path: Path, text: str) -> None:
-    async with both(tmp_path, text) as (a, b):
-        explaining = Explaining(a.agent)
-        Explaining(b.agent)
+    async with both(tmp_path, text) as (a, _):
+        explaining = a.services.explaining
         await until_b_stands_by(a)
         owner, other = sorted(await explaining.all(NAME), key=lambda each: not each.owns)
         assert (owner.owns, other.owns, other.reason) == (True, False, "owner-runs-it")
@@ -300,9 +298,8 @@ async def test_an_agent_that_is_killed_before_its_turn_to_restart_waits_for_it_a
     home = tmp_path / "a"
     beginning = await asyncio.to_thread(begin_with, a.file, home / "state", "0.1.0")
     assert (beginning.config.text, beginning.refused) == (text, "")
-    agent = make_agent(home, beginning.config)
-    reloader = Reloader(agent, beginning)
-    Applying(agent, reloader)
+    agent = await make_agent(home, beginning.config)
+    reloader = build_reloader(agent, beginning)
     async with running(agent):
         await reloader.begin()
         assert reloader.renewal.next is not None

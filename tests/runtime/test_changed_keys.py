@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from agent.cli.daemon import build_reloader
 from agent.comm.keys import KEY_BYTES, Keyring
-from agent.runtime.reload import Reloader
 from tests.runtime.inside import KEY, make_agent, running, told
 from tests.runtime.waiting import on_loop
 
@@ -21,8 +21,8 @@ def write_keys(home: Path, *keys: bytes) -> None:
 
 @on_loop
 async def test_a_changed_key_file_is_in_force_at_once_and_told_by_ids(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
-    reloader, new = Reloader(agent), b"\x02" * KEY_BYTES
+    agent = await make_agent(tmp_path)
+    reloader, new = build_reloader(agent), b"\x02" * KEY_BYTES
     async with running(agent):
         for keys in ((KEY, new), (new, KEY), (new,)):
             write_keys(tmp_path, *keys)
@@ -37,8 +37,8 @@ async def test_a_changed_key_file_is_in_force_at_once_and_told_by_ids(tmp_path: 
 
 @on_loop
 async def test_a_wrong_key_file_is_refused_without_being_quoted_and_the_old_keys_stay(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
-    reloader, before, path = Reloader(agent), agent.comm.key_ids, tmp_path / "cluster.key"
+    agent = await make_agent(tmp_path)
+    reloader, before, path = build_reloader(agent), agent.comm.key_ids, tmp_path / "cluster.key"
     async with running(agent):
         write_keys(tmp_path, KEY, KEY)
         assert "the same key twice" in (await reloader.reload()).text
@@ -64,8 +64,8 @@ async def test_a_wrong_key_file_is_refused_without_being_quoted_and_the_old_keys
 async def test_another_key_file_that_is_not_there_is_told_before_anybody_restarts_for_it(
     tmp_path: Path,
 ) -> None:
-    agent = make_agent(tmp_path)
-    reloader, path = Reloader(agent), tmp_path / "cluster.toml"
+    agent = await make_agent(tmp_path)
+    reloader, path = build_reloader(agent), tmp_path / "cluster.toml"
     async with running(agent):
         text = path.read_text()
         path.write_text(text.replace("cluster.key", "cluser.key"))
@@ -80,8 +80,8 @@ async def test_another_key_file_that_is_not_there_is_told_before_anybody_restart
 async def test_another_key_file_on_a_disk_that_does_not_answer_refuses_the_reload(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent = make_agent(tmp_path)
-    reloader, path = Reloader(agent), tmp_path / "cluster.toml"
+    agent = await make_agent(tmp_path)
+    reloader, path = build_reloader(agent), tmp_path / "cluster.toml"
 
     def fail(*_: object) -> None:
         raise TimeoutError(110, "the disk didn't answer")

@@ -42,7 +42,7 @@ def controllable(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @on_loop
 async def test_answers_refusals_and_breaks_come_back_in_words(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
     async with running(agent):
         done = await ask(agent, "pause", node="b")
         assert (done.accepted, done.text) == (True, "b is paused")
@@ -61,7 +61,7 @@ async def test_a_kit_that_hangs_is_answered_for_and_others_go_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("agent.runtime.controls.LIMIT_S", 0.3)
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
     async with running(agent):
         hanging = asyncio.create_task(ask(agent, "hang"))
         assert (await ask(agent, "pause", node="b")).accepted
@@ -81,7 +81,7 @@ async def test_a_node_that_is_asked_too_much_says_so_until_it_has_answered(
     monkeypatch.setattr(GenericKit, "control", wait)
     monkeypatch.setattr("agent.runtime.controls.LIMIT_S", 20.0)
     monkeypatch.setattr("agent.runtime.controls.MOST_AT_ONCE", 2)
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
     async with running(agent):
         waiting = [asyncio.create_task(ask(agent, "resync")) for _ in range(2)]
         await until(lambda: agent.node is not None and len(agent.node.state.asked_kits) == 2)

@@ -99,7 +99,7 @@ async def test_a_killed_application_is_repaired_long_before_its_next_check(
     script.chmod(0o700)
     path = write_config(tmp_path, more=f'recover = "{script}"\ncheck_interval = "1h"\n')
     path.write_text(path.read_text().replace("/bin/true", str(script)))
-    agent = make_agent(tmp_path, read_config(path))
+    agent = await make_agent(tmp_path, read_config(path))
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         was = (tmp_path / "pid").read_text()

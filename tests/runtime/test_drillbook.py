@@ -21,7 +21,7 @@ def report(number: int) -> bytes:
 @on_loop
 async def test_every_node_knows_all_reports_and_who_may_have_more(tmp_path: Path, text: str) -> None:
     async with both(tmp_path, text) as (a, b):
-        here, there = DrillBook(a.agent), DrillBook(b.agent)
+        here, there = DrillBook(a.agent.context), DrillBook(b.agent.context)
         for number, book in enumerate((here, there)):
             await book.keep(book.place("leave"), "<svg/>", report(number))
         for book in (here, there):
@@ -40,7 +40,7 @@ async def garbage(_body: bytes) -> bytes:
 @on_loop
 async def test_the_newest_are_kept(tmp_path: Path, text: str) -> None:
     async with both(tmp_path, text) as (a, _):
-        book, folder = DrillBook(a.agent), a.agent.state_dir / drillbook.FOLDER
+        book, folder = DrillBook(a.agent.context), a.agent.state_dir / drillbook.FOLDER
         for number in range(drillbook.MOST + 2):
             await book.keep(folder / f"{number:04}.svg", "<svg/>", report(number))
         left = sorted(each.name for each in folder.iterdir())

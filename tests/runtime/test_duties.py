@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from agent.cli.daemon import build_reloader
 from agent.core.messages import BringInService, TakeOutOfService
-from agent.runtime.reload import Reloader
 from recovery_kits.generic import GenericKit
 from tests.ports import free_port
 from tests.runtime.inside import ME, NAME, make_agent, read_config, running, told, write_config
@@ -56,7 +56,7 @@ def seen(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 async def test_a_duty_ends_before_an_action_begins_and_the_next_begins_after_it(
     tmp_path: Path, seen: list[str]
 ) -> None:
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
     async with running(agent):
         await until(lambda: told(agent, "in-service") and seen)
         assert (await agent.command(STOP)).accepted
@@ -72,8 +72,8 @@ async def test_a_duty_ends_before_an_action_begins_and_the_next_begins_after_it(
 async def test_what_is_deleted_is_withdrawn_once_it_is_out_of_service_and_until_it_is_back(
     tmp_path: Path, seen: list[str], stopped: bool
 ) -> None:
-    agent = make_agent(tmp_path, read_config(write_config(tmp_path, more=WEB)))
-    reloader, port = Reloader(agent), agent.config.paths[0].port
+    agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more=WEB)))
+    reloader, port = build_reloader(agent), agent.config.paths[0].port
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         if stopped:
@@ -94,21 +94,21 @@ async def test_what_is_deleted_is_withdrawn_once_it_is_out_of_service_and_until_
 async def test_a_kit_is_withdrawn_when_another_one_gets_its_resources_name(
     tmp_path: Path, seen: list[str]
 ) -> None:
-    agent = make_agent(tmp_path, read_config(write_config(tmp_path, more=WEB)))
+    agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more=WEB)))
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         assert (await agent.command(STOP)).accepted
         await until(lambda: seen.count("stand by") == 2)
         other = f'[hierarchy.app.resource.web]\nkit = "lb-health"\nport = {free_port()}\n'
         write_config(tmp_path, port=agent.config.paths[0].port, more=other)
-        result = await Reloader(agent).reload()
+        result = await build_reloader(agent).reload()
         assert result.accepted, result.text
         await until(lambda: "withdraw web" in seen)
 
 
 @on_loop
 async def test_checks_go_on_beside_a_duty(tmp_path: Path, seen: list[str]) -> None:
-    agent = make_agent(tmp_path, read_config(write_config(tmp_path, more='check_interval = "100ms"\n')))
+    agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more='check_interval = "100ms"\n')))
     async with running(agent):
         await until(lambda: told(agent, "in-service") and seen)
         checks = 0
@@ -138,7 +138,7 @@ async def test_a_duty_that_breaks_is_told_once_and_begun_again(
 
     monkeypatch.setattr(GenericKit, "attend", breaks)
     monkeypatch.setattr("agent.runtime.duties.PAUSES_S", (0.01, 0.02))
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
     async with running(agent):
         await until(lambda: len(tries) >= 4)
         notices = [
@@ -149,7 +149,7 @@ async def test_a_duty_that_breaks_is_told_once_and_begun_again(
 
 @on_loop
 async def test_kits_without_duties_cost_no_task(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         names = [each.get_name() for each in asyncio.all_tasks()]

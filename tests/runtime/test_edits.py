@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from agent.cli.daemon import build_reloader
 from agent.runtime.agent import Agent
 from agent.runtime.reload import Reloader
 from agent.runtime.starting import begin_with
@@ -85,11 +86,11 @@ def write(home: Path, edit: Edit = lambda text: text) -> Path:
     return path
 
 
-def agent_of(home: Path) -> tuple[Agent, Reloader]:
+async def agent_of(home: Path) -> tuple[Agent, Reloader]:
     """An agent as `kage agent` makes it."""
-    beginning = begin_with(home / "cluster.toml", home / "state", "0.1.0")
-    agent = make_agent(home, beginning.config)
-    return agent, Reloader(agent, beginning)
+    beginning = await asyncio.to_thread(begin_with, home / "cluster.toml", home / "state", "0.1.0")
+    agent = await make_agent(home, beginning.config)
+    return agent, build_reloader(agent, beginning)
 
 
 def moved(home: Path) -> list[str]:
@@ -103,7 +104,7 @@ def moved(home: Path) -> list[str]:
 async def live_through(home: Path, edit: Edit) -> tuple[bool, list[str]]:
     """Save it, reload it, restart the agent: is it in force at last, and what was started or stopped?"""
     await asyncio.to_thread(write, home)
-    agent, reloader = await asyncio.to_thread(agent_of, home)
+    agent, reloader = await agent_of(home)
     async with running(agent):
         await reloader.begin()
         await until(lambda: told(agent, "in-service"))
@@ -113,7 +114,7 @@ async def live_through(home: Path, edit: Edit) -> tuple[bool, list[str]]:
         path.write_text(path.read_text().replace("port = ", f"port = {port} #"))
         await reloader.changed()
         await reloader.reload()
-    agent, reloader = await asyncio.to_thread(agent_of, home)
+    agent, reloader = await agent_of(home)
     async with running(agent):
         await reloader.begin()
         await until(lambda: told(agent, "adopted"))
@@ -135,7 +136,7 @@ async def test_what_concerns_nothing_in_service_touches_nothing(tmp_path: Path, 
 @on_loop
 async def test_a_resource_that_never_started_is_taken_back_without_a_touch(tmp_path: Path) -> None:
     await asyncio.to_thread(write, tmp_path)
-    agent, reloader = await asyncio.to_thread(agent_of, tmp_path)
+    agent, reloader = await agent_of(tmp_path)
     async with running(agent):
         await reloader.begin()
         await until(lambda: told(agent, "in-service"))

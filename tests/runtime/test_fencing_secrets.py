@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from agent.cli.daemon import build_reloader
 from agent.config.errors import ConfigError
 from agent.core.ids import HierarchyId
 from agent.core.messages import Register
 from agent.runtime.kept import keep
-from agent.runtime.reload import Reloader
 from agent.runtime.starting import begin_with
 from tests.runtime.inside import PEER, make_agent, read_config, running, told, write_config
 from tests.runtime.test_starting import VERSION, remember
@@ -44,8 +44,8 @@ def with_fencing(home: Path, secret: Path, port: int | None = None) -> Path:
 
 @on_loop
 async def test_a_running_agent_refuses_it(tmp_path: Path, secret: Path) -> None:
-    agent = make_agent(tmp_path)
-    reloader, port = Reloader(agent), agent.config.paths[0].port
+    agent = await make_agent(tmp_path)
+    reloader, port = build_reloader(agent), agent.config.paths[0].port
     async with running(agent):
         with_fencing(tmp_path, secret, port)
         for answer in (await reloader.reload(), await reloader.preview()):
@@ -90,8 +90,8 @@ async def test_a_node_that_went_by_it_before_goes_on_with_an_alarm(tmp_path: Pat
     beginning = await asyncio.to_thread(begin_with, path, tmp_path / "state", VERSION)
     assert beginning.config.fencing_levels
     assert not beginning.refused
-    agent = make_agent(tmp_path, beginning.config)
-    reloader = Reloader(agent, beginning)
+    agent = await make_agent(tmp_path, beginning.config)
+    reloader = build_reloader(agent, beginning)
     async with running(agent):
         await reloader.begin()
         await until(lambda: told(agent, "unguarded"))

@@ -251,7 +251,7 @@ async def test_a_real_agents_life_replays_to_the_same_decisions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(agent_module, "Journal", partial(Journal, file_bytes=8_000))
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         for _ in range(100):

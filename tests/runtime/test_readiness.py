@@ -36,7 +36,7 @@ async def pair(home: Path, more: str = "") -> AsyncIterator[tuple[Agent, Agent]]
     """The owner and its standby, who hear each other."""
     (home / "standby").mkdir()
     config = read_config(write_config(home, more=more, dead_after=DEAD_AFTER))
-    owner, standby = make_agent(home, config), make_agent(home / "standby", config, PEER)
+    owner, standby = await make_agent(home, config), await make_agent(home / "standby", config, PEER)
     async with running(owner):
         await until(lambda: told(owner, "in-service"))
         async with running(standby):
@@ -48,7 +48,6 @@ async def pair(home: Path, more: str = "") -> AsyncIterator[tuple[Agent, Agent]]
 
 
 def node(agent: Agent) -> module.Node:
-    assert agent.node is not None
     return agent.node
 
 

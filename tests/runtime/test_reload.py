@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
+from agent.cli.daemon import build_reloader
 from agent.config.load import parse, read_text
 from agent.config.model import Config
 from agent.core.events import Stopping
@@ -37,8 +38,8 @@ remove = "/bin/true"
 
 @on_loop
 async def test_a_good_change_is_in_force_at_once_and_told(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
-    reloader, port = Reloader(agent), agent.config.paths[0].port
+    agent = await make_agent(tmp_path)
+    reloader, port = build_reloader(agent), agent.config.paths[0].port
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         assert (await reloader.reload()).text.startswith("nothing changed: ")
@@ -51,15 +52,14 @@ async def test_a_good_change_is_in_force_at_once_and_told(tmp_path: Path) -> Non
         assert WEB in agent.config.text
         assert reloader.loaded_time > loaded_time
         assert told(agent, "config-loaded")
-        assert agent.node is not None
         assert [each.tag for each in agent.node.state.cluster.hierarchies[0].resources] == ["db", "web"]
         await until(lambda: agent.node and agent.node.parts.machines[NAME].all_active)
 
 
 @on_loop
 async def test_a_wrong_file_is_refused_with_all_problems_and_the_old_one_stays(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
-    before, reloader, port = agent.config, Reloader(agent), agent.config.paths[0].port
+    agent = await make_agent(tmp_path)
+    before, reloader, port = agent.config, build_reloader(agent), agent.config.paths[0].port
     async with running(agent):
         path = write_config(tmp_path, port=port, more='colour = "red"\n[hierarchies.x]\n')
         result = await reloader.reload()
@@ -97,17 +97,17 @@ def is_refused(reloader: Reloader, why: str = "") -> bool:
 
 @on_loop
 async def test_a_file_without_this_node_is_refused_for_that_alone(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
     async with running(agent):
         rewrite(tmp_path, ('a = "127.92', 'c = "127.92'), ('["a", "b"]', '["c", "b"]'))
-        refused = (await Reloader(agent).reload()).text
+        refused = (await build_reloader(agent).reload()).text
         assert refused == f"{tmp_path}/cluster.toml: this machine is a, and the file has only b, c"
 
 
 @on_loop
 async def test_what_is_in_service_keeps_its_name_until_it_is_out(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
-    before, reloader = agent.config, Reloader(agent)
+    agent = await make_agent(tmp_path)
+    before, reloader = agent.config, build_reloader(agent)
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         rewrite(tmp_path, ("hierarchy.app", "hierarchy.shop"))
@@ -128,8 +128,8 @@ async def test_what_is_in_service_keeps_its_name_until_it_is_out(tmp_path: Path)
 
 @on_loop
 async def test_an_agent_that_is_stopping_leaves_a_new_file_to_the_next_one(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
-    before, reloader = agent.config, Reloader(agent)
+    agent = await make_agent(tmp_path)
+    before, reloader = agent.config, build_reloader(agent)
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         assert (await agent.command(TakeOutOfService(hierarchy=NAME))).accepted
@@ -152,8 +152,8 @@ async def test_an_agent_that_is_stopping_leaves_a_new_file_to_the_next_one(tmp_p
 async def test_what_starts_while_the_file_is_written_down_is_not_forgotten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, was: str, now: str, why: str
 ) -> None:
-    agent = make_agent(tmp_path)
-    reloader, before = Reloader(agent), agent.config
+    agent = await make_agent(tmp_path)
+    reloader, before = build_reloader(agent), agent.config
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         assert (await agent.command(TakeOutOfService(hierarchy=NAME))).accepted
@@ -179,8 +179,8 @@ async def test_what_starts_while_the_file_is_written_down_is_not_forgotten(
 
 @on_loop
 async def test_another_way_to_do_the_same_touches_nothing_and_must_find_it_working(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
-    reloader = Reloader(agent)
+    agent = await make_agent(tmp_path)
+    reloader = build_reloader(agent)
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         done = len(told(agent, "action-finished"))
@@ -195,8 +195,8 @@ async def test_another_way_to_do_the_same_touches_nothing_and_must_find_it_worki
 
 @on_loop
 async def test_only_an_operators_word_takes_anything_out_of_service(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path, read_config(write_config(tmp_path, more=WEB)))
-    reloader, before = Reloader(agent), agent.config
+    agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more=WEB)))
+    reloader, before = build_reloader(agent), agent.config
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         mark = len(told(agent, "action-finished"))
@@ -220,8 +220,8 @@ async def test_only_an_operators_word_takes_anything_out_of_service(tmp_path: Pa
 
 @on_loop
 async def test_what_this_host_lacks_is_said_before_anything_is_touched(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
-    reloader, before = Reloader(agent), agent.config
+    agent = await make_agent(tmp_path)
+    reloader, before = build_reloader(agent), agent.config
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         write_config(tmp_path, port=agent.config.paths[0].port, more=WEB.replace("/bin/true", "/opt/strat"))
@@ -236,8 +236,8 @@ async def test_what_this_host_lacks_is_said_before_anything_is_touched(tmp_path:
 async def test_a_disk_that_hangs_refuses_the_reload_in_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent, back = make_agent(tmp_path), threading.Event()
-    reloader = Reloader(agent)
+    agent, back = await make_agent(tmp_path), threading.Event()
+    reloader = build_reloader(agent)
 
     def hang(path: Path) -> str:
         back.wait(30)
@@ -257,8 +257,8 @@ async def test_a_disk_that_hangs_refuses_the_reload_in_time(
 async def test_what_a_disk_writes_too_late_is_not_begun_with(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent, back = make_agent(tmp_path), threading.Event()
-    reloader, before = Reloader(agent), agent.config
+    agent, back = await make_agent(tmp_path), threading.Event()
+    reloader, before = build_reloader(agent), agent.config
 
     async def impatiently(config: Config) -> None:
         with patch.object(reloader._disk._accesses, "_limit_s", 0.05):  # only while it hangs
@@ -282,8 +282,8 @@ async def test_what_a_disk_writes_too_late_is_not_begun_with(
 
 @on_loop
 async def test_a_file_that_says_the_same_is_no_reload(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
-    reloader, port = Reloader(agent), agent.config.paths[0].port
+    agent = await make_agent(tmp_path)
+    reloader, port = build_reloader(agent), agent.config.paths[0].port
     async with running(agent):
         await reloader.changed()
         assert not told(agent, "config-loaded")
@@ -297,11 +297,11 @@ async def test_a_file_that_says_the_same_is_no_reload(tmp_path: Path) -> None:
 async def test_the_last_word_counts_while_a_restart_waits_also_after_one_that_came_too_early(
     tmp_path: Path,
 ) -> None:
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
     before = agent.config.text
     slower = before.replace('dead_after = "500ms"', 'dead_after = "900ms"')
     refused_digest = parse(slower, agent.config.source, kits()).digest
-    reloader = Reloader(agent, Beginning(agent.config, "not by a restart alone", refused_digest))
+    reloader = build_reloader(agent, Beginning(agent.config, "not by a restart alone", refused_digest))
     async with running(agent):
         for later in (before, f"{before}# another word", before + WEB):
             assert (await reloader.apply(slower)).text == module.RESTARTS
@@ -318,10 +318,10 @@ async def test_the_last_word_counts_while_a_restart_waits_also_after_one_that_ca
 async def test_the_next_life_begins_with_what_waited_for_it_unless_the_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
     before = agent.config.text
     slower = before.replace('dead_after = "500ms"', 'dead_after = "900ms"')
-    reloader = Reloader(agent)
+    reloader = build_reloader(agent)
     async with running(agent):
         await reloader.keep()
         assert (await reloader.apply(slower)).accepted
@@ -348,8 +348,8 @@ async def test_a_restart_waits_while_it_would_harm_what_was_started_after_the_ch
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: tuple[str, str], why: str
 ) -> None:
     monkeypatch.setattr("agent.runtime.renewal.TELL_AFTER_S", 0.0)
-    agent = make_agent(tmp_path)
-    before, reloader = agent.config.text, Reloader(agent)
+    agent = await make_agent(tmp_path)
+    before, reloader = agent.config.text, build_reloader(agent)
     async with running(agent):
         await reloader.keep()
         await until(lambda: told(agent, "in-service"))
@@ -373,8 +373,8 @@ async def test_a_restart_waits_while_it_would_harm_what_was_started_after_the_ch
 async def test_who_takes_a_text_up_learns_what_became_of_it_however_long_that_takes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent = make_agent(tmp_path)
-    reloader = Reloader(agent)
+    agent = await make_agent(tmp_path)
+    reloader = build_reloader(agent)
     monkeypatch.setattr(module, "ANSWER_S", 0.0)
     async with running(agent):
         assert (await reloader.apply("[")).text.startswith("in progress")
@@ -383,8 +383,8 @@ async def test_who_takes_a_text_up_learns_what_became_of_it_however_long_that_ta
 
 @on_loop
 async def test_a_huge_file_in_its_place_is_refused_and_not_read(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
-    reloader = Reloader(agent)
+    agent = await make_agent(tmp_path)
+    reloader = build_reloader(agent)
     async with running(agent):
         os.truncate(tmp_path / "cluster.toml", 1 << 40)
         await reloader.changed()
@@ -393,8 +393,8 @@ async def test_a_huge_file_in_its_place_is_refused_and_not_read(tmp_path: Path) 
 
 @on_loop
 async def test_a_deleted_file_is_told_once_until_it_is_back(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
-    reloader = Reloader(agent)
+    agent = await make_agent(tmp_path)
+    reloader = build_reloader(agent)
     async with running(agent):
         for name, refused in (
             ("cluster.toml", lambda: reloader.refused),
@@ -420,8 +420,8 @@ def full(_path: Path, _content: bytes) -> None:
 async def test_a_full_disk_is_a_warning_until_what_is_in_force_is_kept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent = make_agent(tmp_path)
-    reloader = Reloader(agent)
+    agent = await make_agent(tmp_path)
+    reloader = build_reloader(agent)
     async with running(agent):
         with monkeypatch.context() as patched:
             patched.setattr("agent.runtime.kept.replace_file", full)

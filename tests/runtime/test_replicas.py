@@ -12,7 +12,7 @@ from agent.core.messages import TakeOutOfService
 from agent.core.model import Resource
 from agent.runtime.agent import Agent
 from agent.runtime.replicas import Agreements
-from agent.runtime.store import StoreError
+from agent.runtime.store import Store, StoreError
 from recovery_kits.contract import NotAgreed
 from recovery_kits.generic import GenericKit
 from tests.runtime.inside import ME, NAME, PEER, make_agent, running, told
@@ -34,7 +34,7 @@ def resource(agent: Agent) -> Resource:
 
 @on_loop
 async def test_what_is_agreed_is_in_the_register_and_on_disk(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
     copies = agent._agreements.of(NAME, resource(agent).tag)
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
@@ -42,7 +42,7 @@ async def test_what_is_agreed_is_in_the_register_and_on_disk(tmp_path: Path) -> 
         assert copies.in_sync() == tuple(agent.config.cluster.hierarchies[0].nodes)
         await copies.agree({ME})
         assert copies.in_sync() == (ME,)
-    kept = await make_agent(tmp_path, agent.config)._store.load()
+    kept = await Store(agent.state_dir / "state.db", agent.version).load()
     assert kept.durable.registers[0].in_sync == (ME,)
 
 
@@ -50,7 +50,7 @@ async def test_what_is_agreed_is_in_the_register_and_on_disk(tmp_path: Path) -> 
 async def test_nothing_is_agreed_while_the_disk_does_not_take_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
     copies = agent._agreements.of(NAME, resource(agent).tag)
     save = agent._store.save
 
@@ -71,7 +71,7 @@ async def test_nothing_is_agreed_while_the_disk_does_not_take_it(
 
 @on_loop
 async def test_a_node_that_does_not_own_it_hears_so(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
     copies = agent._agreements.of(NAME, resource(agent).tag)
     with pytest.raises(NotAgreed):
         await copies.agree({ME})  # no step was taken yet

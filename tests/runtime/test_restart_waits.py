@@ -76,7 +76,7 @@ async def test_its_next_agent_waits_too_which_has_never_heard_that_owner(tmp_pat
         b.reloader.renewal.begin(waiting)
         assert renewal.WAY_OUT in (await b.applying.apply(waiting.text, dry_run=True)).text
         b.parts.machines[NAME].life.candidacy.vouched_off = (ME,)  # --owner-is-off
-        assert not b.reloader.renewal._harm(b.agent.node, waiting)
+        assert not b.reloader.renewal._harm(waiting)
 
 
 @on_loop

@@ -35,8 +35,8 @@ def withdrawals(monkeypatch: pytest.MonkeyPatch) -> Withdrawals:
     return calls
 
 
-def agent_with(home: Path, more: str) -> Agent:
-    return make_agent(home, read_config(write_config(home, more=more)))
+async def agent_with(home: Path, more: str) -> Agent:
+    return await make_agent(home, read_config(write_config(home, more=more)))
 
 
 def recorded(home: Path) -> list[str]:
@@ -44,7 +44,7 @@ def recorded(home: Path) -> list[str]:
 
 
 async def leave_web_standing_by(home: Path) -> None:
-    agent = agent_with(home, WEB)
+    agent = await agent_with(home, WEB)
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         assert recorded(home) == []
@@ -59,10 +59,10 @@ async def test_interrupted_withdrawal_is_repeated_by_the_next_run(
 ) -> None:
     await leave_web_standing_by(tmp_path)
     withdrawals.may_finish = False
-    async with running(agent_with(tmp_path, "")):
+    async with running(await agent_with(tmp_path, "")):
         await until(lambda: withdrawals.tags)
     withdrawals.may_finish = True
-    async with running(agent_with(tmp_path, "")):
+    async with running(await agent_with(tmp_path, "")):
         await until(lambda: "web" not in recorded(tmp_path))
     assert withdrawals.tags == ["web", "web"]
 
@@ -74,7 +74,7 @@ async def test_damaged_record_is_logged_and_deleted(
 ) -> None:
     await leave_web_standing_by(tmp_path)
     (tmp_path / "run/standby/web@generic.json").write_bytes(content)
-    async with running(agent_with(tmp_path, "")):
+    async with running(await agent_with(tmp_path, "")):
         assert "web" not in recorded(tmp_path)
     assert "cannot withdraw web@generic" in caplog.text
     assert withdrawals.tags == []

@@ -15,6 +15,7 @@ from unittest.mock import patch
 
 import pytest
 
+from agent.cli.daemon import build_reloader
 from agent.comm.codec import CHALLENGE_BYTES, NO_REPORT, HeartbeatFrame, encode_heartbeat
 from agent.comm.keys import KEY_BYTES, KeyFileError, Keyring
 from agent.comm.wire import Sealer, node_hash, path_hash
@@ -26,7 +27,6 @@ from agent.core.ids import HierarchyId
 from agent.core.messages import Register
 from agent.runtime import starting
 from agent.runtime.kept import KEYS, NAME, keep, read_kept
-from agent.runtime.reload import Reloader
 from agent.runtime.starting import Contradiction, begin_with, begin_with_keys
 from agent.runtime.store import Store
 from tests.ports import free_port
@@ -70,15 +70,15 @@ def owned() -> Register:
 
 @on_loop
 async def test_what_is_in_force_is_kept_for_its_eyes_alone(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
     async with running(agent):
-        await Reloader(agent).begin()
+        await build_reloader(agent).begin()
         kept = read_kept(tmp_path / "state")
         assert kept is not None
         assert (kept.text, kept.source) == (agent.config.text, str(tmp_path / "cluster.toml"))
         assert stat.S_IMODE((tmp_path / "state" / NAME).stat().st_mode) == 0o600
         write_config(tmp_path, port=agent.config.paths[0].port, more=WEB)
-        assert (await Reloader(agent).reload()).accepted
+        assert (await build_reloader(agent).reload()).accepted
         kept = read_kept(tmp_path / "state")
         assert kept is not None
         assert WEB in kept.text
@@ -86,11 +86,11 @@ async def test_what_is_in_force_is_kept_for_its_eyes_alone(tmp_path: Path) -> No
 
 @on_loop
 async def test_a_copy_without_the_names_of_its_hierarchies_gets_them(tmp_path: Path) -> None:
-    agent = make_agent(tmp_path)
+    agent = await make_agent(tmp_path)
     async with running(agent):
         copy = {"text": agent.config.text, "source": str(agent.config.source), "accepted_time": 1.0}
         (agent.state_dir / NAME).write_text(json.dumps(copy))
-        await Reloader(agent).keep()
+        await build_reloader(agent).keep()
     assert read_kept(agent.state_dir).hierarchies == {"app"}
 
 
@@ -108,11 +108,11 @@ def test_an_edited_file_is_not_begun_with(tmp_path: Path) -> None:
 
 @on_loop
 async def test_it_comes_into_force_once_the_agent_knows_what_runs(tmp_path: Path) -> None:
-    before = make_agent(tmp_path).config
+    before = read_config(write_config(tmp_path))
     write_config(tmp_path, port=before.paths[0].port, more=WEB)
-    agent = make_agent(tmp_path, before)
+    agent = await make_agent(tmp_path, before)
     async with running(agent):
-        await Reloader(agent).begin()
+        await build_reloader(agent).begin()
         assert WEB in agent.config.text
         await until(lambda: told(agent, "in-service"))
 
@@ -125,10 +125,10 @@ async def test_what_it_has_not_looked_at_yet_refuses_no_dry_run(tmp_path: Path) 
     rewrite(tmp_path, ('quick_check = "/bin/true"', f'quick_check = "{slow}"'))
     held = Register(hierarchy=HierarchyId("app"), term=1, held=True)
     await asyncio.to_thread(remember, tmp_path / "state", held)
-    agent = make_agent(tmp_path, read_config(path))
+    agent = await make_agent(tmp_path, read_config(path))
     async with running(agent):
         rewrite(tmp_path, ("hierarchy.app", "hierarchy.shop"))
-        result = await Reloader(agent).preview()
+        result = await build_reloader(agent).preview()
         assert result.accepted, result.text
 
 
@@ -399,8 +399,8 @@ async def test_a_file_that_is_gone_at_a_start_is_said_to_be(tmp_path: Path) -> N
     path = accepted(tmp_path)
     path.unlink()
     beginning = await asyncio.to_thread(begin_with, path, tmp_path / "state", VERSION)
-    agent = make_agent(tmp_path, beginning.config)
-    reloader = Reloader(agent, beginning)
+    agent = await make_agent(tmp_path, beginning.config)
+    reloader = build_reloader(agent, beginning)
     async with running(agent):
         await reloader.begin()
         assert reloader.refused is not None

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from typing import cast
 
 from agent.core.ids import NodeId
 from agent.core.model import Confirmation
-from agent.runtime.agent import Agent
 from agent.runtime.tasks import Taken, Tasks
 from tests.runtime.desk import Desk
 from tests.simulated.world import World
@@ -20,7 +18,7 @@ def asking() -> tuple[World, Tasks, Tasks]:
     spec = replace(groupware(nodes=(A, B)), confirm=Confirmation(within_ms=60_000, default=False))
     world = running(spec, nodes=(A, B, C))
     desks = dict[NodeId, Desk]()
-    tasks = {each: Tasks(cast(Agent, Desk(world, each, desks))) for each in (A, B, C)}
+    tasks = {each: Tasks(Desk(world, each, desks).context) for each in (A, B, C)}
     world.power_off(A)
     world.run(5_000)
     return world, tasks[B], tasks[C]

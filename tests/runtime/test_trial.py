@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from agent.cli.daemon import build_reloader
 from agent.core.effects import StartAction
 from agent.core.enums import Outcome, Switchback
 from agent.core.events import ActionFinished, Stopping, Tick
@@ -58,8 +59,8 @@ async def test_a_check_that_does_not_answer_within_its_new_limit_refuses_the_fil
     slow, hangs = script(tmp_path, "slow", "sleep 0.1"), script(tmp_path, "hangs", "sleep 60")
     path = write_config(tmp_path)
     rewrite(tmp_path, (CHECK, f'quick_check = "{slow}"'))
-    agent = make_agent(tmp_path, read_config(path))
-    reloader = Reloader(agent)
+    agent = await make_agent(tmp_path, read_config(path))
+    reloader = build_reloader(agent)
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         rewrite(tmp_path, (f'"{slow}"', f'"{slow}"\nlimits.quick_check = "20ms"'))
@@ -78,8 +79,8 @@ async def test_a_check_is_tried_for_as_long_as_it_may_take(
 ) -> None:
     monkeypatch.setattr(module, "ANSWER_S", 0.1)
     fails = script(tmp_path, "fails", "sleep 0.5; exit 1")
-    agent = make_agent(tmp_path)
-    reloader = Reloader(agent)
+    agent = await make_agent(tmp_path)
+    reloader = build_reloader(agent)
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         rewrite(tmp_path, (CHECK, f'quick_check = "{fails}"'))
@@ -111,8 +112,8 @@ async def test_a_limit_below_what_an_action_takes_is_refused(tmp_path: Path, lim
     rewrite(
         tmp_path, ('restore = "/bin/true"', f'restore = "{restore}"'), (CHECK, f'quick_check = "{check}"')
     )
-    agent = make_agent(tmp_path, read_config(path))
-    reloader = Reloader(agent)
+    agent = await make_agent(tmp_path, read_config(path))
+    reloader = build_reloader(agent)
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         rewrite(tmp_path, (f'"{check}"', f'"{check}"\nlimits = {{ {limits} }}'))
@@ -126,8 +127,8 @@ async def test_a_limit_below_what_an_action_takes_is_refused(tmp_path: Path, lim
 async def test_what_a_mistake_keeps_down_is_not_protected_from_the_file_that_mends_it(tmp_path: Path) -> None:
     cannot_start = 'restore = "/bin/false"\nquick_check = "/bin/false"'
     path = write_config(tmp_path, more=WEB.replace('restore = "/bin/true"', cannot_start))
-    agent = make_agent(tmp_path, read_config(path))
-    reloader = Reloader(agent)
+    agent = await make_agent(tmp_path, read_config(path))
+    reloader = build_reloader(agent)
     async with running(agent):
         await until(lambda: told(agent, "nowhere-to-go"))
         rewrite(tmp_path, (CHECK, 'quick_check = "/bin/false"'))
@@ -142,12 +143,12 @@ async def test_what_is_looked_after_in_another_way_is_looked_at_as_soon_as_the_f
     path, looks = write_config(tmp_path), tmp_path / "looks"
     check = script(tmp_path, "check", f"echo >> {looks}")
     rewrite(tmp_path, (CHECK, f'quick_check = "{check}"\ncheck_interval = "1h"'))
-    agent = make_agent(tmp_path, read_config(path))
+    agent = await make_agent(tmp_path, read_config(path))
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         before = looks.read_text()
         rewrite(tmp_path, ('"1h"', '"1h"\nlimits.quick_check = "30s"'))
-        await Reloader(agent).changed()
+        await build_reloader(agent).changed()
         await until(lambda: looks.read_text() != before)
 
 
@@ -182,8 +183,8 @@ async def test_saving_a_file_moves_nothing_to_another_node(
 ) -> None:
     for asker in (module, judging):
         monkeypatch.setattr(asker, "moved_by", lambda *_: ["app moves to b"])
-    agent = make_agent(tmp_path)
-    reloader = Reloader(agent)
+    agent = await make_agent(tmp_path)
+    reloader = build_reloader(agent)
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         rewrite(tmp_path, ('nodes = ["a", "b"]', 'nodes = ["b", "a"]\nswitchback = "automatic"'))
@@ -201,8 +202,8 @@ async def test_saving_a_file_stops_no_pools_instance(tmp_path: Path) -> None:
         ('a = "127.92.2.1"', 'a = "127.92.2.1"\nw1 = "127.92.2.3"\nw2 = "127.92.2.4"'),
         ('quorum = "none"', 'quorum = "none"\nworkers = ["w1", "w2"]'),
     )
-    agent = make_agent(tmp_path, read_config(path))
-    reloader = Reloader(agent)
+    agent = await make_agent(tmp_path, read_config(path))
+    reloader = build_reloader(agent)
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         rewrite(tmp_path, ('["w1", "w2"]\nleast', '["w1"]\nleast'))

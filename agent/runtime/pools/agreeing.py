@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Iterator, Mapping
 
 import msgspec
@@ -18,9 +17,8 @@ from agent.core.enums import PeerStanding
 from agent.core.ids import HierarchyId, NodeId
 from agent.files import replace_file
 from agent.pools.page import Page
-from agent.runtime.agent import Agent
-from agent.runtime.clock import boottime_ms
 from agent.runtime.colleagues import Silent
+from agent.runtime.context import ServiceContext
 from agent.runtime.disk import Disk
 from agent.runtime.pools.wire import AGREE, UNREADABLE, Agreed, Book
 
@@ -37,12 +35,12 @@ _log = logging.getLogger(__name__)
 class Agreement:
     """The book, as this node has it."""
 
-    def __init__(self, agent: Agent) -> None:
+    def __init__(self, context: ServiceContext) -> None:
         self.book = Book()
-        self._agent, self._disk, self._path = agent, Disk(DISK_S), agent.state_dir / FILE
+        self._context, self._disk, self._path = context, Disk(DISK_S), context.state_dir / FILE
         self._unsaved = False  # the disk didn't take the book
         self._told: dict[NodeId, tuple[float, Agreed]] = {}  # what others said last, and when
-        agent.colleagues.answer(AGREE, self._hear)
+        context.rpc.answer(AGREE, self._hear)
 
     async def load(self) -> None:
         """What an earlier life knew; nothing where that can't be read: others have it."""
@@ -55,16 +53,14 @@ class Agreement:
 
     def planner(self) -> NodeId | None:
         """Who plans, as far as this node hears; None: nobody has a majority."""
-        node, me = self._agent.node, self._agent.me
-        if node is None:
-            return None
-        nodes = self._agent.config.cluster.nodes
-        heard = [each for each in nodes if node.parts.standing_of(each) in (None, PeerStanding.ALIVE)]
+        cluster, me = self._context.cluster, self._context.me
+        nodes = self._context.config.cluster.nodes
+        heard = [each for each in nodes if cluster.peer_status(each) in (None, PeerStanding.ALIVE)]
         if heard[0] != me:
             return heard[0]
-        if not node.parts.has_majority(boottime_ms()):
+        if not cluster.has_majority(self._context.clock.boottime_ms()):
             return None
-        now = time.monotonic()
+        now = self._context.clock.monotonic()
         told = [each.follows for since, each in self._told.values() if now - since < FOLLOWS_FOR_S]
         earlier = [each for each in nodes[: nodes.index(me)] if each in told]
         return earlier[0] if earlier else me
@@ -78,22 +74,21 @@ class Agreement:
 
     def has_same_file(self) -> bool:
         """Do they have the same configuration? Only such a one is for workers."""
-        return all(each.digest in {"", self._agent.config.digest} for each in self._others())
+        return all(each.digest in {"", self._context.config.digest} for each in self._others())
 
     def _others(self) -> Iterator[Agreed]:
         """What the others that are heard said last."""
-        node = self._agent.node
         for peer, (_, said) in self._told.items():
-            if node is not None and node.parts.standing_of(peer) is PeerStanding.ALIVE:
+            if self._context.cluster.peer_status(peer) is PeerStanding.ALIVE:
                 yield said
 
     def _places(self) -> dict[str, list[str]]:
-        return {str(each.name): sorted(each.nodes) for each in self._agent.config.pools}
+        return {str(each.name): sorted(each.nodes) for each in self._context.config.pools}
 
     def unsaved(self) -> list[NodeId]:
         """The nodes whose disks didn't take the book: it holds, until their agents end."""
         others = [NodeId(each.node) for each in self._others() if each.unsaved]
-        return [*([self._agent.me] if self._unsaved else []), *others]
+        return [*([self._context.me] if self._unsaved else []), *others]
 
     async def learn(self) -> None:
         """Take the newest book of all that are heard."""
@@ -113,7 +108,7 @@ class Agreement:
         `above`: the number of a book that workers have followed and nobody has any more. `out`: what was
         stopped with everything else, `lost`: see Book; None: as it is.
         """
-        book = self.book.after(pages, self._agent.me, above, out=out, lost=lost)
+        book = self.book.after(pages, self._context.me, above, out=out, lost=lost)
         why = await self._spread(book)
         if not why:
             await self._keep(book)
@@ -121,7 +116,7 @@ class Agreement:
 
     async def _spread(self, book: Book) -> str:
         """Why it isn't agreed, "" if it is."""
-        peers = [each for each in self._agent.config.cluster.nodes if each != self._agent.me]
+        peers = self._context.peers
         told = dict(
             zip(peers, await asyncio.gather(*(self._tell(peer, book) for peer in peers)), strict=True)
         )
@@ -132,30 +127,30 @@ class Agreement:
             return CHANGED
         if len(answers) + 1 > len(peers) - len(answers):
             return ""
-        is_alone = all(self._agent.colleagues.why_silent(peer) for peer in peers if told[peer] is None)
-        return "" if is_alone and self.planner() == self._agent.me else UNANSWERED
+        is_alone = all(self._context.rpc.why_silent(peer) for peer in peers if told[peer] is None)
+        return "" if is_alone and self.planner() == self._context.me else UNANSWERED
 
     async def _tell(self, peer: NodeId, book: Book) -> Book | None:
         """The peer's book after it has heard of this one; None: it says nothing."""
-        if self._agent.colleagues.why_silent(peer):
+        if self._context.rpc.why_silent(peer):
             return None
         try:
-            told = await self._agent.colleagues.ask(peer, AGREE, msgspec.json.encode(book), ANSWER_S)
+            told = await self._context.rpc.ask(peer, AGREE, msgspec.json.encode(book), ANSWER_S)
             agreed = msgspec.json.decode(told, type=Agreed)
         except (Silent, *UNREADABLE):
             return None
-        self._told[peer] = time.monotonic(), agreed
+        self._told[peer] = self._context.clock.monotonic(), agreed
         return agreed.book
 
     async def _hear(self, body: bytes) -> bytes:
         """Another node's book: the newer one is kept."""
         await self._keep(msgspec.json.decode(body, type=Book))
         agreed = Agreed(
-            node=self._agent.me,
+            node=self._context.me,
             book=self.book,
             unsaved=self._unsaved,
             follows=self.planner() or "",
-            digest=self._agent.config.digest,
+            digest=self._context.config.digest,
             places=self._places(),
         )
         return msgspec.json.encode(agreed)

@@ -13,7 +13,6 @@ Keeps:
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -25,13 +24,13 @@ import msgspec
 from agent.config.model import Config
 from agent.config.pools import Pool
 from agent.core.command_routing import PLACED
-from agent.core.enums import PeerStanding, Phase
+from agent.core.enums import Phase
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit
 from agent.pools.health import Figures
 from agent.pools.model import InstanceState, Worker
 from agent.pools.page import Page
-from agent.runtime.agent import Agent
+from agent.runtime.context import ServiceContext
 from agent.runtime.health import PolicySubject
 from agent.runtime.pools.counts import Counts
 
@@ -83,20 +82,20 @@ class _Seen:
 class Balancers:
     """Of whoever plans."""
 
-    def __init__(self, agent: Agent) -> None:
-        self._agent = agent
+    def __init__(self, context: ServiceContext) -> None:
+        self._context = context
         self._seen: dict[tuple[HierarchyId, Tag], _Seen] = {}
         self._looked = set[HierarchyId]()  # pools of which that is all
         self._leaving: dict[tuple[HierarchyId, NodeId], float] = {}  # since when an instance has to go
         self._up: dict[tuple[HierarchyId, NodeId], float] = {}  # since when it is
         self._counts = defaultdict[PolicySubject, Counts](Counts)
         self._last: tuple[object, float] = None, float("-inf")  # what was told, and when
-        self._named: tuple[Config, dict[tuple[HierarchyId, NodeId], set[str]]] = agent.config, {}
+        self._named: tuple[Config, dict[tuple[HierarchyId, NodeId], set[str]]] = context.config, {}
 
     async def look(self, pages: Mapping[HierarchyId, Page], workers: Mapping[NodeId, Worker]) -> None:
         """Tell them where instances are up, and hear how many requests are under way."""
         places = [(HierarchyId(pool.name), balancers) for pool, balancers in self._balanced()]
-        nodes = {each.name: each.nodes for each in self._agent.config.pools}
+        nodes = {each.name: each.nodes for each in self._context.config.pools}
         up = {
             name: [
                 each
@@ -108,14 +107,14 @@ class Balancers:
         phases = {each: self._phase(each) for _, balancers in places for each in balancers}
         if (up, phases) == self._last[0] and self._is_calm(pages, up):
             return
-        self._last = (up, phases), time.monotonic()
+        self._last = (up, phases), self._context.clock.monotonic()
         await asyncio.gather(
             *(self._look(name, balancers, up[name], pages.get(name, Page())) for name, balancers in places)
         )
 
     def _is_calm(self, pages: Mapping[HierarchyId, Page], up: Mapping[HierarchyId, list[NodeId]]) -> bool:
         """Does nothing wait for what balancers tell, and did they tell it a moment ago?"""
-        if self._leaving or time.monotonic() - self._last[1] > CALM_S:
+        if self._leaving or self._context.clock.monotonic() - self._last[1] > CALM_S:
             return False
         return not any(
             page.is_rolling
@@ -127,7 +126,7 @@ class Balancers:
 
     def _is_ready(self, name: HierarchyId, node: NodeId, page: Page, worker: Worker | None) -> bool:
         """Does it get clients? What a balancer hasn't found yet would be told as a member that is down."""
-        key, now = (name, node), time.monotonic()
+        key, now = (name, node), self._context.clock.monotonic()
         states = {each.state for seen in self._seen_of(name) for each in self._members_on(*key, seen)}
         state = worker.instances.get(name, InstanceState.UNKNOWN) if worker is not None else None
         has_yet_to_look = worker is not None and worker.heard and state is InstanceState.UNKNOWN
@@ -143,7 +142,7 @@ class Balancers:
 
     def load(self, name: HierarchyId, instances: int) -> float | None:
         """Requests under way and waiting, of those that so many instances take at once; None: unknown."""
-        now = time.monotonic()
+        now = self._context.clock.monotonic()
         seen = [each for each in self._seen_of(name) if now - each.begun_at < NEW_FOR_S]
         most = next(
             (pool.settings.requests_at_once for pool, _ in self._balanced() if pool.name == name), None
@@ -155,12 +154,16 @@ class Balancers:
 
     def is_late(self, name: HierarchyId) -> bool:
         """Does a class of its requests miss its goal?"""
-        now = time.monotonic()
+        now = self._context.clock.monotonic()
         return any(each.is_late for each in self._seen_of(name) if now - each.begun_at < NEW_FOR_S)
 
     def counted(self, figures: Mapping[PolicySubject, Figures]) -> dict[PolicySubject, Figures]:
         """With what balancers know of these instances, where there are any."""
-        served, now, found = {pool.name for pool, _ in self._balanced()}, time.monotonic(), dict(figures)
+        served, now, found = (
+            {pool.name for pool, _ in self._balanced()},
+            self._context.clock.monotonic(),
+            dict(figures),
+        )
         for thing, each in figures.items():
             if thing.name in served:
                 counts = self._counts[thing]
@@ -170,7 +173,7 @@ class Balancers:
 
     def still_serves(self, name: HierarchyId, node: NodeId) -> bool:
         """Are there requests that an instance has to answer before it stops?"""
-        now = time.monotonic()
+        now = self._context.clock.monotonic()
         since = self._leaving.setdefault((name, node), now)
         if now - since > LEAVES_WITHIN_S:
             return False
@@ -192,7 +195,7 @@ class Balancers:
 
     def down(self, name: HierarchyId, nodes: Iterable[NodeId]) -> list[NodeId]:
         """Those of them whose member fails the check of every balancer that serves the pool."""
-        now, seen = time.monotonic(), self._seen_of(name)
+        now, seen = self._context.clock.monotonic(), self._seen_of(name)
         if any(now - each.begun_at >= NEW_FOR_S for each in seen):
             return []
         return [
@@ -210,7 +213,8 @@ class Balancers:
         )
 
     def _resting(self, name: HierarchyId) -> set[str]:
-        now, pools = datetime.now(UTC), [pool for pool, _ in self._balanced() if pool.name == name]
+        now = datetime.fromtimestamp(self._context.clock.time(), UTC)
+        pools = [pool for pool, _ in self._balanced() if pool.name == name]
         return {member for pool in pools for member in pool.settings.drained_at(now)}
 
     def stays(self, name: HierarchyId, node: NodeId) -> None:
@@ -219,10 +223,10 @@ class Balancers:
 
     def _balanced(self) -> Iterator[tuple[Pool, list[_Balancer]]]:
         """Every pool of ours that balancers serve."""
-        run = {each.name for each in self._agent.config.pools}
-        for spec in self._agent.config.cluster.hierarchies:
+        run = {each.name for each in self._context.config.pools}
+        for spec in self._context.config.cluster.hierarchies:
             for resource in spec.resources:
-                given = self._agent.config.resources[resource.tag].parameters
+                given = self._context.config.resources[resource.tag].parameters
                 pool = next((getattr(each, "pool", None) for each in given.values()), None)
                 for each in pool.with_others if isinstance(pool, Pool) else ():
                     if each.name in run:
@@ -240,15 +244,15 @@ class Balancers:
 
     def _names(self, name: HierarchyId, node: NodeId) -> set[str]:
         """What balancers call the member on that node; found once for each configuration."""
-        if self._named[0] is not self._agent.config:
-            self._named = self._agent.config, {}
+        if self._named[0] is not self._context.config:
+            self._named = self._context.config, {}
         known = self._named[1]
         if (name, node) not in known:
             known[name, node] = self._find_names(name, node)
         return known[name, node]
 
     def _find_names(self, name: HierarchyId, node: NodeId) -> set[str]:
-        addresses = {str(each) for each in self._agent.config.guests.get(node, {}).values()}
+        addresses = {str(each) for each in self._context.config.guests.get(node, {}).values()}
         members = {
             each.name: each.at
             for pool, _ in self._balanced()
@@ -260,7 +264,7 @@ class Balancers:
     async def _look(
         self, name: HierarchyId, balancers: list[_Balancer], up: list[NodeId], page: Page
     ) -> None:
-        begun_at = time.monotonic()
+        begun_at = self._context.clock.monotonic()
         members = self._listed(name, up), self._listed(name, [node for node in up if node not in page.met])
         heard = {each: phase for each in balancers if (phase := self._phase(each)) is not None}
         told = await asyncio.gather(*(self._tell(each, name, *members) for each in heard))
@@ -284,18 +288,10 @@ class Balancers:
 
     def _phase(self, balancer: _Balancer) -> Phase | None:
         """Of its hierarchy there; None: that node isn't heard."""
-        node = self._agent.node
-        if node is None:
-            return None
-        if balancer.node == self._agent.me:
-            return node.parts.machines[balancer.hierarchy].phase
-        if node.parts.standing_of(balancer.node) is not PeerStanding.ALIVE:
-            return None
-        report = node.parts.reported(balancer.node, balancer.hierarchy)
-        return report.phase if report is not None else None
+        return self._context.cluster.phase_on(balancer.node, balancer.hierarchy)
 
     def _count(self, name: HierarchyId, up: Iterable[NodeId], read: Mapping[_Balancer, _Details]) -> None:
-        now = time.monotonic()
+        now = self._context.clock.monotonic()
         for node in up:
             names, counts = self._names(name, node), self._counts[PolicySubject(name, node)]
             for balancer, details in read.items():
@@ -306,7 +302,7 @@ class Balancers:
     async def _tell(self, balancer: _Balancer, pool: str, up: str, unknown: str) -> _Details | None:
         """Who gets clients there, and what its members are like then; None: it doesn't answer."""
         arguments = ("pool", pool), ("name", up), ("unknown", unknown), ("for_s", str(HOLDS_FOR_S))
-        answer = await self._agent.command(
+        answer = await self._context.submit(
             AskKit(
                 hierarchy=balancer.hierarchy,
                 tag=balancer.tag,

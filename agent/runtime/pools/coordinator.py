@@ -7,7 +7,6 @@ what the others agreed on, and every worker has had the time to report; without 
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
@@ -15,9 +14,7 @@ from functools import partial
 import msgspec
 
 from agent.core.effects import Kind, Severity
-from agent.core.enums import PeerStanding, Phase
 from agent.core.ids import HierarchyId, NodeId
-from agent.core.node import Node
 from agent.core.phrases import Words, say
 from agent.pools import rolling
 from agent.pools.health import Policy
@@ -39,8 +36,8 @@ from agent.pools.planner import (
 from agent.pools.rolling import Halt, Look
 from agent.pools.shown import Order, PoolShown, Watched
 from agent.pools.together import Together
-from agent.runtime.agent import Agent
 from agent.runtime.colleagues import Silent
+from agent.runtime.context import ServiceContext
 from agent.runtime.health import HealthWatch, PolicySubject
 from agent.runtime.pools.agreeing import Agreement
 from agent.runtime.pools.balancers import Balancers
@@ -64,27 +61,27 @@ DENIED_FOR_MS = 900_000  # what an operator refused isn't proposed again
 class Coordinator:
     """Of one agent."""
 
-    def __init__(self, agent: Agent) -> None:
-        self._agent, self._agreement = agent, Agreement(agent)
-        self._heard = Heard(agent)
+    def __init__(self, context: ServiceContext) -> None:
+        self._context, self._agreement = context, Agreement(context)
+        self._heard = Heard(context)
         self._ready_at: float | None = None  # when this node may plan; None: another does
         self._compared_at = 0.0
         self._trends: dict[HierarchyId, Trend] = {}
         self._loads: dict[HierarchyId, float] = {}
         self._in_service: frozenset[HierarchyId] = frozenset()
         self._looked_at = 0.0
-        self._proposals = Proposals(agent)
-        self._shortages = Lasting(agent, Kind.POOL_SHORT, Severity.ALARM)
+        self._proposals = Proposals(context)
+        self._shortages = Lasting(context, Kind.POOL_SHORT, Severity.ALARM)
         back = Kind.WORKER_BACK, say("worker-back")
-        self._losses = Lasting(agent, Kind.WORKER_LOST, Severity.WARNING, over=back)
-        self._held_up = Lasting(agent, Kind.CONFIG_REFUSED, Severity.WARNING)
-        self._health = HealthWatch(agent, self._begin_anew, self._spares, hinders=self._hinders)
-        self._changing, self._balancers = asyncio.Lock(), Balancers(agent)
-        self._everything = Everything(agent, self._agreement)
-        self._views = Views(agent, self._agreement, self._heard, self._balancers)
-        agent.colleagues.answer(REPORT, self._hear)
-        agent.colleagues.answer(ORDER, self._ordered)
-        agent.colleagues.answer(SHOW, self._shown)
+        self._losses = Lasting(context, Kind.WORKER_LOST, Severity.WARNING, over=back)
+        self._held_up = Lasting(context, Kind.CONFIG_REFUSED, Severity.WARNING)
+        self._health = HealthWatch(context, self._begin_anew, self._spares, hinders=self._hinders)
+        self._changing, self._balancers = asyncio.Lock(), Balancers(context)
+        self._everything = Everything(context, self._agreement)
+        self._views = Views(context, self._agreement, self._heard, self._balancers)
+        context.rpc.answer(REPORT, self._hear)
+        context.rpc.answer(ORDER, self._ordered)
+        context.rpc.answer(SHOW, self._shown)
 
     async def run(self) -> None:
         """Until cancelled."""
@@ -92,8 +89,8 @@ class Coordinator:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._tell_balancers(), name="balancers")
             while True:
-                if self._agent.config.guests and self._agent.node is not None:
-                    await self._go_on(self._agent.node)
+                if self._context.config.guests:
+                    await self._go_on()
                 await asyncio.sleep(LOOK_S)
 
     async def _tell_balancers(self) -> None:
@@ -103,7 +100,7 @@ class Coordinator:
                 pages = self._agreement.book.pools
                 pages = pages | {
                     each.name: replace(page, runs=(*page.runs, *self._still_needed(each)))
-                    for each in self._agent.config.pools
+                    for each in self._context.config.pools
                     if (page := pages.get(each.name)) is not None
                 }
                 await self._balancers.look(pages, self._heard.workers())
@@ -118,10 +115,10 @@ class Coordinator:
     async def show(self) -> list[PoolShown]:
         """Every pool that the cluster runs, by whoever plans; by this node where that one is silent."""
         planner = self._agreement.planner()
-        if planner not in {None, self._agent.me}:
+        if planner not in {None, self._context.me}:
             assert planner is not None
             try:
-                told = await self._agent.colleagues.ask(planner, SHOW, b"", ASK_S)
+                told = await self._context.rpc.ask(planner, SHOW, b"", ASK_S)
                 return msgspec.json.decode(told, type=list[PoolShown])
             except (Silent, *UNREADABLE):
                 pass
@@ -129,7 +126,7 @@ class Coordinator:
 
     def _seen(self) -> list[PoolShown]:
         """As this node knows it. Workers tell whoever plans: another node can't call them lost."""
-        hears_all = self._ready_at is not None and time.monotonic() >= self._ready_at
+        hears_all = self._ready_at is not None and self._context.clock.monotonic() >= self._ready_at
         return self._views.all(self._loads, hears_all=hears_all)
 
     def watched(self) -> Watched:
@@ -140,18 +137,17 @@ class Coordinator:
 
     async def together(self, balancers: Collection[str]) -> list[Together]:
         """What starts and stops after what; `balancers`: kits that answer while all else is stopped."""
-        assert self._agent.node is not None
-        return await self._everything.show(self._agent.node, balancers)
+        return await self._everything.show(balancers)
 
     async def order(self, order: Order) -> Done:
         """An operator's word, carried to whoever plans."""
         planner = self._agreement.planner()
         if planner is None:
             return Done(accepted=False, text="too few nodes are heard to agree on that")
-        if planner == self._agent.me:
+        if planner == self._context.me:
             return await self._do(order)
         try:
-            told = await self._agent.colleagues.ask(planner, ORDER, msgspec.json.encode(order), ASK_S)
+            told = await self._context.rpc.ask(planner, ORDER, msgspec.json.encode(order), ASK_S)
             return msgspec.json.decode(told, type=Done)
         except Silent as silent:
             return Done(accepted=False, text=f"{planner} plans, and doesn't answer: {silent}")
@@ -160,10 +156,10 @@ class Coordinator:
 
     # Planning
 
-    async def _go_on(self, node: Node) -> None:
-        now = time.monotonic()
+    async def _go_on(self) -> None:
+        now = self._context.clock.monotonic()
         was_away, self._looked_at = now - self._looked_at > LOOK_S + self._dead_after_s, now
-        if self._agreement.planner() != self._agent.me:
+        if self._agreement.planner() != self._context.me:
             self._ready_at = None
             for each in (self._proposals, self._health, self._shortages, self._losses, self._held_up):
                 each.forget()
@@ -178,22 +174,22 @@ class Coordinator:
             self._compared_at = now
         if self._plans():
             async with self._changing:
-                await self._plan(node)
-        self._looked_at = time.monotonic()
+                await self._plan()
+        self._looked_at = self._context.clock.monotonic()
 
     def _plans(self) -> bool:
         """Is this node ready to, and by a file that the others have, too?"""
-        is_ready = self._ready_at is not None and time.monotonic() >= self._ready_at
+        is_ready = self._ready_at is not None and self._context.clock.monotonic() >= self._ready_at
         return is_ready and self._agreement.has_same_pools()
 
-    async def _plan(self, node: Node) -> None:
-        specs, at_ms = {each.name: each for each in self._agent.config.pools}, _now_ms()
+    async def _plan(self) -> None:
+        specs, at_ms = {each.name: each for each in self._context.config.pools}, self._context.clock.time_ms()
         known = self._agreement.book.pools
         pages = {
             name: meet(spec, known.get(name, Page()).within(spec.nodes, at_ms), self._heard.workers())
             for name, spec in specs.items()
         }
-        view = self._view(node, pages, at_ms)
+        view = self._view(pages, at_ms)
         self._trends, self._loads, self._in_service = dict(view.trends), dict(view.loads), view.in_service
         self._shortages.look({name: shortage(spec, pages[name], view) for name, spec in specs.items()})
         gone = self._losses.look(self._heard.losses(), self._agreement.book.lost)
@@ -218,9 +214,9 @@ class Coordinator:
         )
         if is_news and not await self._agreement.propose(pages, above=followed, lost=gone):
             for change in done:
-                self._agent.tell(Kind.POOL_CHANGED, Severity.INFO, told(change))
+                self._context.emit(Kind.POOL_CHANGED, Severity.INFO, told(change))
             for name, halt in halts.items():
-                self._agent.tell(Kind.POOL_CHANGED, Severity.ALARM, say("halted", pool=name, why=halt.why))
+                self._context.emit(Kind.POOL_CHANGED, Severity.ALARM, say("halted", pool=name, why=halt.why))
             await self._heard.call(done)
 
     def _roll(self, spec: PoolSpec, page: Page, view: View) -> Page | Halt:
@@ -239,11 +235,14 @@ class Coordinator:
 
     def _spares(self, _policy: Policy, thing: PolicySubject) -> bool:
         """Do operators want that instance left alone?"""
-        spec = next((each for each in self._agent.config.pools if each.name == thing.name), None)
+        spec = next((each for each in self._context.config.pools if each.name == thing.name), None)
         if spec is None:  # a reload took it away meanwhile
             return True
         page = self._agreement.book.pools.get(thing.name, Page())
-        return page.mode_at(spec, _now_ms()) is Mode.MANUAL or self._heard.worker(thing.node).resting
+        return (
+            page.mode_at(spec, self._context.clock.time_ms()) is Mode.MANUAL
+            or self._heard.worker(thing.node).resting
+        )
 
     def _hinders(self, thing: PolicySubject) -> Words:
         """After a change that failed nobody knows whether an instance that works would start again."""
@@ -252,21 +251,24 @@ class Coordinator:
 
     async def _begin_anew(self, _policy: Policy, thing: PolicySubject) -> str:
         """One instance, as a rolling change does it: the others go on."""
-        if all(each.name != thing.name for each in self._agent.config.pools):
+        if all(each.name != thing.name for each in self._context.config.pools):
             return f"there is no pool {thing.name} any more"
         async with self._changing:
             pages = self._agreement.book.pools
             page = pages.get(thing.name, Page())
             if page.roll is not None or thing.node not in page.runs:
                 return f"a rolling change runs in {thing.name}: this waits"
-            page = replace(page, roll=Roll(number=_now_ms(), left=(thing.node,), settle_ms=HEALTHY_MS))
+            page = replace(
+                page,
+                roll=Roll(number=self._context.clock.time_ms(), left=(thing.node,), settle_ms=HEALTHY_MS),
+            )
             return await self._agreement.propose({**pages, thing.name: page})
 
-    def _view(self, node: Node, pages: Mapping[HierarchyId, Page], at_ms: int) -> View:
+    def _view(self, pages: Mapping[HierarchyId, Page], at_ms: int) -> View:
         workers = {each: self._balancers.as_served(worker) for each, worker in self._heard.workers().items()}
         loads = dict[HierarchyId, float]()
         trends = dict[HierarchyId, Trend]()
-        for spec in self._agent.config.pools:
+        for spec in self._context.config.pools:
             runs = pages.get(spec.name, Page()).runs
             known = [workers[each].cpu for each in runs if each in workers and workers[each].heard]
             cpu = [each for each in known if each is not None]
@@ -278,7 +280,7 @@ class Coordinator:
             trends[spec.name] = self._trends.get(spec.name, Trend()).after(
                 loads.get(spec.name), len(known), at_ms, is_late=self._balancers.is_late(spec.name)
             )
-        in_service = frozenset(_in_service(node))
+        in_service = self._context.cluster.running_hierarchies()
         return View(at_ms=at_ms, workers=workers, in_service=in_service, loads=loads, trends=trends)
 
     # What workers and operators say
@@ -288,9 +290,9 @@ class Coordinator:
         report = msgspec.json.decode(body, type=WorkerReport)
         worker, planner = NodeId(report.node), self._agreement.planner()
         is_known = self._heard.take(report)
-        if not is_known or planner != self._agent.me or not self._plans():
+        if not is_known or planner != self._context.me or not self._plans():
             return msgspec.json.encode(Orders(ask=planner or ""))
-        config, book = self._agent.config, self._agreement.book
+        config, book = self._context.config, self._agreement.book
         takes_up = self._agreement.has_same_file() and worker == self._heard.next_to_change(book.pools)
         orders = Orders(
             ask=planner,
@@ -334,16 +336,16 @@ class Coordinator:
         if order.do == HIERARCHY_OUT:
             async with self._changing:
                 return await self._everything.note(HierarchyId(order.pool), order.term)
-        spec = next((each for each in self._agent.config.pools if each.name == order.pool), None)
+        spec = next((each for each in self._context.config.pools if each.name == order.pool), None)
         if spec is None:
-            there = ", ".join(each.name for each in self._agent.config.pools) or "none"
+            there = ", ".join(each.name for each in self._context.config.pools) or "none"
             return Done(accepted=False, text=f"the cluster runs no pool {order.pool}; there is {there}")
         if order.node is not None and order.node not in spec.nodes:
             nodes = ", ".join(spec.nodes)
             return Done(accepted=False, text=f"{spec.name} can't run on {order.node}; it can on {nodes}")
         async with self._changing:
             pages = self._agreement.book.pools
-            known, at_ms = pages.get(spec.name, Page()), _now_ms()
+            known, at_ms = pages.get(spec.name, Page()), self._context.clock.time_ms()
             gone = lost(spec, known, View(at_ms=at_ms, workers=self._heard.workers()))
             page, what = ordered(spec, known, order, at_ms, lost=gone)
             text = in_english(what)
@@ -351,7 +353,7 @@ class Coordinator:
                 return Done(accepted=False, text=text)
             if why := await self._agreement.propose({**pages, spec.name: page}):
                 return Done(accepted=False, text=why)
-        self._agent.tell(Kind.COMMAND, Severity.INFO, done_for(order, what))
+        self._context.emit(Kind.COMMAND, Severity.INFO, done_for(order, what))
         if unsaved := ", ".join(self._agreement.unsaved()):
             text += (
                 f"\n{unsaved} can't write that to disk, and forgets it when its agent ends: free some space"
@@ -363,7 +365,7 @@ class Coordinator:
         change = self._proposals.take(number)
         if change is None:
             return TaskResult(accepted=False, says=f"task {number} was answered a moment ago")
-        at_ms = _now_ms()
+        at_ms = self._context.clock.time_ms()
         async with self._changing:
             pages = self._agreement.book.pools
             page = pages.get(change.pool, Page())
@@ -371,26 +373,9 @@ class Coordinator:
             if why := await self._agreement.propose({**pages, change.pool: page}):
                 return TaskResult(accepted=False, says=why)
         if accept:
-            self._agent.tell(Kind.POOL_CHANGED, Severity.INFO, told(change))
+            self._context.emit(Kind.POOL_CHANGED, Severity.INFO, told(change))
         return TaskResult(accepted=True, says=told(change) if accept else say("refused"))
 
     @property
     def _dead_after_s(self) -> float:
-        return self._agent.config.cluster.heartbeat.dead_after_ms / 1_000
-
-
-def _in_service(node: Node) -> Iterator[HierarchyId]:
-    """The hierarchies that some node has in service."""
-    for name, machine in node.parts.machines.items():
-        reports = [
-            node.parts.reported(peer, name)
-            for peer in node.state.peers
-            if node.parts.standing_of(peer) is PeerStanding.ALIVE
-        ]
-        phases = {machine.phase, *(each.phase for each in reports if each is not None)}
-        if Phase.RUNNING in phases:
-            yield name
-
-
-def _now_ms() -> int:
-    return round(time.time() * 1_000)
+        return self._context.config.cluster.heartbeat.dead_after_ms / 1_000

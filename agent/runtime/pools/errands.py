@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import Protocol
 
 import msgspec
 
 from agent.files import replace_file
-from agent.runtime.agent import Agent
 from agent.runtime.clock import boot_id
+from agent.runtime.context import ServiceContext
 from agent.runtime.disk import Disk
 from agent.runtime.pools.wire import Errand, Ran
 from recovery_kits.contract import CommandFailed
@@ -23,6 +25,13 @@ from recovery_kits.contract import CommandFailed
 WITHIN_S = 1_800.0
 DISK_S = 5.0
 MOST = 200  # characters of a trouble
+
+
+class RunProgram(Protocol):
+    """Runs a program in the same way as a kit's command."""
+
+    async def __call__(self, *argv: str, env: Mapping[str, str]) -> str:
+        """Return the program's output. Raise CommandFailed or OSError."""
 
 
 class Begun(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,13 +53,14 @@ class Begun(msgspec.Struct, frozen=True, kw_only=True):
 class Errands:
     """Of one worker."""
 
-    def __init__(self, agent: Agent) -> None:
-        self._agent, self._disk = agent, Disk(DISK_S)
+    def __init__(self, context: ServiceContext, run_program: RunProgram) -> None:
+        self._run_program = run_program
+        self._context, self._disk = context, Disk(DISK_S)
         self.ran: dict[str, Ran] = {}  # by pool
 
     async def run(self, errand: Errand) -> None:
         """Return when it has ended; `ran` says how."""
-        path = self._agent.state_dir / f"errand-{errand.pool}.json"
+        path = self._context.state_dir / f"errand-{errand.pool}.json"
         try:
             begun = await self._disk.do(lambda: _read(path))
             is_new = begun is None or begun.roll != errand.roll
@@ -71,10 +81,10 @@ class Errands:
 
     async def _trouble(self, errand: Errand) -> str:
         """Run its program; what went wrong."""
-        env = {"KAGE_NODE": self._agent.me, "KAGE_POOL": errand.pool}
+        env = {"KAGE_NODE": self._context.me, "KAGE_POOL": errand.pool}
         try:
             async with asyncio.timeout(WITHIN_S):
-                await self._agent.run_program(*shlex.split(errand.program), env=env)
+                await self._run_program(*shlex.split(errand.program), env=env)
         except (CommandFailed, OSError) as failed:
             return str(failed) or f"it didn't end within {WITHIN_S / 60:g} min"
         return ""

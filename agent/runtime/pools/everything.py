@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from agent.core.ids import HierarchyId
-from agent.core.node import Node
 from agent.pools.together import Together, in_order
-from agent.runtime.agent import Agent
+from agent.runtime.context import ServiceContext
 from agent.runtime.pools.agreeing import Agreement
 from agent.runtime.pools.wire import Done
 
@@ -21,21 +20,21 @@ HIERARCHY_OUT = "hierarchy-out"
 class Everything:
     """Of one node that votes."""
 
-    def __init__(self, agent: Agent, agreement: Agreement) -> None:
-        self._agent, self._agreement = agent, agreement
+    def __init__(self, context: ServiceContext, agreement: Agreement) -> None:
+        self._context, self._agreement = context, agreement
 
     async def note(self, name: HierarchyId, term: int) -> Done:
         """A hierarchy is about to be stopped with everything else."""
-        known = {each.name for each in self._agent.config.cluster.hierarchies}
+        known = {each.name for each in self._context.config.cluster.hierarchies}
         book = self._agreement.book
         out = {each: then for each, then in book.out.items() if each in known} | {name: term}
         why = await self._agreement.propose(book.pools, out=out)
         return Done(accepted=not why, text=why or f"{name} stops with everything else")
 
-    async def show(self, node: Node, balancers: Collection[str]) -> list[Together]:
+    async def show(self, balancers: Collection[str]) -> list[Together]:
         """Every hierarchy and pool; `balancers`: kits that answer clients while all else is stopped."""
         await self._agreement.learn()
-        config = self._agent.config
+        config = self._context.config
         pools = {str(each.name): each.after for each in config.pools}
         hierarchies = {str(each.name): config.after.get(each.name, ()) for each in config.cluster.hierarchies}
         return in_order(
@@ -46,16 +45,15 @@ class Everything:
                 for each in config.cluster.hierarchies
                 if any(config.resources[resource.tag].kit in balancers for resource in each.resources)
             ],
-            stopped_with_all=set(self._stopped(node)),
+            stopped_with_all=set(self._stopped()),
         )
 
-    def _stopped(self, node: Node) -> Iterator[str]:
+    def _stopped(self) -> Iterator[str]:
         book = self._agreement.book
         for name, page in book.pools.items():
             if page.stopped and page.resumes_on is not None:
                 yield name
         for name, term in book.out.items():
-            if name in node.parts.machines:
-                register = node.parts.authority.register(name)
-                if register.held and register.term == term:
-                    yield name
+            register = self._context.cluster.register(name)
+            if register is not None and register.held and register.term == term:
+                yield name

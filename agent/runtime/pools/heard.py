@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -17,8 +16,8 @@ from agent.pools.health import Figures
 from agent.pools.model import InstanceState, Worker
 from agent.pools.page import Page
 from agent.pools.planner import Change
-from agent.runtime.agent import Agent
 from agent.runtime.colleagues import Silent
+from agent.runtime.context import ServiceContext
 from agent.runtime.health import PolicySubject
 from agent.runtime.pools.wire import REPORT, UNREADABLE, Ran, WorkerReport
 
@@ -38,8 +37,8 @@ class _LastReport(NamedTuple):
 class Heard:
     """The workers' reports. Those of nodes that the configuration doesn't have count for nothing."""
 
-    def __init__(self, agent: Agent) -> None:
-        self._agent = agent
+    def __init__(self, context: ServiceContext) -> None:
+        self._context = context
         self._reports: dict[NodeId, _LastReport] = {}
         self.held_up: Mapping[str, Phrase] = {}  # a configuration with which workers wait, and why
         self._broken = ""  # the digest of a configuration that broke an instance, once people know it
@@ -47,9 +46,9 @@ class Heard:
     def take(self, report: WorkerReport) -> bool:
         """Keep it; False: this isn't a worker of the cluster."""
         node = NodeId(report.node)
-        if node not in self._agent.config.guests:
+        if node not in self._context.config.guests:
             return False
-        self._reports[node] = _LastReport(time.monotonic(), report, report.worker())
+        self._reports[node] = _LastReport(self._context.clock.monotonic(), report, report.worker())
         return True
 
     def worker(self, node: NodeId) -> Worker:
@@ -57,8 +56,8 @@ class Heard:
         known = self._known(node)
         if known is None:
             return Worker(node=node, heard=False)
-        silent_ms = round((time.monotonic() - known.at_s) * 1_000)
-        if silent_ms < self._agent.config.cluster.heartbeat.dead_after_ms:
+        silent_ms = round((self._context.clock.monotonic() - known.at_s) * 1_000)
+        if silent_ms < self._context.config.cluster.heartbeat.dead_after_ms:
             return known.worker
         return replace(known.worker, heard=False, silent_ms=silent_ms)
 
@@ -69,7 +68,7 @@ class Heard:
 
     def workers(self) -> dict[NodeId, Worker]:
         """All of them."""
-        return {node: self.worker(node) for node in self._agent.config.guests}
+        return {node: self.worker(node) for node in self._context.config.guests}
 
     def losses(self) -> dict[str, Phrase | None]:
         """What is wrong with each worker; None: it is heard."""
@@ -98,7 +97,7 @@ class Heard:
 
     async def _ask(self, node: NodeId) -> bool:
         try:
-            told = await self._agent.colleagues.ask(node, REPORT, b"", ASK_S)
+            told = await self._context.rpc.ask(node, REPORT, b"", ASK_S)
             return self.take(msgspec.json.decode(told, type=WorkerReport))
         except (Silent, *UNREADABLE):
             return False
@@ -114,7 +113,7 @@ class Heard:
 
     def figures(self) -> dict[PolicySubject, Figures]:
         """Of all instances that are up."""
-        reports = [each for node in self._agent.config.guests if (each := self.report(node)) is not None]
+        reports = [each for node in self._context.config.guests if (each := self.report(node)) is not None]
         return {
             PolicySubject(spec.name, NodeId(each.node)): Figures(
                 age_ms=each.ages_ms.get(spec.name),
@@ -122,7 +121,7 @@ class Heard:
                 answer_ms=each.answers_ms.get(spec.name),
             )
             for each in reports
-            for spec in self._agent.config.pools
+            for spec in self._context.config.pools
             if each.instances.get(spec.name) == InstanceState.UP.value
         }
 
@@ -131,10 +130,10 @@ class Heard:
 
         An instance may begin anew for it, so all others of its pool are up then.
         """
-        digest, behind, self.held_up = self._agent.config.digest, list[NodeId](), {}
+        digest, behind, self.held_up = self._context.config.digest, list[NodeId](), {}
         if all(said.report.digest == digest for said in self._reports.values()):
             return None  # as a rule; this is asked for each report
-        reports = [each for node in self._agent.config.guests if (each := self.report(node)) is not None]
+        reports = [each for node in self._context.config.guests if (each := self.report(node)) is not None]
         for report in reports:
             node = NodeId(report.node)
             if digest not in {report.digest, report.refused}:
@@ -186,10 +185,10 @@ class Heard:
         if self._broken != digest:
             self._broken = digest
             text = say("config-broke", pool=pool, node=node)
-            self._agent.tell(Kind.CONFIG_REFUSED, Severity.WARNING, text)
+            self._context.emit(Kind.CONFIG_REFUSED, Severity.WARNING, text)
 
     def _known(self, node: NodeId) -> _LastReport | None:
-        return self._reports.get(node) if node in self._agent.config.guests else None
+        return self._reports.get(node) if node in self._context.config.guests else None
 
 
 def _loss(worker: Worker) -> Phrase | None:

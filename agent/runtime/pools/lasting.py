@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Mapping
 
 from agent.core.effects import Kind, Severity
 from agent.core.phrases import Phrase, say
-from agent.runtime.agent import Agent
+from agent.runtime.context import ServiceContext
 
 LASTING_S = 30.0  # workers that start at the same time aren't all heard at once
 
@@ -16,9 +15,14 @@ class Lasting:
     """Troubles of one kind, told once each by whoever plans; `over`: what is told at their end."""
 
     def __init__(
-        self, agent: Agent, kind: Kind, severity: Severity, *, over: tuple[Kind, Phrase] | None = None
+        self,
+        context: ServiceContext,
+        kind: Kind,
+        severity: Severity,
+        *,
+        over: tuple[Kind, Phrase] | None = None,
     ) -> None:
-        self._agent, self._kind, self._severity, self._over = agent, kind, severity, over
+        self._context, self._kind, self._severity, self._over = context, kind, severity, over
         self._since = dict[str, float]()
         self._told: set[str] | None = None  # None: it hasn't looked yet
 
@@ -32,7 +36,7 @@ class Lasting:
 
         Returns those that people know of; `told`: the same of whoever looked before this node.
         """
-        now = time.monotonic()
+        now = self._context.clock.monotonic()
         if self._told is None:
             self._told = set(told)
         self._since = {name: self._since.get(name, now) for name, what in troubles.items() if what}
@@ -40,9 +44,9 @@ class Lasting:
             self._told.remove(name)
             if self._over is not None and name in troubles:
                 kind, text = self._over
-                self._agent.tell(kind, Severity.INFO, say("about", what=name, why=text))
+                self._context.emit(kind, Severity.INFO, say("about", what=name, why=text))
         for name, since in self._since.items():
             if now - since >= LASTING_S and name not in self._told and (trouble := troubles[name]):
                 self._told.add(name)
-                self._agent.tell(self._kind, self._severity, trouble)
+                self._context.emit(self._kind, self._severity, trouble)
         return tuple(sorted(self._told))

@@ -13,7 +13,7 @@ from agent.core.phrases import Phrase, say
 from agent.pools.model import PoolSpec
 from agent.pools.page import Page
 from agent.pools.planner import Change, View, denied, free_nodes
-from agent.runtime.agent import Agent
+from agent.runtime.context import ServiceContext
 from agent.runtime.pools.orders import told
 from agent.runtime.tasks import Task, number_of
 from agent.words import in_english
@@ -22,8 +22,8 @@ from agent.words import in_english
 class Proposals:
     """Of the node that plans."""
 
-    def __init__(self, agent: Agent) -> None:
-        self._agent = agent
+    def __init__(self, context: ServiceContext) -> None:
+        self._context = context
         self._open: dict[int, tuple[Change, int]] = {}  # by number; and until when
 
     def forget(self) -> None:
@@ -40,7 +40,7 @@ class Proposals:
         return [
             Task(
                 number=number,
-                node=self._agent.me,
+                node=self._context.me,
                 question=in_english(_question(change)),
                 default=False,
                 default_time=until_ms / 1_000,
@@ -62,7 +62,7 @@ class Proposals:
             until_ms = view.at_ms + specs[change.pool].answer_within_ms
             if number not in self._open:
                 text = say("how-to-answer", question=_question(change), number=number)
-                self._agent.tell(Kind.POOL_CHANGED, Severity.ALARM, text)
+                self._context.emit(Kind.POOL_CHANGED, Severity.ALARM, text)
             now[number] = self._open.get(number, (change, until_ms))
         self._open = now
         return {

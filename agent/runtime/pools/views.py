@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 
 from agent.core.ids import HierarchyId, NodeId
 from agent.pools.model import InstanceState, PoolSpec
 from agent.pools.page import Page
 from agent.pools.shown import InstanceView, PoolShown
-from agent.runtime.agent import Agent
+from agent.runtime.context import ServiceContext
 from agent.runtime.pools.agreeing import Agreement
 from agent.runtime.pools.balancers import Balancers
 from agent.runtime.pools.heard import Heard
@@ -21,13 +20,15 @@ LOST = "lost"  # an instance whose node isn't heard
 class Views:
     """As one node that votes knows it."""
 
-    def __init__(self, agent: Agent, agreement: Agreement, heard: Heard, balancers: Balancers) -> None:
-        self._agent, self._agreement = agent, agreement
+    def __init__(
+        self, context: ServiceContext, agreement: Agreement, heard: Heard, balancers: Balancers
+    ) -> None:
+        self._context, self._agreement = context, agreement
         self._heard, self._balancers = heard, balancers
 
     def all(self, loads: Mapping[HierarchyId, float], *, hears_all: bool) -> list[PoolShown]:
         """Every pool that the cluster runs; `loads`: of those that are known; `hears_all`: whoever lives."""
-        pages, at_ms = self._agreement.book.pools, round(time.time() * 1_000)
+        pages, at_ms = self._agreement.book.pools, self._context.clock.time_ms()
         silent = [node for node, worker in self._heard.workers().items() if hears_all and not worker.heard]
         planner = self._agreement.planner() if self._agreement.has_same_pools() else None
         return [
@@ -44,7 +45,7 @@ class Views:
                 halted=page.roll is not None and not page.is_rolling,
                 planned_by=planner or "",
             )
-            for spec in self._agent.config.pools
+            for spec in self._context.config.pools
         ]
 
     def _unready(self, spec: PoolSpec, page: Page) -> list[NodeId]:

@@ -8,30 +8,28 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
-from collections.abc import Collection, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
 import msgspec
 import psutil
 
-from agent.core import maintenance
 from agent.core.enums import Phase
-from agent.core.hierarchy import HierarchyMachine
 from agent.core.ids import NodeId
 from agent.core.messages import BringInService, TakeOutOfService
-from agent.core.node import Node
 from agent.pools.model import InstanceState
 from agent.pools.shown import Order, PoolShown, Watched
 from agent.pools.together import Together
-from agent.runtime.agent import Agent
 from agent.runtime.colleagues import Silent
+from agent.runtime.consumption import Consumption
+from agent.runtime.context import ServiceContext
 from agent.runtime.health import figures_here
-from agent.runtime.pools.errands import Errands
+from agent.runtime.pools.errands import Errands, RunProgram
 from agent.runtime.pools.usage import Usage
 from agent.runtime.pools.wire import ORDER, REPORT, SHOW, UNREADABLE, Done, Orders, WorkerReport
-from agent.runtime.reload import Reloader
+from agent.runtime.reloaded import Reloaded
+from agent.runtime.view import LocalHierarchy
 
 REPORTS = 2  # within `dead_after`
 MIB = 1 << 20
@@ -53,12 +51,23 @@ _log = logging.getLogger(__name__)
 class WorkerDuty:
     """Of one agent on a worker."""
 
-    def __init__(self, agent: Agent, reloader: Reloader, zone: str = "") -> None:
-        self._agent, self._reloader, self._zone = agent, reloader, zone
+    def __init__(
+        self,
+        context: ServiceContext,
+        *,
+        activate: Callable[[str], Awaitable[Reloaded]],
+        run_program: RunProgram,
+        consumption: Consumption,
+        usage: Usage,
+        zone: str = "",
+    ) -> None:
+        """`activate` makes a configuration text the active configuration of this node."""
+        self._context, self._activate, self._zone = context, activate, zone
+        self._consumption, self._usage = consumption, usage
         self._asks: NodeId | None = None  # who planned last
         self._number = 0  # of the newest orders
-        self._refused, self._usage = "", Usage()
-        self._errands = Errands(agent)
+        self._refused = ""
+        self._errands = Errands(context, run_program)
         self._states: dict[str, InstanceState] = {}  # by pool, as told last
         self._starting = dict[str, float]()  # by pool: since when
         self._starts_ms = dict[str, int]()  # by pool: how long the last start took
@@ -68,7 +77,7 @@ class WorkerDuty:
         self._group: asyncio.TaskGroup | None = None  # while it runs
         self._again_at = 0.0  # when what was refused may be sent again
         self._called = asyncio.Event()  # by whoever plans: orders may wait there
-        agent.colleagues.answer(REPORT, self._tell)
+        context.rpc.answer(REPORT, self._tell)
 
     async def run(self) -> None:
         """Report until cancelled."""
@@ -76,15 +85,14 @@ class WorkerDuty:
             self._group = group
             while True:
                 self._called.clear()
-                if self._agent.node is not None:
-                    await self._report(self._agent.node)
+                await self._report()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(self._every_s):
                         await self._called.wait()
 
     @property
     def _every_s(self) -> float:
-        return self._agent.config.cluster.heartbeat.dead_after_ms / 1_000 / REPORTS
+        return self._context.config.cluster.heartbeat.dead_after_ms / 1_000 / REPORTS
 
     def open(self) -> tuple[()]:
         """A worker asks operators nothing: whoever plans does."""
@@ -104,7 +112,7 @@ class WorkerDuty:
     async def together(self, _balancers: Collection[str]) -> list[Together]:
         """Hierarchies aren't a worker's."""
         raise LookupError(
-            f"{self._agent.me} is a worker: run this on {' or '.join(self._agent.config.guests)}"
+            f"{self._context.me} is a worker: run this on {' or '.join(self._context.config.guests)}"
         )
 
     async def order(self, order: Order) -> Done:
@@ -119,7 +127,7 @@ class WorkerDuty:
         silence = Silent("no node that votes answers")
         for voter in self._in_turn():
             try:
-                return await self._agent.colleagues.ask(voter, topic, body, ANSWER_S)
+                return await self._context.rpc.ask(voter, topic, body, ANSWER_S)
             except Silent as silent:
                 silence = silent
         raise silence
@@ -127,15 +135,14 @@ class WorkerDuty:
     async def _tell(self, _body: bytes) -> bytes:
         """Whoever plans asks, as it hasn't heard of this node, or has new orders for it."""
         self._called.set()
-        node = self._agent.node
-        return b"" if node is None else msgspec.json.encode(self._how_it_is(node))
+        return msgspec.json.encode(self._how_it_is())
 
-    async def _report(self, node: Node) -> None:
+    async def _report(self) -> None:
         """To whoever plans; it is looked for where that node is silent."""
-        body = msgspec.json.encode(self._how_it_is(node))
+        body = msgspec.json.encode(self._how_it_is())
         for voter in self._in_turn():
             try:
-                told = await self._agent.colleagues.ask(voter, REPORT, body, self._every_s)
+                told = await self._context.rpc.ask(voter, REPORT, body, self._every_s)
                 orders = msgspec.json.decode(told, type=Orders)
             except Silent:
                 continue
@@ -144,40 +151,40 @@ class WorkerDuty:
                 continue
             if orders.runs is not None:
                 self._asks = voter
-                self._carry_out(node, orders)
+                self._carry_out(orders)
                 return
             if orders.ask == voter:
                 return  # it plans soon, and knows now how this node is
-            if orders.ask in self._agent.config.guests:
+            if orders.ask in self._context.config.guests:
                 self._asks = NodeId(orders.ask)
 
     def _in_turn(self) -> Iterator[NodeId]:
         """Whoever planned last, then the others; `_asks` may change while one goes through them."""
         asked = set[NodeId]()
-        voters = [*self._agent.config.guests]
+        voters = [*self._context.config.guests]
         while left := [each for each in voters if each not in asked]:
             voter = self._asks if self._asks in left else left[0]
             asked.add(voter)
             yield voter
 
-    def _how_it_is(self, node: Node) -> WorkerReport:
-        machines = node.parts.machines
-        states: dict[str, InstanceState] = {name: state_of(each) for name, each in machines.items()}
+    def _how_it_is(self) -> WorkerReport:
+        hierarchies = self._context.cluster.local_hierarchies()
+        states: dict[str, InstanceState] = {name: state_of(each) for name, each in hierarchies.items()}
         self._note_starts(states)
         self._note_failures(states)
-        figures = list(figures_here(self._agent))
-        used_s = {name: self._agent.consumption.cpu_s(each.spec) for name, each in machines.items()}
+        figures = list(figures_here(self._context, self._consumption))
+        used_s = {name: self._consumption.cpu_s(each.spec) for name, each in hierarchies.items()}
         self._usage.take({name: each for name, each in used_s.items() if each is not None})
         return WorkerReport(
-            node=self._agent.me,
-            digest=self._agent.config.digest,
+            node=self._context.me,
+            digest=self._context.config.digest,
             number=self._number,
-            refused=self._refused if time.monotonic() < self._again_at else "",
+            refused=self._refused if self._context.clock.monotonic() < self._again_at else "",
             cpu=self._usage.cpu,
             shares=self._usage.shares,
             memory_free_mib=psutil.virtual_memory().available // MIB,
             zone=self._zone,
-            resting=maintenance.of_node(node.state, self._agent.me) is not None,
+            resting=self._context.cluster.node_maintenance(self._context.me) is not None,
             ages_ms={each.name: found.age_ms for each, found in figures if found.age_ms is not None},
             memory={each.name: found.memory for each, found in figures if found.memory is not None},
             answers_ms={each.name: found.answer_ms for each, found in figures if found.answer_ms is not None},
@@ -185,32 +192,28 @@ class WorkerDuty:
             ran=self._errands.ran,
             instances={name: state.value for name, state in self._states.items()},
             failed_with=self._failed_with,
-            why={
-                name: f"{trouble.tag}: {trouble.why}"
-                for name, machine in machines.items()
-                if (trouble := machine.life.trouble) is not None
-            },
+            why={name: hierarchy.failure for name, hierarchy in hierarchies.items() if hierarchy.failure},
         )
 
     def _note_starts(self, states: Mapping[str, InstanceState]) -> None:
         """As exactly as reports go out: what takes less than a second is as good as nothing."""
         for name, state in states.items():
             if state is InstanceState.STARTING:
-                self._starting.setdefault(name, time.monotonic())
+                self._starting.setdefault(name, self._context.clock.monotonic())
             elif (since := self._starting.pop(name, None)) is not None and state is InstanceState.UP:
-                self._starts_ms[name] = round((time.monotonic() - since) * 1_000)
+                self._starts_ms[name] = round((self._context.clock.monotonic() - since) * 1_000)
 
     def _note_failures(self, states: dict[str, InstanceState]) -> None:
         """What failed before a new configuration came, or long after, has nothing to do with that."""
-        is_new = time.monotonic() - self._taken_up_at < TRIAL_S
+        is_new = self._context.clock.monotonic() - self._taken_up_at < TRIAL_S
         for name, state in states.items():
             if state is InstanceState.UP:
                 self._failed_with.pop(name, None)
             elif is_new and state is InstanceState.FAILED and self._states.get(name) is not state:
-                self._failed_with[name] = self._agent.config.digest
+                self._failed_with[name] = self._context.config.digest
         self._states = states
 
-    def _carry_out(self, node: Node, orders: Orders) -> None:
+    def _carry_out(self, orders: Orders) -> None:
         """Begin what is ordered; reports go on meanwhile."""
         if orders.number < self._number or orders.runs is None:
             return
@@ -221,19 +224,19 @@ class WorkerDuty:
             done = self._errands.ran.get(errand.pool)
             if done is None or done.roll != errand.roll:  # it is ordered until its end is heard of
                 self._begin(f"roll {errand.pool}", self._errands.run(errand))
-        for name, machine in node.parts.machines.items():
-            if machine.phase is Phase.PROBING:
+        for name, hierarchy in self._context.cluster.local_hierarchies().items():
+            if hierarchy.phase is Phase.PROBING:
                 continue  # it may run
-            wanted, held = name in orders.runs, node.parts.authority.register(name).held
+            wanted, held = name in orders.runs, hierarchy.held
             if wanted and held:
-                start = BringInService(hierarchy=name, node=self._agent.me)
-                self._begin(f"start {name}", self._agent.command(start))
-            elif not wanted and not held and machine.phase is not Phase.STOPPING:
-                self._begin(f"stop {name}", self._agent.command(TakeOutOfService(hierarchy=name)))
+                start = BringInService(hierarchy=name, node=self._context.me)
+                self._begin(f"start {name}", self._context.submit(start))
+            elif not wanted and not held and hierarchy.phase is not Phase.STOPPING:
+                self._begin(f"stop {name}", self._context.submit(TakeOutOfService(hierarchy=name)))
 
     def _begin(self, what: str, work: Coroutine[Any, Any, object]) -> None:
         """Unless the same is under way, or was tried a moment ago."""
-        now = time.monotonic()
+        now = self._context.clock.monotonic()
         task, since = self._begun.get(what, (None, float("-inf")))
         if self._group is None or (task is not None and not task.done()) or now - since < AGAIN_S:
             work.close()
@@ -242,9 +245,12 @@ class WorkerDuty:
 
     async def _take_up(self, text: str, digest: str) -> None:
         """The configuration of the nodes that vote."""
-        before, self._taken_up_at = self._taken_up_at, time.monotonic()
-        result = await self._reloader.take_up(text)
-        self._refused, self._again_at = "" if result.accepted else digest, time.monotonic() + REFUSED_FOR_S
+        before, self._taken_up_at = self._taken_up_at, self._context.clock.monotonic()
+        result = await self._activate(text)
+        self._refused, self._again_at = (
+            "" if result.accepted else digest,
+            self._context.clock.monotonic() + REFUSED_FOR_S,
+        )
         if not result.accepted:
             self._taken_up_at = before
             _log.warning("the other nodes' configuration can't be used here: %s", result.text)
@@ -254,10 +260,10 @@ async def _ended(work: Coroutine[Any, Any, object]) -> None:
     await work
 
 
-def state_of(machine: HierarchyMachine) -> InstanceState:
+def state_of(hierarchy: LocalHierarchy) -> InstanceState:
     """What has become of an instance; one that is repaired in place, or begun anew for a change, starts."""
-    if machine.life.trouble is not None and machine.phase in (Phase.STARTING, Phase.RUNNING):
+    if hierarchy.failure and hierarchy.phase in (Phase.STARTING, Phase.RUNNING):
         return InstanceState.FAILED
-    if machine.phase is Phase.RUNNING and not machine.all_active:
+    if hierarchy.phase is Phase.RUNNING and not hierarchy.all_active:
         return InstanceState.STARTING
-    return _STATES.get(machine.phase, InstanceState.DOWN)
+    return _STATES.get(hierarchy.phase, InstanceState.DOWN)

@@ -1,0 +1,54 @@
+"""The part of the agent that every service may use.
+
+Anything that can do harm, such as activating a configuration, stopping the agent or fencing this node, is
+not in the context. The composition root passes such a capability to the service that needs it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol
+
+from agent.config.model import Config
+from agent.core.effects import Answer, Kind, Severity
+from agent.core.ids import NodeId
+from agent.core.messages import Command
+from agent.core.phrases import Words
+from agent.runtime.clock import Clock
+from agent.runtime.colleagues import Colleagues
+from agent.runtime.view import ClusterView
+
+Emit = Callable[[Kind, Severity, Words], None]
+
+
+class Submit(Protocol):
+    """Passes an operator command to the core, which validates it and answers within its own timeout."""
+
+    def __call__(self, command: Command, user: str = "", /) -> Awaitable[Answer]:
+        """Submit `command` on behalf of `user`."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ServiceContext:
+    """Identity, configuration, clock, peer RPC and cluster state of one node."""
+
+    me: NodeId
+    state_dir: Path
+    clock: Clock
+    rpc: Colleagues
+    cluster: ClusterView
+    emit: Emit  # adds a notice to this node's event log
+    submit: Submit
+    get_config: Callable[[], Config]
+
+    @property
+    def config(self) -> Config:
+        """The active configuration. It may change at any `await`."""
+        return self.get_config()
+
+    @property
+    def peers(self) -> list[NodeId]:
+        """The other configured voters, reachable or not."""
+        return [node for node in self.config.cluster.nodes if node != self.me]

@@ -1,0 +1,148 @@
+"""Read-only queries of the core's state, for services.
+
+Invariants:
+- No method changes the core's state or returns a mutable part of it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from copy import copy
+from dataclasses import dataclass
+
+import msgspec
+
+from agent.comm.shown import PeerInfo
+from agent.core import gates, maintenance
+from agent.core.enums import PeerStanding, Phase, Reason
+from agent.core.explanation import NodeAnswer, explain
+from agent.core.fitness import next_node
+from agent.core.ids import HierarchyId, Instant, NodeId
+from agent.core.messages import Maintenance, Register
+from agent.core.model import Hierarchy
+from agent.core.node import Node
+from agent.core.parts import Parts
+from agent.core.reconcile import why_no_restart
+
+
+@dataclass(frozen=True, kw_only=True)
+class LocalHierarchy:
+    """Snapshot of one hierarchy on this node."""
+
+    spec: Hierarchy
+    phase: Phase
+    held: bool  # an operator keeps it out of service
+    since: Instant  # when its goal (up or down) last changed
+    in_service: bool = False  # it finished starting, and at least one resource is active
+    all_active: bool = False
+    has_stopped_resource: bool = False  # an operator stopped a single resource
+    is_leaving: bool = False
+    failure: str = ""  # the failed resource and the cause
+
+
+class ClusterView:
+    """The cluster as this node currently sees it."""
+
+    def __init__(self, node: Node, peer_info: Callable[[], Mapping[NodeId, PeerInfo]]) -> None:
+        self._node, self._peer_info = node, peer_info
+
+    @property
+    def _parts(self) -> Parts:
+        return self._node.parts
+
+    def peer_status(self, node: NodeId) -> PeerStanding | None:
+        """Return the liveness of `node`, or None for this node."""
+        return self._parts.standing_of(node)
+
+    def alive_peers(self) -> list[NodeId]:
+        """Return the peers whose heartbeats arrive."""
+        return [peer for peer in self._parts.state.peers if self.peer_status(peer) is PeerStanding.ALIVE]
+
+    def peer_info(self) -> Mapping[NodeId, PeerInfo]:
+        """Return the version and configuration digest of each peer that this agent has heard."""
+        return self._peer_info()
+
+    def protocol_version(self, peer: NodeId) -> int:
+        """Return the last known protocol version of `peer`, even if the peer is down."""
+        return self._parts.state.peers[peer].vocabulary
+
+    def has_majority(self, at: Instant) -> bool:
+        """Return whether the unreachable nodes cannot form a majority without this node."""
+        return self._parts.has_majority(at)
+
+    def register(self, name: HierarchyId) -> Register | None:
+        """Return the ownership record of a hierarchy, or None if the hierarchy is not configured."""
+        return self._parts.authority.register(name) if name in self._parts.machines else None
+
+    def owner_of(self, name: HierarchyId) -> NodeId | None:
+        """Return the owner of a hierarchy, if it has one."""
+        register = self.register(name)
+        return None if register is None else register.owner
+
+    def phase_on(self, node: NodeId, name: HierarchyId) -> Phase | None:
+        """Return the phase of a hierarchy on `node`, or None if that node is not alive or reports none."""
+        status = self.peer_status(node)
+        if status is None:
+            return self._parts.machines[name].phase
+        report = self._parts.reported(node, name) if status is PeerStanding.ALIVE else None
+        return None if report is None else report.phase
+
+    def running_hierarchies(self) -> frozenset[HierarchyId]:
+        """Return the hierarchies that are in service on this node or on a live peer."""
+        nodes = [self._parts.state.me, *self.alive_peers()]
+        return frozenset(
+            name
+            for name in self._parts.machines
+            if any(self.phase_on(node, name) is Phase.RUNNING for node in nodes)
+        )
+
+    def local_hierarchies(self) -> dict[HierarchyId, LocalHierarchy]:
+        """Return the state of every configured hierarchy on this node."""
+        return {
+            name: LocalHierarchy(
+                spec=machine.spec,
+                phase=machine.phase,
+                held=self._parts.authority.register(name).held,
+                since=machine.life.goal_since,
+                in_service=machine.life.arrived and machine.some_active,
+                all_active=machine.all_active,
+                has_stopped_resource=any(resource.stopped for resource in machine.life.resources.values()),
+                is_leaving=machine.life.leaving is not None,
+                failure="" if (trouble := machine.life.trouble) is None else f"{trouble.tag}: {trouble.why}",
+            )
+            for name, machine in self._parts.machines.items()
+        }
+
+    def node_maintenance(self, node: NodeId) -> Maintenance | None:
+        """Return the active maintenance record of a node."""
+        return maintenance.of_node(self._parts.state, node)
+
+    def hierarchy_maintenance(self, name: HierarchyId) -> Maintenance | None:
+        """Return the active maintenance record of a hierarchy."""
+        return maintenance.of_hierarchy(self._parts.state, name)
+
+    def pending_confirmations(self) -> dict[HierarchyId, gates.OpenConfirmation]:
+        """Return the takeovers by this node that wait for an operator's confirmation."""
+        return {
+            name: question._replace(asked=copy(question.asked))
+            for name, machine in self._parts.machines.items()
+            if machine.life.candidacy.waits_for is Reason.CONFIRMING
+            and (question := gates.question(self._parts, name)) is not None
+            and question.asked.answer is None
+        }
+
+    def explain(self, name: HierarchyId, at: Instant) -> NodeAnswer | None:
+        """Return why this node does or does not run a hierarchy, or None if it is not configured."""
+        return explain(self._parts, name, at) if name in self._parts.machines else None
+
+    def restart_blocker(self, name: HierarchyId, at: Instant) -> str | None:
+        """Return the core's reason against restarting a hierarchy in place, if it has one."""
+        return why_no_restart(self._parts, name, at) or None
+
+    def switchover_target(self, name: HierarchyId, at: Instant) -> NodeId | None:
+        """Return the node that would take a hierarchy over from this node."""
+        return next_node(self._parts, name, at)
+
+    def encoded_state(self) -> msgspec.Raw:
+        """Return the core's complete state as JSON."""
+        return msgspec.Raw(msgspec.json.encode(self._parts.state))

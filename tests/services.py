@@ -1,0 +1,93 @@
+"""Typed building blocks for testing a service without an agent."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NoReturn
+
+from agent.config.model import AwsSetup, Config, SelfFence
+from agent.core.ids import Instant, NodeId
+from agent.core.model import Cluster, Hierarchy
+from agent.core.parts import Parts
+from agent.runtime.clock import Clock
+from agent.runtime.consumption import Consumption
+from agent.runtime.context import ServiceContext
+from agent.runtime.view import ClusterView
+from tests.simulated.world import World
+
+
+class Unavailable:
+    """Stands for a dependency that the service under test must not use."""
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AssertionError(f"the service used {name}, which the test does not provide")
+
+
+def make_config(cluster: Cluster | None = None, **fields: Any) -> Config:
+    """Return a configuration without resources, with `fields` replaced."""
+    config = Config(
+        source=Path("/nowhere/cluster.toml"),
+        text="d",
+        digest="d",
+        text_digest="d",
+        cluster=cluster or Cluster(name="test", nodes=(NodeId("a"),), paths=(), hierarchies=()),
+        key_file=Path("/nowhere/cluster.key"),
+        paths=(),
+        resources={},
+        aws=AwsSetup(),
+        self_fence=SelfFence(),
+    )
+    return replace(config, **fields)
+
+
+def make_context(me: str, config: Config | None = None, **fields: Any) -> ServiceContext:
+    """Return a context that provides the system clock, `config` and `fields`, and nothing else."""
+    active = config or make_config()
+    defaults: dict[str, Any] = {
+        **dict.fromkeys(("state_dir", "rpc", "cluster", "emit", "submit"), Unavailable()),
+        "clock": Clock(),
+        "get_config": lambda: active,
+    }
+    return ServiceContext(me=NodeId(me), **(defaults | fields))
+
+
+class FakeClock(Clock):
+    """A clock that follows `now_s`. Its wall-clock time is `epoch_s` when `now_s` is zero."""
+
+    def __init__(self, now_s: Callable[[], float], epoch_s: float = 0.0) -> None:
+        self._now_s, self._epoch_s = now_s, epoch_s
+
+    def boottime_ms(self) -> Instant:
+        return Instant(round(self._now_s() * 1_000))
+
+    def monotonic(self) -> float:
+        return self._now_s()
+
+    def time(self) -> float:
+        return self._epoch_s + self._now_s()
+
+
+class SimulatedView(ClusterView):
+    """The view of a node of a simulated cluster. It follows the node across restarts."""
+
+    def __init__(self, world: World, me: NodeId) -> None:
+        self._world, self._me = world, me
+
+    @property
+    def _parts(self) -> Parts:
+        return self._world.node(self._me).parts
+
+
+class NoConsumption(Consumption):
+    """Reports every measurement as unknown."""
+
+    def __init__(self) -> None:
+        super().__init__(dict, dict)
+
+    def cpu_s(self, spec: Hierarchy) -> float | None:
+        return None
+
+    def memory_percent(self, spec: Hierarchy) -> float | None:
+        return None
