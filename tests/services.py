@@ -25,6 +25,11 @@ class Unavailable:
         raise AssertionError(f"the service used {name}, which the test does not provide")
 
 
+def reraise(_name: str, error: Exception) -> NoReturn:
+    """Fail the test with the exception of an RPC handler."""
+    raise error
+
+
 def make_config(cluster: Cluster | None = None, **fields: Any) -> Config:
     """Return a configuration without resources, with `fields` replaced."""
     config = Config(

@@ -39,6 +39,7 @@ from agent.runtime.reload import READ_LIMIT_S, Reloader
 from agent.runtime.renewal import Renewal
 from agent.runtime.starting import Beginning, Contradiction, begin_with, begin_with_keys
 from agent.runtime.store import StoreError
+from agent.runtime.supervisor import Job, critical, restartable
 from agent.runtime.versions import HISTORY, VersionBook
 from agent.text import plain
 from recovery_kits.ports import holders
@@ -245,21 +246,29 @@ async def _run(agent: Agent, reloader: Reloader, signals: _Signals, socket_path:
         agent.stop()
 
     try:
-        async with asyncio.TaskGroup() as group:
-            beside = [
-                group.create_task(stop_on_signal(), name="signals"),
-                group.create_task(_serve(agent, reloader, socket_path), name="api"),
-                group.create_task(_tell_systemd(agent), name="systemd"),
-                group.create_task(_reload_on_change(agent, reloader, signals.changes), name="reload"),
-                group.create_task(reloader.renewal.run(), name="renewal"),
-            ]
-            await agent.run()
-            systemd.notify("STOPPING=1")
-            for task in beside:
-                task.cancel()
+        await run_agent(agent, reloader, signals.changes, socket_path, critical("signals", stop_on_signal))
     finally:
         # A kit that ignores its end, or a disk that hangs, can't keep the process.
         faulthandler.dump_traceback_later(LET_GO_S, exit=True)
+
+
+async def run_agent(
+    agent: Agent, reloader: Reloader, changes: asyncio.Queue[bool], socket_path: Path, *jobs: Job
+) -> None:
+    """Run the agent, its services and `jobs` until the agent is stopped or a critical task fails."""
+    async with asyncio.TaskGroup() as group:
+        beside = agent.supervisor.start(
+            group,
+            *jobs,
+            critical("systemd", partial(_tell_systemd, agent)),
+            restartable("services", partial(_serve, agent, reloader, socket_path)),
+            restartable("reload", partial(_reload_on_change, agent, reloader, changes)),
+            restartable("rolling restart", reloader.renewal.run),
+        )
+        await agent.run()
+        systemd.notify("STOPPING=1")
+        for task in beside:
+            task.cancel()
 
 
 async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
@@ -272,15 +281,18 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
     services = build_services(agent, reloader)
     facade, runtime = build_facade(agent, services), socket_path.parent
     console = runtime.with_name(f"{runtime.name}-console")
+    jobs = [
+        restartable("api", partial(serve, facade, socket_path)),
+        restartable("console api", partial(serve_console, facade, console)),
+        restartable("configurations", services.applying.run),
+        restartable("announcements", services.announcements.run),
+        restartable("only cluster", services.only_cluster.run),
+        restartable("pools", services.pools.run),
+    ]
+    if not is_worker(agent.me, agent.config):  # whoever plans looks after the instances there
+        jobs.append(restartable("health", services.health.run))
     async with asyncio.TaskGroup() as group:
-        group.create_task(serve(facade, socket_path), name="api")
-        group.create_task(serve_console(facade, console), name="console's api")
-        group.create_task(services.applying.run(), name="configurations")
-        group.create_task(services.announcements.run(), name="announcements")
-        group.create_task(services.only_cluster.run(), name="only cluster")
-        group.create_task(services.pools.run(), name="pools")
-        if not is_worker(agent.me, agent.config):  # whoever plans looks after the instances there
-            group.create_task(services.health.run(), name="health")
+        agent.supervisor.start(group, *jobs)
 
 
 async def _load(module: str) -> ModuleType:

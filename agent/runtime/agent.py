@@ -3,7 +3,7 @@
 Keeps:
 - effects of a step in the order of the step;
 - the loop is never blocked: disks, AWS and processes are waited for in threads and children;
-- a worker or a step that breaks ends the agent, loudly; the applications it looks after go on.
+- a critical task or a step that breaks ends the agent, loudly; the applications it looks after go on.
 """
 
 from __future__ import annotations
@@ -68,6 +68,7 @@ from agent.runtime.requests import Requests
 from agent.runtime.standby_records import StandbyRecords
 from agent.runtime.stepping import AGREE_LIMIT_S, Steps
 from agent.runtime.store import Loaded, Store, StoreError
+from agent.runtime.supervisor import Job, Supervisor, critical, restartable
 from agent.runtime.view import ClusterView
 from agent.runtime.whichmachine import machine_id, watch_addresses
 from recovery_kits.contract import Kit
@@ -123,7 +124,8 @@ class Agent:
         self.state_dir = state_dir
         self._store, self.notices, self._ran_until = stored.store, stored.notices, stored.ran_until
         self.comm = self._make_comm()
-        self.colleagues = Colleagues(self.comm)
+        self.supervisor = Supervisor(self.tell)
+        self.colleagues = Colleagues(self.comm, self.supervisor.report)
         self.history = History(
             me,
             [each for each in config.cluster.nodes if each != me],
@@ -131,14 +133,7 @@ class Agent:
             colleagues=self.colleagues,
             path=state_dir / "events-of-others.jsonl",
         )
-        self._notifier = Notifier(
-            me,
-            config,
-            self.notices,
-            directory=state_dir / "notify",
-            figures=lambda: figures(self.node),
-            tell=self.tell,
-        )
+        self._notifier: Notifier | None = None  # while it runs
         self.notices.on_add = self._noticed
         self.pretences = Pretences()
         self._agreements = Agreements(self.feed, boottime_ms)
@@ -237,23 +232,7 @@ class Agent:
                 work.use(self._kits.made)
                 work.duties.withdraw_removed(self._standbys.removed_kits(self.me, self._kits))
                 self._steps.begin(self.node)
-                workers = [
-                    group.create_task(worker, name=name)
-                    for name, worker in (
-                        ("comm", self.comm.run()),
-                        ("addresses", watch_addresses(self.me, self.config, self.feed)),
-                        ("clock", tell_time(self.feed)),
-                        ("store", self._keeper.run()),
-                        ("notices", self.notices.run()),
-                        ("notify", self._notifier.run()),
-                        ("colleagues", self.colleagues.run()),
-                        ("history", self.history.run()),
-                        ("readiness", self.readiness.run()),
-                        ("aws", self._kits.keep_warm()),
-                        ("arbiter", self.outside.warm_up()),
-                        ("lifeline", self.lifeline.run()),
-                    )
-                ]
+                workers = self.supervisor.start(group, *self._jobs())
                 await asyncio.sleep(0)  # comm has its ports by now, or has failed
                 if not workers[0].done():
                     self.notices.add(absence.started(self.version, self._ran_until))
@@ -276,6 +255,38 @@ class Agent:
             await self._store.close()
             self._journal.close()
             self._kits.close()
+
+    def _jobs(self) -> tuple[Job, ...]:
+        """Return the agent's own tasks. `run` relies on comm being the first."""
+        return (
+            critical("comm", self.comm.run),
+            critical("addresses", partial(watch_addresses, self.me, self.config, self.feed)),
+            critical("clock", partial(tell_time, self.feed)),
+            critical("store", self._keeper.run),
+            critical("rpc", self.colleagues.run),  # a failing handler costs only its request
+            critical("lifeline", self.lifeline.run),
+            restartable("notices", self.notices.run),
+            restartable("notify", self._notify),
+            restartable("history", self.history.run),
+            restartable("readiness", self.readiness.run),
+            restartable("aws", self._kits.keep_warm),
+            restartable("arbiter", self.outside.warm_up),
+        )
+
+    async def _notify(self) -> None:
+        """Deliver notices. A notifier cannot run twice, so a restart makes a new one."""
+        self._notifier = Notifier(
+            self.me,
+            self.config,
+            self.notices,
+            directory=self.state_dir / "notify",
+            figures=lambda: figures(self.node),
+            tell=self.tell,
+        )
+        try:
+            await self._notifier.run()
+        finally:
+            self._notifier = None
 
     def stop(self) -> None:
         """End cleanly; what runs goes on running."""
@@ -325,7 +336,8 @@ class Agent:
         self.config = config
         self.comm.config_digest, self.comm.text_digest = config.digest, config.text_digest
         self.outside.use(config)
-        self._notifier.use(config)
+        if self._notifier is not None:
+            self._notifier.use(config)
         self.feed(ConfigLoaded(boottime_ms(), config.cluster, changed, grown, altered))
 
     def reword(self, config: Config) -> None:
@@ -350,7 +362,8 @@ class Agent:
             self._fencing = self._tasks.create_task(fence, name="fence myself")
 
     def _noticed(self) -> None:
-        self._notifier.wake()
+        if self._notifier is not None:
+            self._notifier.wake()
         self.history.noticed()
 
     def log_line(self, tag: str, line: str) -> None:

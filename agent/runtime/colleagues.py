@@ -34,8 +34,9 @@ class Silent(Exception):
 class Colleagues:
     """The agents of the other nodes."""
 
-    def __init__(self, comm: Comm) -> None:
-        self._comm = comm
+    def __init__(self, comm: Comm, report_failure: Callable[[str, Exception], object]) -> None:
+        """`report_failure` receives the name of a handler and the exception that it raised."""
+        self._comm, self._report_failure = comm, report_failure
         self._tellers: dict[str, Teller] = {}
         self._open: dict[int, tuple[NodeId, asyncio.Future[bytes | None]]] = {}
         self._number = secrets.randbits(32)  # an answer to an earlier life of this agent fits no question
@@ -111,6 +112,8 @@ class Colleagues:
                 body = await teller(question.body)
         except (msgspec.MsgspecError, UnicodeDecodeError):
             pass
+        except Exception as error:  # noqa: BLE001 (a defect in one handler must cost only this request)
+            self._report_failure(f"rpc {question.topic}", error)
         known[question.number] = told = Told(number=question.number, body=body)
         for number in [each for each in known if known[each] is not None][:-MOST_AT_ONCE]:
             del known[number]

@@ -65,6 +65,7 @@ class History:
     ) -> None:
         self._me, self._peers, self._own, self._colleagues = me, tuple(peers), own, colleagues
         self._copies = NoticeLog(path, me)
+        self._is_loaded = False
         self._last = dict.fromkeys(
             (me, *self._peers), 0
         )  # the newest id known of each; of `me` in earlier lives
@@ -79,8 +80,9 @@ class History:
 
     async def run(self) -> None:
         """Follow the peers until cancelled."""
-        await self._copies.load()
-        self._last[self._me] = self._own.loaded_id
+        if not self._is_loaded:  # `run` is called again after a failure
+            await self._copies.load()
+            self._last[self._me], self._is_loaded = self._own.loaded_id, True
         for each in self._copies.all():
             if each.node in self._last:
                 self._last[each.node] = max(self._last[each.node], each.id)

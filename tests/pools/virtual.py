@@ -33,7 +33,7 @@ from agent.runtime.pools.worker import WorkerDuty
 from agent.runtime.reloaded import Reloaded
 from agent.runtime.view import ClusterView, LocalHierarchy
 from agent.words import texts
-from tests.services import FakeClock, NoConsumption, Unavailable, make_config, make_context
+from tests.services import FakeClock, NoConsumption, Unavailable, make_config, make_context, reraise
 from tests.virtual_time import VirtualTime
 
 SHOP, DEAD_S, BOOTED_S = HierarchyId("shop"), 2.0, 1_000.0
@@ -96,7 +96,7 @@ class _Rpc(Colleagues):
     """The RPC of one node, over the farm's network."""
 
     def __init__(self, farm: Farm, me: NodeId) -> None:
-        super().__init__(Unavailable())
+        super().__init__(Unavailable(), reraise)
         self._farm, self._me, self._tellers = farm, me, farm.tellers[me]
 
     def why_silent(self, peer: NodeId) -> str:

@@ -23,7 +23,7 @@ from agent.runtime.pools.agreeing import Agreement
 from agent.runtime.store import Store
 from tests.released.checkout import LATER_RELEASES, recorded
 from tests.released.plain import missing
-from tests.services import Unavailable, make_context
+from tests.services import Unavailable, make_context, reraise
 
 HERE = Path(__file__).parent
 pytestmark = pytest.mark.parametrize("commit", LATER_RELEASES)
@@ -44,7 +44,7 @@ def losses(loaded: object, document: bytes) -> list[str]:
 
 def single_node(state: Path) -> ServiceContext:
     """Return as much of a context without peers as the services need to read their files."""
-    return make_context("a", state_dir=state, rpc=Colleagues(Unavailable()))
+    return make_context("a", state_dir=state, rpc=Colleagues(Unavailable(), reraise))
 
 
 def test_active_configuration_and_keys_load(commit: str, state: Path) -> None:

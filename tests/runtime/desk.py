@@ -12,7 +12,7 @@ from agent.core.messages import Command
 from agent.core.phrases import Words
 from agent.runtime.colleagues import Colleagues, Silent
 from agent.words import in_english
-from tests.services import SimulatedView, Unavailable, make_config, make_context
+from tests.services import SimulatedView, Unavailable, make_config, make_context, reraise
 from tests.simulated.world import World
 
 
@@ -20,7 +20,7 @@ class _DirectRpc(Colleagues):
     """Calls a peer's handler directly."""
 
     def __init__(self, world: World, desks: dict[NodeId, Desk]) -> None:
-        super().__init__(Unavailable())
+        super().__init__(Unavailable(), reraise)
         self._world, self._desks = world, desks
 
     async def ask(self, peer: NodeId, topic: str, body: bytes, within_s: float) -> bytes:

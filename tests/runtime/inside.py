@@ -103,3 +103,4 @@ async def running(agent: Agent) -> AsyncIterator[None]:
     finally:
         agent.stop()
         await task
+    assert not agent.supervisor._failures, "a restartable task or an RPC handler failed"

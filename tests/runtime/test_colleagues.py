@@ -15,6 +15,7 @@ from agent.core.messages import Aside, Question, Told
 from agent.runtime import colleagues
 from agent.runtime.colleagues import Colleagues, Silent
 from tests.runtime.waiting import on_loop, until
+from tests.services import reraise
 
 A, B = NodeId("a"), NodeId("b")
 
@@ -41,7 +42,7 @@ async def two() -> AsyncIterator[tuple[Wire, Colleagues, Wire, Colleagues]]:
     """Both nodes, with their colleagues at work."""
     wires = Wire(A), Wire(B)
     wires[0].other, wires[1].other = wires[1], wires[0]
-    a, b = (Colleagues(cast(Comm, wire)) for wire in wires)
+    a, b = (Colleagues(cast(Comm, wire), reraise) for wire in wires)
     tasks = [asyncio.create_task(each.run()) for each in (a, b)]
     await asyncio.sleep(0)
     try:

@@ -22,6 +22,7 @@ from agent.runtime.noticelog import NoticeLog
 from tests.comm.world import A, Agent, B, C, two_paths
 from tests.ports import free_port
 from tests.runtime.waiting import on_loop, until
+from tests.services import reraise
 
 NODES = (A, B, C)
 
@@ -33,7 +34,7 @@ class Node:
         (state := home / me).mkdir(exist_ok=True)
         self.comm = Agent(me, two_paths(port, NODES)).comm
         self.log = NoticeLog(state / "events.jsonl", me)
-        self.colleagues = Colleagues(self.comm)
+        self.colleagues = Colleagues(self.comm, reraise)
         others = [each for each in NODES if each != me]
         self.history = History(
             me, others, self.log, colleagues=self.colleagues, path=state / "events-of-others.jsonl"

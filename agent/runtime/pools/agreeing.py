@@ -45,7 +45,9 @@ class Agreement:
     async def load(self) -> None:
         """What an earlier life knew; nothing where that can't be read: others have it."""
         try:
-            self.book = msgspec.json.decode(await self._disk.do(self._path.read_bytes), type=Book)
+            stored = msgspec.json.decode(await self._disk.do(self._path.read_bytes), type=Book)
+            if stored.is_newer(self.book):  # after a restart of the coordinator, memory may be ahead
+                self.book = stored
         except FileNotFoundError:
             pass
         except (OSError, *UNREADABLE) as error:

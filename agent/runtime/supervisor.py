@@ -1,0 +1,106 @@
+"""Run the agent's long-lived tasks, and decide what a failure of each means.
+
+Invariants:
+- A failure of a critical task propagates, which ends the process.
+- A failure of a restartable task affects no other task. The task is restarted with backoff.
+- A series of failures of one task raises one alarm.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any
+
+from agent.core.effects import Kind, Severity
+from agent.core.phrases import say
+from agent.runtime.context import Emit
+
+BACKOFF_S = (1.0, 2.0, 5.0, 15.0, 60.0)  # the last delay repeats
+SERIES_GAP_S = 600.0  # a failure after this long without one starts a new series
+MAX_ERROR_LENGTH = 200
+
+Run = Callable[[], Coroutine[Any, Any, None]]
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class Job:
+    """A long-lived task. It is finished when `run` returns."""
+
+    name: str
+    run: Run
+    is_critical: bool
+
+
+def critical(name: str, run: Run) -> Job:
+    """Declare a task without which the agent must not continue."""
+    return Job(name, run, is_critical=True)
+
+
+def restartable(name: str, run: Run) -> Job:
+    """Declare a task whose `run` can be called again after it has raised an exception."""
+    return Job(name, run, is_critical=False)
+
+
+class Supervisor:
+    """Starts the jobs of one agent and reports their failures."""
+
+    def __init__(self, emit: Emit) -> None:
+        self._emit = emit
+        self._failures: dict[str, tuple[int, float]] = {}  # length of the series, and time of the last one
+
+    def start(self, group: asyncio.TaskGroup, *jobs: Job) -> list[asyncio.Task[None]]:
+        """Start `jobs` in `group`, in order, and return their tasks."""
+        return [self._start(group, job) for job in jobs]
+
+    def _start(self, group: asyncio.TaskGroup, job: Job) -> asyncio.Task[None]:
+        if job.is_critical:
+            return group.create_task(job.run(), name=job.name)
+        first = asyncio.create_task(job.run(), name=job.name)  # now, to keep the order of the jobs
+        supervising = group.create_task(self._keep_running(job, first), name=f"supervise {job.name}")
+        supervising.add_done_callback(lambda _: first.cancel())  # in case it is cancelled before it runs
+        return supervising
+
+    def report(self, name: str, error: Exception) -> int:
+        """Log a failure, raise an alarm if it starts a series, and return the number of earlier failures."""
+        now = time.monotonic()
+        earlier, last_at = self._failures.get(name, (0, now))
+        if now - last_at > SERIES_GAP_S:
+            earlier = 0
+        self._failures[name] = earlier + 1, now
+        cause = _describe(error)
+        _log.error("the task %s failed: %s", name, cause, exc_info=None if earlier else error)
+        if not earlier:
+            self._emit(Kind.DUTY_BROKE, Severity.ALARM, say("task-failed", task=name, why=cause))
+        return earlier
+
+    async def _keep_running(self, job: Job, attempt: asyncio.Task[None]) -> None:
+        """Restart `job` until it returns.
+
+        Each attempt is a task of its own, because in Python 3.11 a failed TaskGroup can leave its parent
+        marked as being cancelled.
+        """
+        supervising = asyncio.current_task()
+        assert supervising is not None
+        while True:
+            try:
+                await attempt
+            except Exception as error:  # noqa: BLE001 (a defect in a feature must not stop the heartbeats)
+                earlier = self.report(job.name, error)
+            else:
+                return
+            if supervising.cancelling():  # the job failed while it was being cancelled
+                raise asyncio.CancelledError
+            await asyncio.sleep(BACKOFF_S[min(earlier, len(BACKOFF_S) - 1)])
+            attempt = asyncio.create_task(job.run(), name=job.name)
+
+
+def _describe(error: Exception) -> str:
+    while isinstance(error, ExceptionGroup):
+        error = error.exceptions[0]
+    return f"{type(error).__name__}: {error}"[:MAX_ERROR_LENGTH]

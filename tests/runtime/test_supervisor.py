@@ -1,0 +1,200 @@
+"""A failure of a restartable task raises an alarm and affects no heartbeat; a critical one ends the agent."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agent.api import server
+from agent.api.client import AgentClient
+from agent.cli import daemon
+from agent.comm.comm import Comm
+from agent.core.effects import Severity
+from agent.core.enums import PeerStanding
+from agent.notify.notifier import Notifier
+from agent.runtime import supervisor
+from agent.runtime.announcements import Announcements
+from agent.runtime.applying import Applying
+from agent.runtime.colleagues import Silent
+from agent.runtime.health import HierarchyHealth
+from agent.runtime.history import History
+from agent.runtime.keeper import StateKeeper
+from agent.runtime.kitbox import KitBox
+from agent.runtime.lifeline import Lifeline
+from agent.runtime.noticelog import NoticeLog
+from agent.runtime.onlycluster import OnlyCluster
+from agent.runtime.outside import Outside
+from agent.runtime.pools.coordinator import Coordinator
+from agent.runtime.readiness import Readiness
+from agent.runtime.renewal import Renewal
+from agent.runtime.supervisor import Job, Supervisor, restartable
+from tests.api.fake_agent import until_it_listens
+from tests.runtime.inside import ME, PEER, make_agent, read_config, running, told, write_config
+from tests.runtime.members import DEAD_AFTER, both
+from tests.runtime.waiting import on_loop, until
+from tests.services import FakeClock
+from tests.virtual_time import VirtualTime
+
+RESTARTABLE: dict[str, tuple[object, str]] = {
+    "notices": (NoticeLog, "run"),
+    "notify": (Notifier, "run"),
+    "history": (History, "run"),
+    "readiness": (Readiness, "run"),
+    "aws": (KitBox, "keep_warm"),
+    "arbiter": (Outside, "warm_up"),
+    "reload": (daemon, "_reload_on_change"),
+    "rolling restart": (Renewal, "run"),
+    "services": (daemon, "_serve"),
+    "api": (server, "serve"),
+    "console api": (server, "serve_console"),
+    "configurations": (Applying, "run"),
+    "announcements": (Announcements, "run"),
+    "only cluster": (OnlyCluster, "run"),
+    "pools": (Coordinator, "run"),
+    "health": (HierarchyHealth, "run"),
+}
+
+
+def failing_once(name: str, run: Callable[..., Coroutine[Any, Any, None]], runs: Counter[str]) -> Any:
+    """Wrap `run` so that its first run in the job `name` is interrupted by an exception."""
+
+    async def wrapped(*arguments: object) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        is_job = task.get_name() == name
+        runs[name] += is_job
+        if not is_job or runs[name] > 1:
+            return await run(*arguments)
+        work = asyncio.create_task(run(*arguments))
+        try:
+            await asyncio.wait([work], timeout=0.05)
+        finally:
+            work.cancel()
+        await asyncio.wait([work])
+        raise RuntimeError("injected")
+
+    return wrapped
+
+
+@pytest.mark.parametrize("name", RESTARTABLE)
+@on_loop
+async def test_failed_restartable_task_raises_alarm_and_misses_no_heartbeat(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config, runs = read_config(write_config(tmp_path, dead_after=DEAD_AFTER)), Counter[str]()
+    declared, start = set[str](), Supervisor.start
+
+    def record(self: Supervisor, group: asyncio.TaskGroup, *jobs: Job) -> list[asyncio.Task[None]]:
+        declared.update(job.name for job in jobs if not job.is_critical)
+        return start(self, group, *jobs)
+
+    (tmp_path / "b").mkdir()
+    peer = await make_agent(tmp_path / "b", config, PEER)
+    async with running(peer):
+        owner, method = RESTARTABLE[name]
+        monkeypatch.setattr(owner, method, failing_once(name, getattr(owner, method), runs))
+        monkeypatch.setattr(supervisor, "BACKOFF_S", (0.1,))
+        monkeypatch.setattr(Supervisor, "start", record)
+        agent, socket_path = await make_agent(tmp_path, config), tmp_path / "run" / "agent.sock"
+        socket_path.parent.mkdir(exist_ok=True)
+        reloader = daemon.build_reloader(agent)
+        process = asyncio.create_task(daemon.run_agent(agent, reloader, asyncio.Queue(1), socket_path))
+        try:
+            await until(lambda: runs[name] == 2)
+            heard = peer.comm.counters().heartbeats_heard
+            await until(lambda: peer.comm.counters().heartbeats_heard > heard + 4)
+            await until_it_listens(socket_path)
+            status = await asyncio.to_thread(AgentClient(socket_path).status)
+            assert status.node == ME
+            (alarm,) = (logged.notice for logged in told(agent, "duty-broke"))
+            assert alarm.severity is Severity.ALARM
+            assert alarm.phrase == {"id": "task-failed", "task": name, "why": "RuntimeError: injected"}
+            await until(lambda: peer.context.cluster.peer_status(ME) is PeerStanding.ALIVE)
+            assert not any(path.loss_percent for path in peer.comm.path_stats()[ME])
+            assert not told(peer, "path-down") + told(peer, "peer-lost") + told(peer, "peer-left")
+            assert declared == set(RESTARTABLE), "every restartable task needs a case in this test"
+        finally:
+            agent.stop()
+            await process
+
+
+@pytest.mark.parametrize("owner", [Comm, StateKeeper, Lifeline])
+@on_loop
+async def test_failed_critical_task_ends_agent(
+    owner: type, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(_self: object) -> None:
+        raise RuntimeError("injected")
+
+    monkeypatch.setattr(owner, "run", fail)
+    agent = await make_agent(tmp_path)
+    with pytest.raises(ExceptionGroup) as ended:
+        await agent.run()
+    assert ended.group_contains(RuntimeError, match="injected")
+
+
+@on_loop
+async def test_failed_rpc_handler_raises_alarm_and_later_requests_are_served(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail() -> None:
+        raise RuntimeError("injected")
+
+    async with both(tmp_path, write_config(tmp_path, dead_after=DEAD_AFTER).read_text()) as (a, b):
+        with monkeypatch.context() as patched:
+            patched.setattr(b.agent.readiness, "look", fail)
+            with pytest.raises(Silent):
+                await a.agent.readiness.ask(PEER)
+        (alarm,) = told(b.agent, "duty-broke")
+        assert alarm.notice.phrase["task"] == "rpc readiness"
+        assert (await a.applying.of(PEER)).text == b.agent.config.text
+        b.agent.supervisor._failures.clear()  # expected
+
+
+def test_repeated_failures_back_off_and_raise_one_alarm_per_series(monkeypatch: pytest.MonkeyPatch) -> None:
+    virtual, starts, alarms = VirtualTime(), list[float](), list[float]()
+    monkeypatch.setattr(supervisor, "time", FakeClock(lambda: virtual.now_s))
+
+    async def fail() -> None:
+        raise RuntimeError("injected")
+
+    async def run() -> None:
+        starts.append(virtual.now_s)
+        if len(starts) == 7:
+            await asyncio.sleep(1_000)
+        if len(starts) < 8:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+
+    async def supervise() -> None:
+        async with asyncio.TaskGroup() as group:
+            Supervisor(lambda *_: alarms.append(virtual.now_s)).start(group, restartable("job", run))
+
+    with asyncio.Runner(loop_factory=virtual.loop) as runner:
+        runner.run(supervise())
+    assert starts == pytest.approx([0, 1, 3, 8, 23, 83, 143, 1_144])
+    assert alarms == pytest.approx([0, 1_143])
+
+
+@on_loop
+async def test_task_that_fails_while_cancelled_is_not_restarted() -> None:
+    starts = list[None]()
+
+    async def run() -> None:
+        starts.append(None)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            raise RuntimeError("injected")
+
+    async with asyncio.TaskGroup() as group:
+        (task,) = Supervisor(lambda *_: None).start(group, restartable("job", run))
+        await until(lambda: starts)
+        task.cancel()
+    assert task.cancelled()
+    assert len(starts) == 1
