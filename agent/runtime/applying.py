@@ -26,7 +26,11 @@ from agent.core.ids import NodeId
 from agent.core.messages import Question
 from agent.core.phrases import say
 from agent.core.vocabulary import KINDS
-from agent.runtime.colleagues import Silent
+from agent.runtime.colleagues import (
+    Method,
+    Silent,
+    json_of,
+)
 from agent.runtime.context import ServiceContext
 from agent.runtime.differences import Differences, InForce, describe
 from agent.runtime.reload import CHECK_LIMIT_S, Reloader
@@ -35,7 +39,6 @@ from agent.runtime.succession import UNTIL_THEN, Succession
 from agent.runtime.unlike import Unlike
 from agent.runtime.versions import Expected, Version
 
-TOPIC = "configuration"
 CHECK_S, TAKE_S, TELL_S = CHECK_LIMIT_S + 4.0, 12.0, 3.0  # for a peer's answer
 BUSY_S = 60.0  # a node whose change never comes lets the next one in after this
 LOOK_EVERY_S = 5.0
@@ -68,6 +71,9 @@ class _Told(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
 
 
+CONFIGURATION = Method("configuration", json_of(_Asked), json_of(_Told), max(CHECK_S, TAKE_S, TELL_S))
+
+
 class Difference(NamedTuple):
     """Another node's configuration."""
 
@@ -96,7 +102,7 @@ class Applying:
         self._unlike = unlike
         self._ask_all_s = 0.0
         self._succession = Succession(context, reloader.judge, lambda text: self.apply(text, dry_run=False))
-        context.rpc.answer(TOPIC, self._tell)
+        context.rpc.register(CONFIGURATION, self._tell)
 
     async def run(self) -> None:
         """Until cancelled: keep what is in force, and take what was applied while this node was away."""
@@ -226,35 +232,21 @@ class Applying:
         self, peers: list[NodeId], asked: _Asked, here: Awaitable[Reloaded], within_s: float
     ) -> Mapping[str, _Told]:
         """What each node says, this one first."""
-
-        async def ask(peer: NodeId) -> _Told:
-            try:
-                return await self._ask(peer, asked, within_s)
-            except Silent as silent:
-                return _Told(accepted=False, words=str(silent))
-
-        own, *others = await asyncio.gather(here, *map(ask, peers))
-        assert isinstance(own, Reloaded)
+        there = self._context.rpc.call_all(peers, CONFIGURATION, asked, timeout_s=within_s)
+        own, (replies, failures) = await asyncio.gather(here, there)
+        replies |= {peer: _Told(accepted=False, words=str(failure)) for peer, failure in failures.items()}
         mine = _Told(accepted=own.accepted, words=own.text, warnings=own.warnings)
-        told: dict[str, _Told] = {self._context.me: mine}
-        return told | {
-            peer: each for peer, each in zip(peers, others, strict=True) if isinstance(each, _Told)
-        }
+        return {self._context.me: mine, **{peer: replies[peer] for peer in peers}}
 
     async def _ask(self, peer: NodeId, asked: _Asked, within_s: float) -> _Told:
         """Raises Silent."""
-        answer = await self._context.rpc.ask(peer, TOPIC, msgspec.json.encode(asked), within_s)
-        try:
-            return msgspec.json.decode(answer, type=_Told)
-        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise Silent(f"its answer can't be read: {error}") from None
+        return await self._context.rpc.call(peer, CONFIGURATION, asked, timeout_s=within_s)
 
-    async def _tell(self, body: bytes) -> bytes:
+    async def _tell(self, asked: _Asked) -> _Told:
         """A peer asks."""
-        asked = msgspec.json.decode(body, type=_Asked)
         result = await self._do(asked)
         newest = self.versions.newest
-        told = _Told(
+        return _Told(
             accepted=result.accepted,
             words=result.text,
             number=newest.number if newest else 0,
@@ -264,7 +256,6 @@ class Applying:
             earlier=[each.digest for each in self.versions.all()[:-1]],
             text=self._context.config.text if asked.do == "text" else "",
         )
-        return msgspec.json.encode(told)
 
     async def _do(self, asked: _Asked) -> Reloaded:
         """What a peer asks of this node."""

@@ -1,8 +1,14 @@
-"""Agents ask each other what people want to know and no decision needs: the core hears none of it.
+"""Typed request/response RPC between agents, outside the core.
 
-Keeps: every question has an end; one that is lost on its way, or whose answer is, is asked again within that
-time, and worked on once; of one peer's questions only a few are worked on at a time; bad input from a peer
-costs that question alone.
+Status queries, configuration changes, joint restarts and pool coordination use it.
+
+Invariants:
+- Every call ends within the timeout of its method.
+- A request is retransmitted until it is answered or times out.
+- A handler runs once per call. Its reply is retained for retransmission until the caller's deadline, within
+  a size bound per peer.
+- At most `MAX_CONCURRENT_REQUESTS` requests of one peer are handled at a time.
+- An undecodable request or a failing handler costs only that request.
 """
 
 from __future__ import annotations
@@ -10,8 +16,11 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
+import zlib
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
 
@@ -19,38 +28,132 @@ from agent.comm.comm import Comm
 from agent.core.ids import NodeId
 from agent.core.messages import Aside, Question, Told
 
-LOOK_EVERY_S = 1.0  # whether a peer that is to answer is still heard
-MOST_AT_ONCE = 8  # questions of one peer
-TRIES = 3  # at least, spread over the time that a question has
-AGAIN_S = 4.0  # what may be lost is said again after that, however long the answer may take
+LIVENESS_POLL_S = 1.0  # how often a caller checks that the peer is still reachable
+MAX_CONCURRENT_REQUESTS = 8
+MIN_TRANSMISSIONS = 3  # of a request, spread over its timeout
+RETRANSMIT_S = 4.0  # at the latest
+MIN_RETAINED_REPLIES = 8  # kept even after their deadline, because a retransmission may be delayed
+MAX_RETAINED_REPLIES = 1_024
+MAX_RETAINED_BYTES = 8 << 20
 
-Teller = Callable[[bytes], Awaitable[bytes]]  # raises msgspec.MsgspecError for what it can't read
+DECODE_ERRORS = (msgspec.MsgspecError, ValueError, zlib.error)
+
+T = TypeVar("T")
+Request = TypeVar("Request")
+Response = TypeVar("Response")
 
 
 class Silent(Exception):
-    """A peer didn't answer; its text says why."""
+    """A call produced no usable reply. The text gives the reason."""
+
+
+class UnreadableReplyError(Silent):
+    """The peer handled the request, but its reply cannot be decoded."""
+
+    def __init__(self, cause: Exception) -> None:
+        super().__init__(f"its answer can't be read: {cause}")
+
+
+@dataclass(frozen=True)
+class Codec(Generic[T]):
+    """The wire format of a request or a response. `decode` raises one of `DECODE_ERRORS`."""
+
+    encode: Callable[[T], bytes]
+    decode: Callable[[bytes], T]
+
+
+EMPTY = Codec[None](lambda _none: b"", lambda _body: None)
+TEXT = Codec[str](str.encode, bytes.decode)
+
+
+def json_of(type_: type[T]) -> Codec[T]:
+    """Return the JSON codec of a type."""
+    return Codec(msgspec.json.encode, lambda body: msgspec.json.decode(body, type=type_))
+
+
+def compressed(codec: Codec[T], max_bytes: int) -> Codec[T]:
+    """Add zlib compression to `codec`. Decoding expands at most `max_bytes`."""
+    return Codec(
+        lambda value: zlib.compress(codec.encode(value), level=1),
+        lambda body: codec.decode(zlib.decompressobj().decompress(body, max_bytes)),
+    )
+
+
+@dataclass(frozen=True)
+class Method(Generic[Request, Response]):
+    """A remote procedure. Its topic and both formats are part of the protocol between releases."""
+
+    topic: str
+    request: Codec[Request]
+    response: Codec[Response]
+    timeout_s: float  # no caller waits longer, so the receiver retains its reply for this long
+
+
+class _Handler(NamedTuple):
+    """A registered method, at the level of bytes."""
+
+    handle: Callable[[bytes], Awaitable[bytes | None]]  # returns None for an undecodable request
+    timeout_s: float
+
+
+class _ReplyCache:
+    """The requests of one peer that are in progress, and the replies that it may still ask for again."""
+
+    def __init__(self) -> None:
+        self.in_progress = set[int]()
+        self._replies: dict[int, tuple[Told, float]] = {}  # with the caller's deadline, oldest first
+        self._bytes = 0
+
+    def get(self, number: int) -> Told | None:
+        """Return the retained reply to a request."""
+        return self._replies[number][0] if number in self._replies else None
+
+    def add(self, reply: Told, deadline: float) -> None:
+        """Retain a reply. Drop expired replies first, and then the oldest ones while a bound is exceeded."""
+        self.in_progress.discard(reply.number)
+        self._replies[reply.number] = reply, deadline
+        self._bytes += len(reply.body or b"")
+        now = time.monotonic()
+        for number, (_, until) in list(self._replies.items())[:-MIN_RETAINED_REPLIES]:
+            if until < now:
+                self._drop(number)
+        while len(self._replies) > MAX_RETAINED_REPLIES or self._bytes > MAX_RETAINED_BYTES:
+            self._drop(next(iter(self._replies)))
+
+    def _drop(self, number: int) -> None:
+        reply, _ = self._replies.pop(number)
+        self._bytes -= len(reply.body or b"")
 
 
 class Colleagues:
-    """The agents of the other nodes."""
+    """The RPC endpoint of one agent, as a client and as a server."""
 
     def __init__(self, comm: Comm, report_failure: Callable[[str, Exception], object]) -> None:
         """`report_failure` receives the name of a handler and the exception that it raised."""
         self._comm, self._report_failure = comm, report_failure
-        self._tellers: dict[str, Teller] = {}
+        self._handlers: dict[str, _Handler] = {}
         self._open: dict[int, tuple[NodeId, asyncio.Future[bytes | None]]] = {}
-        self._number = secrets.randbits(32)  # an answer to an earlier life of this agent fits no question
-        # By its number, what each peer was told last; None while that is worked on.
-        self._told = defaultdict[NodeId, dict[int, Told | None]](dict)
+        self._number = secrets.randbits(32)  # so that a reply to this agent's previous run matches no call
+        self._caches = defaultdict[NodeId, _ReplyCache](_ReplyCache)
         self._tasks: asyncio.TaskGroup | None = None
 
-    def answer(self, topic: str, teller: Teller) -> None:
-        """Have questions of this topic answered by `teller`."""
-        self._tellers[topic] = teller
+    def register(
+        self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]
+    ) -> None:
+        """Serve `method` with `handler`."""
+
+        async def handle(body: bytes) -> bytes | None:
+            try:
+                request = method.request.decode(body)
+            except DECODE_ERRORS:
+                return None
+            return method.response.encode(await handler(request))
+
+        self._handlers[method.topic] = _Handler(handle, method.timeout_s)
 
     async def run(self) -> None:
-        """Answer the others until cancelled."""
-        self._comm.on_aside = self._heard
+        """Serve requests until cancelled."""
+        self._comm.on_aside = self._receive
         async with asyncio.TaskGroup() as group:
             self._tasks = group
             await asyncio.Event().wait()
@@ -59,62 +162,100 @@ class Colleagues:
         """Why the peer can't be asked; empty if it can."""
         return self._comm.why_no_aside(peer)
 
-    async def ask(self, peer: NodeId, topic: str, body: bytes, within_s: float) -> bytes:
-        """What the peer answers; raises Silent."""
+    async def call(
+        self,
+        peer: NodeId,
+        method: Method[Request, Response],
+        request: Request,
+        *,
+        timeout_s: float | None = None,
+    ) -> Response:
+        """Call `method` on `peer`, or raise Silent. `timeout_s` can only shorten the method's timeout."""
+        timeout_s = method.timeout_s if timeout_s is None else min(timeout_s, method.timeout_s)
+        reply = await self._exchange(peer, method.topic, method.request.encode(request), timeout_s)
+        try:
+            return method.response.decode(reply)
+        except DECODE_ERRORS as error:
+            raise UnreadableReplyError(error) from None
+
+    async def call_all(
+        self,
+        peers: Iterable[NodeId],
+        method: Method[Request, Response],
+        request: Request,
+        *,
+        timeout_s: float | None = None,
+    ) -> tuple[dict[NodeId, Response], dict[NodeId, Silent]]:
+        """Call `method` on all `peers` concurrently. Return the responses and the failures, in that order."""
+
+        async def call_one(peer: NodeId) -> tuple[NodeId, Response | Silent]:
+            try:
+                return peer, await self.call(peer, method, request, timeout_s=timeout_s)
+            except Silent as failure:
+                return peer, failure
+
+        outcomes = await asyncio.gather(*map(call_one, peers))
+        return (
+            {peer: outcome for peer, outcome in outcomes if not isinstance(outcome, Silent)},
+            {peer: outcome for peer, outcome in outcomes if isinstance(outcome, Silent)},
+        )
+
+    async def _exchange(self, peer: NodeId, topic: str, body: bytes, timeout_s: float) -> bytes:
         if why := self.why_silent(peer):
             raise Silent(why)
         self._number += 1
-        number, told = self._number, asyncio.Future[bytes | None]()
-        self._open[number] = peer, told
+        number, reply = self._number, asyncio.Future[bytes | None]()
+        self._open[number] = peer, reply
         try:
-            async with asyncio.timeout(within_s):
-                while not told.done():
+            async with asyncio.timeout(timeout_s):
+                while not reply.done():
                     self._comm.say_aside(peer, Question(number=number, topic=topic, body=body))
-                    await self._wait(peer, told, min(within_s / TRIES, AGAIN_S))
-                answer = told.result()
+                    await self._wait(peer, reply, min(timeout_s / MIN_TRANSMISSIONS, RETRANSMIT_S))
+                answer = reply.result()
         except TimeoutError:
-            raise Silent(f"no answer within {within_s:g} s") from None
+            raise Silent(f"no answer within {timeout_s:g} s") from None
         finally:
             del self._open[number]
         if answer is None:
             raise Silent("its agent can't answer this: it has just started, or is another version")
         return answer
 
-    async def _wait(self, peer: NodeId, told: asyncio.Future[bytes | None], for_s: float) -> None:
-        """Return when it has answered, or that time is over; raises Silent if it dies meanwhile."""
+    async def _wait(self, peer: NodeId, reply: asyncio.Future[bytes | None], for_s: float) -> None:
+        """Wait up to `for_s` for the reply. Raise Silent if the peer becomes unreachable."""
         until = time.monotonic() + for_s
-        while not told.done() and (left_s := until - time.monotonic()) > 0:
-            await asyncio.wait((told,), timeout=min(LOOK_EVERY_S, left_s))
-            if not told.done() and (why := self.why_silent(peer)):
+        while not reply.done() and (left_s := until - time.monotonic()) > 0:
+            await asyncio.wait((reply,), timeout=min(LIVENESS_POLL_S, left_s))
+            if not reply.done() and (why := self.why_silent(peer)):
                 raise Silent(why)
 
-    def _heard(self, sender: NodeId, aside: Aside) -> None:
-        if isinstance(aside, Question):
-            self._asked(sender, aside)
+    def _receive(self, sender: NodeId, message: Aside) -> None:
+        if isinstance(message, Question):
+            self._accept(sender, message)
             return
-        peer, told = self._open.get(aside.number, (None, None))
-        if told is not None and peer == sender and not told.done():
-            told.set_result(aside.body)
+        peer, reply = self._open.get(message.number, (None, None))
+        if reply is not None and peer == sender and not reply.done():
+            reply.set_result(message.body)
 
-    def _asked(self, sender: NodeId, question: Question) -> None:
-        known = self._told[sender]
-        if question.number in known:
-            if (told := known[question.number]) is not None:  # it was lost
-                self._comm.say_aside(sender, told)
-        elif self._tasks is not None and list(known.values()).count(None) < MOST_AT_ONCE:
-            known[question.number] = None
-            self._tasks.create_task(self._tell(sender, question), name=f"tell {sender} {question.topic}")
+    def _accept(self, sender: NodeId, request: Question) -> None:
+        cache = self._caches[sender]
+        if (reply := cache.get(request.number)) is not None:  # the caller did not receive it
+            self._comm.say_aside(sender, reply)
+        elif (
+            self._tasks is not None
+            and request.number not in cache.in_progress
+            and len(cache.in_progress) < MAX_CONCURRENT_REQUESTS
+        ):
+            cache.in_progress.add(request.number)
+            self._tasks.create_task(self._serve(sender, request), name=f"rpc {sender} {request.topic}")
 
-    async def _tell(self, sender: NodeId, question: Question) -> None:
-        known, body = self._told[sender], None
-        try:
-            if (teller := self._tellers.get(question.topic)) is not None:
-                body = await teller(question.body)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
-            pass
-        except Exception as error:  # noqa: BLE001 (a defect in one handler must cost only this request)
-            self._report_failure(f"rpc {question.topic}", error)
-        known[question.number] = told = Told(number=question.number, body=body)
-        for number in [each for each in known if known[each] is not None][:-MOST_AT_ONCE]:
-            del known[number]
-        self._comm.say_aside(sender, told)
+    async def _serve(self, sender: NodeId, request: Question) -> None:
+        body, deadline = None, time.monotonic()
+        if (handler := self._handlers.get(request.topic)) is not None:
+            deadline += handler.timeout_s  # the caller started counting earlier
+            try:
+                body = await handler.handle(request.body)
+            except Exception as error:  # noqa: BLE001 (a defect in one handler must cost only this request)
+                self._report_failure(f"rpc {request.topic}", error)
+        reply = Told(number=request.number, body=body)
+        self._caches[sender].add(reply, deadline)
+        self._comm.say_aside(sender, reply)

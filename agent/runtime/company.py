@@ -13,8 +13,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from enum import Enum
 from functools import partial
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding, Quorum
@@ -22,15 +23,34 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.parts import Parts
 from agent.core.phrases import Words, say
 from agent.core.reporting import arbiter_troubles
-from agent.runtime.colleagues import Silent
+from agent.runtime.colleagues import (
+    EMPTY,
+    TEXT,
+    Codec,
+    Method,
+    Silent,
+)
 from agent.runtime.context import ServiceContext
 from agent.runtime.stepping import AGREE_LIMIT_S
 
-NEED, STOP = "need-vote", "stop-with"  # topics; a question is the voter's name
-SPARES_IT, NEEDS_IT, CANT_STOP = b"spares it", b"needs it", b"needs it, and can't stop"
 ANSWER_S = AGREE_LIMIT_S + 1.0
 STAY_S = ANSWER_S + 1.0  # for the voter to have all answers
 LOOK_S = 0.02
+
+Response = TypeVar("Response")
+
+
+class VoteNeed(Enum):
+    """Whether an owner depends on a voter's vote. The values are the wire format."""
+
+    SPARES_IT = b"spares it"
+    NEEDS_IT = b"needs it"
+    CANT_STOP = b"needs it, and can't stop"
+
+
+# Each request is the voter's name.
+NEED = Method("need-vote", TEXT, Codec[VoteNeed](lambda need: need.value, VoteNeed), ANSWER_S)
+STOP = Method("stop-with", TEXT, EMPTY, ANSWER_S)
 
 
 class Shutdown(Protocol):
@@ -51,8 +71,8 @@ class Company:
         self.follows: NodeId | None = None  # the voter for which this agent restarts
         self.has_failed = False  # an owner that was to end with this agent didn't answer
         self._has_consent = asyncio.Event()
-        context.rpc.answer(NEED, self._tell_need)
-        context.rpc.answer(STOP, self._follow)
+        context.rpc.register(NEED, self._tell_need)
+        context.rpc.register(STOP, self._follow)
 
     async def stop(self) -> Words:
         """End this agent, and those that must end with it; or say for what that waits."""
@@ -63,9 +83,9 @@ class Company:
             needs = await self._ask(owners, NEED)
         except Silent as silent:
             return say("may-need-vote", why=str(silent))
-        if unable := [peer for peer in owners if needs[peer] == CANT_STOP]:
+        if unable := [peer for peer in owners if needs[peer] is VoteNeed.CANT_STOP]:
             return say("needs-vote", node=unable[0])
-        if NEEDS_IT in needs.values():  # all of them, for more than one vote is away then
+        if VoteNeed.NEEDS_IT in needs.values():  # all of them, for more than one vote is away then
             self._shutdown.stop_with_others(partial(self._take_along, owners))
         else:
             self._shutdown.stop()
@@ -78,33 +98,24 @@ class Company:
             self.has_failed = True
             self._context.emit(Kind.UNGUARDED, Severity.ALARM, say("may-need-vote", why=str(silent)))
 
-    async def _ask(self, peers: Iterable[NodeId], topic: str) -> dict[NodeId, bytes]:
-        """All at once; raises Silent."""
-        answers, silent = dict[NodeId, bytes](), list[str]()
+    async def _ask(self, peers: Iterable[NodeId], method: Method[str, Response]) -> dict[NodeId, Response]:
+        """Call all `peers`. Raise Silent unless each of them replies."""
+        replies, failures = await self._context.rpc.call_all(peers, method, self._context.me)
+        if failures:
+            raise Silent("; ".join(sorted(f"{peer}: {failure}" for peer, failure in failures.items())))
+        return replies
 
-        async def ask(peer: NodeId) -> None:
-            try:
-                answers[peer] = await self._context.rpc.ask(peer, topic, self._context.me.encode(), ANSWER_S)
-            except Silent as why:
-                silent.append(f"{peer}: {why}")
+    async def _tell_need(self, voter: str) -> VoteNeed:
+        return need_of(self._parts, NodeId(voter))
 
-        await asyncio.gather(*map(ask, peers))
-        if silent:
-            raise Silent("; ".join(sorted(silent)))
-        return answers
-
-    async def _tell_need(self, voter: bytes) -> bytes:
-        return need_of(self._parts, NodeId(voter.decode()))
-
-    async def _follow(self, name: bytes) -> bytes:
+    async def _follow(self, name: str) -> None:
         """Answers when it has the consent; an agent that gets none ends without an answer."""
-        voter = NodeId(name.decode())
+        voter = NodeId(name)
         if self.follows is None and voter in self._parts.state.peers:
             self.follows = voter
             self._context.emit(Kind.CONFIG_LOADED, Severity.INFO, say("restarts-with", node=voter))
             self._shutdown.stop_with_others(partial(self._stay_for, voter))
         await self._has_consent.wait()
-        return b""
 
     async def _stay_for(self, voter: NodeId) -> None:
         self._has_consent.set()
@@ -116,12 +127,13 @@ class Company:
                     await asyncio.sleep(LOOK_S)
 
 
-def need_of(parts: Parts, voter: NodeId) -> bytes:
+def need_of(parts: Parts, voter: NodeId) -> VoteNeed:
     """Does all that this node owns keep a majority without that vote?"""
     state = parts.state
     if all(2 * _votes_without(parts, name, voter) > state.cluster.voters for name in _owned(parts, state.me)):
-        return SPARES_IT
-    return CANT_STOP if state.ownership.store_failed or state.stopping or state.departing else NEEDS_IT
+        return VoteNeed.SPARES_IT
+    cannot_stop = state.ownership.store_failed or state.stopping or state.departing
+    return VoteNeed.CANT_STOP if cannot_stop else VoteNeed.NEEDS_IT
 
 
 def _owned(parts: Parts, node: NodeId) -> list[HierarchyId]:

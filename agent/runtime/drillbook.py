@@ -5,28 +5,31 @@ Keeps: the newest `MOST`, and no more; a disk that is full or hangs costs a repo
 
 from __future__ import annotations
 
-import asyncio
 import time
-import zlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 
-from agent.core.ids import NodeId
 from agent.files import replace_file
-from agent.runtime.colleagues import Silent
+from agent.runtime.colleagues import (
+    EMPTY,
+    Method,
+    compressed,
+    json_of,
+)
 from agent.runtime.context import ServiceContext
 from agent.runtime.disk import Disk
 
-TOPIC = "drills"
 FOLDER = "drills"  # in the state directory
 MOST = 100
 SHOWN = 20  # of each node
 SHOWN_BYTES = 1 << 20  # of their reports together, in a letter
 MOST_BYTES = 2 * SHOWN_BYTES  # of a peer's
 DISK_S, WITHIN_S = 3.0, 2.0
+
+REPORTS = Method("drills", EMPTY, compressed(json_of(list[msgspec.Raw]), MOST_BYTES), WITHIN_S)
 
 
 class Kept(NamedTuple):
@@ -42,7 +45,7 @@ class DrillBook:
     def __init__(self, context: ServiceContext) -> None:
         self._context, self._disk = context, Disk(DISK_S)
         self._folder = context.state_dir / FOLDER
-        context.rpc.answer(TOPIC, self._tell)
+        context.rpc.register(REPORTS, self._tell)
 
     def place(self, event: str) -> Path:
         """Where the picture of a drill that is over lies; its report has the same name."""
@@ -62,33 +65,20 @@ class DrillBook:
 
     async def all(self) -> Kept:
         """The newest of every node; returns within `WITHIN_S`, or `DISK_S`."""
-        peers = self._context.peers
-        told = dict(zip(peers, await asyncio.gather(*map(self._ask, peers)), strict=True))
-        known = [each for each in told.values() if not isinstance(each, str)]
-        silent = {str(peer): each for peer, each in told.items() if isinstance(each, str)}
+        replies, failures = await self._context.rpc.call_all(self._context.peers, REPORTS, None)
+        known, silent = [*replies.values()], {str(peer): str(failure) for peer, failure in failures.items()}
         try:
             known.append(await self._disk.do(self._newest))
         except OSError as error:
             silent[self._context.me] = f"{self._folder} can't be read: {error.strerror}"
         return Kept([bytes(report) for reports in known for report in reports], silent)
 
-    async def _ask(self, peer: NodeId) -> Sequence[msgspec.Raw] | str:
-        try:
-            told = await self._context.rpc.ask(peer, TOPIC, b"", WITHIN_S)
-            return msgspec.json.decode(
-                zlib.decompressobj().decompress(told, MOST_BYTES), type=list[msgspec.Raw]
-            )
-        except Silent as silent:
-            return str(silent)
-        except (msgspec.MsgspecError, UnicodeDecodeError, zlib.error):
-            return "its answer can't be read"
-
-    async def _tell(self, _body: bytes) -> bytes:
+    async def _tell(self, _request: None) -> list[msgspec.Raw]:
         """A peer asks."""
         try:
-            return await self._disk.do(lambda: _packed(self._newest()))
+            return await self._disk.do(self._newest)
         except OSError:
-            return _packed([])
+            return []
 
     def _newest(self) -> list[msgspec.Raw]:
         return [msgspec.Raw(each) for each in self._read()]
@@ -105,7 +95,3 @@ class DrillBook:
     def _reports(self) -> list[Path]:
         """The newest first."""
         return sorted(self._folder.glob("*.json"), reverse=True)
-
-
-def _packed(reports: Sequence[msgspec.Raw]) -> bytes:
-    return zlib.compress(msgspec.json.encode(reports), level=1)

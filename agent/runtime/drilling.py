@@ -18,11 +18,15 @@ from agent.core.enums import Phase
 from agent.core.events import Departing
 from agent.core.ids import Instant, NodeId, PathId, Tag, later
 from agent.core.phrases import Phrase, say
-from agent.runtime.colleagues import Silent
+from agent.runtime.colleagues import (
+    TEXT,
+    Method,
+    Silent,
+    json_of,
+)
 from agent.runtime.context import ServiceContext
 from agent.words import in_english
 
-TOPIC = "drill"
 WITHIN_S = 2.0
 FIRST_S = 0.1  # for the answer to be sent
 PATH_FOR = 3  # times `dead_after`: it is down for the last two
@@ -46,6 +50,9 @@ class _DrillRequest(msgspec.Struct, frozen=True):
         )
 
 
+DRILL = Method("drill", json_of(_DrillRequest), TEXT, WITHIN_S)  # the response is empty, or the rejection
+
+
 @dataclass(frozen=True, kw_only=True)
 class Faults:
     """The faults that a drill can inject on this node."""
@@ -61,11 +68,11 @@ class Drilling:
 
     def __init__(self, context: ServiceContext, faults: Faults) -> None:
         self._context, self._faults = context, faults
-        context.rpc.answer(TOPIC, self._begin)
+        context.rpc.register(DRILL, self._begin)
 
     async def begin(self, event: str, name: str, user: str) -> str:
         """Have it happen, as `user` wants; why it doesn't, or "" if it does."""
-        asked = msgspec.json.encode(_DrillRequest(self._context.me, event, name, user))
+        asked = _DrillRequest(self._context.me, event, name, user)
         nodes = self._concerned(event, name)
         return "; ".join(filter(None, await asyncio.gather(*(self._ask(each, asked) for each in nodes))))
 
@@ -82,17 +89,17 @@ class Drilling:
             return () if owner is None else (owner,)
         return (NodeId(name),)
 
-    async def _ask(self, node: NodeId, asked: bytes) -> str:
+    async def _ask(self, node: NodeId, asked: _DrillRequest) -> str:
         if node == self._context.me:
-            return (await self._begin(asked)).decode()
+            return await self._begin(asked)
         try:
-            return (await self._context.rpc.ask(node, TOPIC, asked, WITHIN_S)).decode(errors="replace")
+            return await self._context.rpc.call(node, DRILL, asked)
         except Silent as silent:
             return f"nothing happens at {node}, as far as is known: {silent}"
 
-    async def _begin(self, body: bytes) -> bytes:
+    async def _begin(self, asked: _DrillRequest) -> str:
         """Why this node doesn't do it, or nothing."""
-        asked, context = msgspec.json.decode(body, type=_DrillRequest), self._context
+        context = self._context
         drill = say("drill", whence=asked.whence)
         why = in_english(drill)
         loop = asyncio.get_running_loop()
@@ -106,18 +113,18 @@ class Drilling:
                 )
             case "resource-failed":
                 if why_not := self._fail(Tag(asked.name), why):
-                    return why_not.encode()
+                    return why_not
             case "leave":
                 self._faults.depart(Departing(self._context.clock.boottime_ms()))
                 self._restart_once_left(loop.time() + LEFT_WITHIN_S)
             case _:
-                return f"{context.me} doesn't know the drill {asked.event}: install the same version".encode()
+                return f"{context.me} doesn't know the drill {asked.event}: install the same version"
         context.emit(
             Kind.DRILL,
             Severity.INFO,
             say("drill-begun", event=asked.event, name=asked.name, whence=asked.whence),
         )
-        return b""
+        return ""
 
     def _fail(self, tag: Tag, why: str) -> str:
         resources = (each for spec in self._context.config.cluster.hierarchies for each in spec.resources)

@@ -7,10 +7,14 @@ import asyncio
 import msgspec
 
 from agent.core.ids import FOREVER, HierarchyId, NodeId
-from agent.runtime.colleagues import Silent
+from agent.runtime.colleagues import (
+    TEXT,
+    Method,
+    Silent,
+    json_of,
+)
 from agent.runtime.context import ServiceContext
 
-TOPIC = "explain"
 WITHIN_S = 2.0
 
 
@@ -24,12 +28,15 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     left_ms: int | None = None  # it is over then, if nothing else happens
 
 
+EXPLAIN = Method("explain", TEXT, json_of(Explanation), WITHIN_S)  # the request is a hierarchy's name
+
+
 class Explaining:
     """Of one agent."""
 
     def __init__(self, context: ServiceContext) -> None:
         self._context = context
-        context.rpc.answer(TOPIC, self._tell)
+        context.rpc.register(EXPLAIN, self._tell)
 
     async def all(self, name: HierarchyId) -> list[Explanation]:
         """Every node that may run it, by priority."""
@@ -40,15 +47,12 @@ class Explaining:
         if node == self._context.me:
             return self._here(name)
         try:
-            answer = await self._context.rpc.ask(node, TOPIC, name.encode(), WITHIN_S)
-            return msgspec.json.decode(answer, type=Explanation)
+            return await self._context.rpc.call(node, EXPLAIN, name)
         except Silent as silent:
             return Explanation(node=node, why=str(silent))
-        except (msgspec.MsgspecError, UnicodeDecodeError):
-            return Explanation(node=node, why="its answer can't be read")
 
-    async def _tell(self, body: bytes) -> bytes:
-        return msgspec.json.encode(self._here(HierarchyId(body.decode(errors="replace"))))
+    async def _tell(self, name: str) -> Explanation:
+        return self._here(HierarchyId(name))
 
     def _here(self, name: HierarchyId) -> Explanation:
         me, at = self._context.me, self._context.clock.boottime_ms()

@@ -21,10 +21,16 @@ from pathlib import Path
 import msgspec
 
 from agent.core.ids import NodeId
-from agent.runtime.colleagues import Colleagues, Silent
+from agent.runtime.colleagues import (
+    DECODE_ERRORS,
+    Colleagues,
+    Method,
+    Silent,
+    UnreadableReplyError,
+    json_of,
+)
 from agent.runtime.noticelog import LoggedNotice, NoticeLog, decode_notice, encode_notice
 
-TOPIC = "events"
 FRESH_WITHIN_S = 1.0  # for all peers together to tell what is new
 MOST_BYTES = 12_000  # of notices in a letter: it goes out in one round trip
 WAIT_S = 10.0  # for news, before a peer answers that there is none
@@ -46,6 +52,9 @@ class _News(msgspec.Struct, frozen=True):
     time: float  # on the answering node's wall
     notices: list[msgspec.Raw]
     more: bool = False
+
+
+EVENTS = Method("events", json_of(_AskedEvents), json_of(_News), WAIT_S + FRESH_WITHIN_S)
 
 
 @dataclass(frozen=True)
@@ -71,7 +80,7 @@ class History:
         )  # the newest id known of each; of `me` in earlier lives
         self._unasked = set(self._peers)  # who may know more of this node's earlier lives
         self._told = asyncio.Event()  # set, and replaced, with this node's next notice
-        colleagues.answer(TOPIC, self._tell)
+        colleagues.register(EVENTS, self._tell)
 
     def noticed(self) -> None:
         """This node told something."""
@@ -138,13 +147,12 @@ class History:
             others.append(self._me)
         asked = _AskedEvents({each: self._last[each] for each in others}, wait_ms=round(wait_s * 1_000))
         sent = time.time()
-        answer = await self._colleagues.ask(peer, TOPIC, msgspec.json.encode(asked), within_s)
+        news = await self._colleagues.call(peer, EVENTS, asked, timeout_s=within_s)
         middle = (sent + time.time()) / 2
         try:
-            news = msgspec.json.decode(answer, type=_News)
             notices = [decode_notice(each) for each in news.notices]
-        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise Silent(f"its answer can't be read: {error}") from None
+        except DECODE_ERRORS as error:
+            raise UnreadableReplyError(error) from None
         earlier_lives_told = not news.more
         for each in notices:
             if each.node == self._me and each.id >= self._own.first_id:
@@ -158,9 +166,8 @@ class History:
             self._unasked.discard(peer)
         return news, news.time - middle
 
-    async def _tell(self, body: bytes) -> bytes:
+    async def _tell(self, asked: _AskedEvents) -> _News:
         """A peer asks."""
-        asked = msgspec.json.decode(body, type=_AskedEvents)
         if asked.wait_ms > 0 and not self._after(asked):
             try:
                 async with asyncio.timeout(min(asked.wait_ms / 1_000, WAIT_S)):
@@ -175,7 +182,7 @@ class History:
             if room < 0 and lines:
                 break
             lines.append(msgspec.Raw(line))
-        return msgspec.json.encode(_News(time.time(), lines, more=len(lines) < len(found)))
+        return _News(time.time(), lines, more=len(lines) < len(found))
 
     def _after(self, asked: _AskedEvents) -> list[LoggedNotice]:
         known = [each for each in self._own.all() if each.id > asked.after.get(each.node, each.id)]

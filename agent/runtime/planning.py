@@ -6,7 +6,6 @@ Keeps: the states in force are only read; the event loop has its own work done e
 from __future__ import annotations
 
 import asyncio
-import zlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -18,12 +17,17 @@ from agent.plan.course import Course, follow
 from agent.plan.incidents import Incident
 from agent.plan.lengths import Lengths
 from agent.plan.rehearsal import Rehearsal, Snapshot
-from agent.runtime.colleagues import Silent
+from agent.runtime.colleagues import (
+    DECODE_ERRORS,
+    EMPTY,
+    Method,
+    compressed,
+    json_of,
+)
 from agent.runtime.context import ServiceContext
 from agent.runtime.noticelog import LoggedNotice
 from agent.runtime.slices import in_slices
 
-TOPIC = "state"
 WITHIN_S = 2.0
 MOST_BYTES = 16 << 20  # of one state
 
@@ -34,6 +38,10 @@ class _NodeTold(msgspec.Struct, frozen=True):
     at: Instant
     incarnation: int
     state: msgspec.Raw  # a NodeState
+
+
+# A thousand resources are 700 kB, and 20 kB compressed, which delays no vote.
+STATE = Method("state", EMPTY, compressed(json_of(_NodeTold), MOST_BYTES), WITHIN_S)
 
 
 class Rehearsed(NamedTuple):
@@ -56,7 +64,7 @@ class Planning:
         """`notices` returns each node's notices, from which the durations of actions are estimated."""
         self._context, self._notices, self._incarnation = context, notices, incarnation
         self._at_work = asyncio.Lock()  # one plan at a time
-        context.rpc.answer(TOPIC, self._tell)
+        context.rpc.register(STATE, self._tell)
 
     async def foresee(self, incident: Incident) -> Rehearsed:
         """Have it happen to copies; raises LookupError where a node's state isn't to be had."""
@@ -69,30 +77,21 @@ class Planning:
 
     async def _snapshots(self) -> dict[NodeId, Snapshot]:
         peers = self._context.cluster.alive_peers()
-        told = await asyncio.gather(*(self._ask(each) for each in peers))
-        mine = _read(self._written())
-        return {self._context.me: mine, **dict(zip(peers, told, strict=True))}
+        replies, failures = await self._context.rpc.call_all(peers, STATE, None)
+        for peer, failure in failures.items():
+            raise LookupError(f"the state of {peer} isn't known: {failure}")
+        states = {self._context.me: await self._tell(None), **replies}
+        return {node: _read(node, told) for node, told in states.items()}
 
-    async def _ask(self, peer: NodeId) -> Snapshot:
-        try:
-            return _read(await self._context.rpc.ask(peer, TOPIC, b"", WITHIN_S))
-        except Silent as silent:
-            raise LookupError(f"the state of {peer} isn't known: {silent}") from None
-        except (msgspec.MsgspecError, UnicodeDecodeError, zlib.error):
-            raise LookupError(f"the state of {peer} can't be read: its agent is another version") from None
-
-    async def _tell(self, _body: bytes) -> bytes:
-        return self._written()
-
-    def _written(self) -> bytes:
-        """A thousand resources are 700 kB, and 20 kB in a letter, which holds up no vote."""
-        at, state = self._context.clock.boottime_ms(), self._context.cluster.encoded_state()
-        told = _NodeTold(at, self._incarnation, state)
-        return zlib.compress(msgspec.json.encode(told), level=1)
+    async def _tell(self, _request: None) -> _NodeTold:
+        context = self._context
+        return _NodeTold(context.clock.boottime_ms(), self._incarnation, context.cluster.encoded_state())
 
 
-def _read(written: bytes) -> Snapshot:
-    """A copy that shares nothing with the state."""
-    told = msgspec.json.decode(zlib.decompressobj().decompress(written, MOST_BYTES), type=_NodeTold)
-    state = msgspec.json.decode(told.state, type=NodeState)
+def _read(node: NodeId, told: _NodeTold) -> Snapshot:
+    """Decode a node's state into a copy that shares nothing with it. Raise LookupError if that fails."""
+    try:
+        state = msgspec.json.decode(told.state, type=NodeState)
+    except DECODE_ERRORS:
+        raise LookupError(f"the state of {node} can't be read: its agent is another version") from None
     return Snapshot(state=state, at=told.at, incarnation=told.incarnation)

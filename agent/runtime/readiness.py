@@ -25,7 +25,13 @@ from agent.core.node import Node
 from agent.core.phrases import say
 from agent.core.reporting import arbiter_troubles
 from agent.runtime.clock import boottime_ms
-from agent.runtime.colleagues import Colleagues, Silent
+from agent.runtime.colleagues import (
+    EMPTY,
+    Colleagues,
+    Method,
+    Silent,
+    json_of,
+)
 from agent.runtime.hostcheck import absent, findings
 from agent.runtime.sameness import ABSENT, KINDS, HostFacts, days_left
 from recovery_kits.contract import CommandFailed, Kit, KitError, Run, Same
@@ -40,7 +46,6 @@ ANSWER_WITHIN_S = 9.0  # for another node's look, begun for an operator
 LEAST_FREE = 0.05  # of a disk; a gigabyte is enough
 ENOUGH_BYTES = 1 << 30
 COMPARE = "compare"  # the key of the file that names more
-RELIED_ON, LOOKED = "relied-on", "readiness"  # topics
 
 _log = logging.getLogger(__name__)
 
@@ -86,6 +91,10 @@ class _Fact(msgspec.Struct, frozen=True):
         return msgspec.convert({"kind": self.kind, "name": self.name}, Same)
 
 
+RELIED_ON = Method("relied-on", json_of(str), json_of(list[_Fact]), OWNER_WITHIN_S)  # of a hierarchy
+LOOKED = Method("readiness", EMPTY, json_of(list[StandbyLook]), ANSWER_WITHIN_S)
+
+
 class Readiness:
     """This node's own looks at itself."""
 
@@ -106,8 +115,8 @@ class Readiness:
         self._looks, self._looked_at = dict[HierarchyId, StandbyLook](), float("-inf")
         self._told = dict[HierarchyId, frozenset[str]]()
         self._emit = emit
-        colleagues.answer(RELIED_ON, self._relied_on)
-        colleagues.answer(LOOKED, self._answer)
+        colleagues.register(RELIED_ON, self._relied_on)
+        colleagues.register(LOOKED, self._answer)
 
     async def run(self) -> None:
         """Look now and then, until cancelled."""
@@ -136,11 +145,7 @@ class Readiness:
 
     async def ask(self, node: NodeId) -> list[StandbyLook]:
         """What another node finds on itself; raises Silent."""
-        answer = await self._colleagues.ask(node, LOOKED, b"", ANSWER_WITHIN_S)
-        try:
-            return msgspec.json.decode(answer, type=list[StandbyLook])
-        except msgspec.MsgspecError as error:
-            raise Silent(f"its answer can't be read: {error}") from None
+        return await self._colleagues.call(node, LOOKED, None)
 
     async def _look(self, node: Node, spec: Hierarchy, owner: NodeId | None) -> StandbyLook:
         """Beside that owner; meanwhile this node may become it."""
@@ -187,16 +192,12 @@ class Readiness:
         ]
 
     async def _ask_owner(self, owner: NodeId, name: HierarchyId) -> list[_Fact]:
-        answer = await self._colleagues.ask(owner, RELIED_ON, msgspec.json.encode(name), OWNER_WITHIN_S)
-        try:
-            facts = msgspec.json.decode(answer, type=list[_Fact])
-            return [each for each in facts if each.kind in KINDS]  # a later version may compare more
-        except msgspec.MsgspecError as error:
-            raise Silent(f"its answer can't be read: {error}") from None
+        facts = await self._colleagues.call(owner, RELIED_ON, name)
+        return [each for each in facts if each.kind in KINDS]  # a later version may compare more
 
-    async def _relied_on(self, body: bytes) -> bytes:
+    async def _relied_on(self, name: str) -> list[_Fact]:
         """A standby asks what this node's kits rely on."""
-        name, node, kits = msgspec.json.decode(body, type=str), self._node, self._kits()
+        node, kits = self._node, self._kits()
         hierarchies = node.state.cluster.hierarchies
         tags = [
             one.tag for each in hierarchies if each.name == name for one in each.resources if one.tag in kits
@@ -205,16 +206,15 @@ class Readiness:
         for tag, its in zip(tags, await asyncio.gather(*(_things(kits[tag]) for tag in tags)), strict=True):
             things += [(tag, each) for each in its]
         values = await self._facts.of(each for _, each in things)
-        facts = [
+        return [
             _Fact(tag, each.kind, each.name, values[each], await self._facts.stays(each))
             for tag, each in things
             if each in values
         ]
-        return msgspec.json.encode(facts)
 
-    async def _answer(self, _body: bytes) -> bytes:
+    async def _answer(self, _request: None) -> list[StandbyLook]:
         """An operator asks on another node."""
-        return msgspec.json.encode(await self.look())
+        return await self.look()
 
     def _tell_change(self, name: HierarchyId, look: StandbyLook) -> None:
         """Once for each change; where nothing could be compared, nothing is known to be fixed."""

@@ -5,7 +5,6 @@ Keeps: a question is in the list for as long as its reason; its own node takes t
 
 from __future__ import annotations
 
-import asyncio
 import zlib
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
@@ -17,11 +16,15 @@ from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Confirm
 from agent.core.phrases import Words, say
-from agent.runtime.colleagues import Silent
+from agent.runtime.colleagues import (
+    EMPTY,
+    Method,
+    Silent,
+    json_of,
+)
 from agent.runtime.context import ServiceContext
 from agent.words import in_english
 
-LIST_TOPIC, ANSWER_TOPIC = "tasks", "task-answer"
 LISTED_WITHIN_S, ANSWERED_WITHIN_S = 2.0, 6.0
 
 
@@ -49,6 +52,10 @@ class Taken(msgspec.Struct, frozen=True, kw_only=True):
 
     accepted: bool
     text: str
+
+
+LIST = Method("tasks", EMPTY, json_of(list[Task]), LISTED_WITHIN_S)
+ANSWER = Method("task-answer", json_of(Given), json_of(Taken), ANSWERED_WITHIN_S)
 
 
 class TaskResult(NamedTuple):
@@ -83,15 +90,14 @@ class Tasks:
 
     def __init__(self, context: ServiceContext, *sources: Callable[[], Iterable[Open]]) -> None:
         self._context, self._sources = context, (self._confirmations, *sources)
-        context.rpc.answer(LIST_TOPIC, self._list)
-        context.rpc.answer(ANSWER_TOPIC, self._answer)
+        context.rpc.register(LIST, self._list)
+        context.rpc.register(ANSWER, self._take)
 
     async def all(self) -> tuple[list[Task], dict[str, str]]:
         """Those of every node; and why there may be more, by node."""
-        peers = self._context.peers
-        answers = await asyncio.gather(*map(self._of, peers))
-        silent = {str(peer): each for peer, each in zip(peers, answers, strict=True) if isinstance(each, str)}
-        others = [task for each in answers if not isinstance(each, str) for task in each]
+        replies, failures = await self._context.rpc.call_all(self._context.peers, LIST, None)
+        silent = {str(peer): str(failure) for peer, failure in failures.items()}
+        others = [task for tasks in replies.values() for task in tasks]
         return [*(each.task for each in self._here()), *others], silent
 
     async def answer(self, number: int, *, accept: bool, user: str = "") -> Taken:
@@ -108,26 +114,12 @@ class Tasks:
         if node == self._context.me:
             return await self._take(given)
         try:
-            body = msgspec.json.encode(given)
-            told = await self._context.rpc.ask(node, ANSWER_TOPIC, body, ANSWERED_WITHIN_S)
-            return msgspec.json.decode(told, type=Taken)
+            return await self._context.rpc.call(node, ANSWER, given)
         except Silent as silence:
             return Taken(accepted=False, text=f"{node} asked, and doesn't answer: {silence}")
 
-    async def _of(self, peer: NodeId) -> list[Task] | str:
-        try:
-            told = await self._context.rpc.ask(peer, LIST_TOPIC, b"", LISTED_WITHIN_S)
-            return msgspec.json.decode(told, type=list[Task])
-        except Silent as silence:
-            return str(silence)
-        except msgspec.MsgspecError:
-            return "its answer can't be read"
-
-    async def _list(self, _body: bytes) -> bytes:
-        return msgspec.json.encode([each.task for each in self._here()])
-
-    async def _answer(self, body: bytes) -> bytes:
-        return msgspec.json.encode(await self._take(msgspec.json.decode(body, type=Given)))
+    async def _list(self, _request: None) -> list[Task]:
+        return [each.task for each in self._here()]
 
     async def _take(self, given: Given) -> Taken:
         """Nothing else happens between the look and the answer, so that a second one finds no question."""

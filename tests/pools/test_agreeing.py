@@ -48,7 +48,7 @@ def test_a_change_that_too_few_answer_is_not_called_another_nodes(
     async def story() -> None:
         await asyncio.sleep(20)
         for node in (B, C):
-            farm.tellers[node].pop(AGREE)
+            farm.tellers[node].pop(AGREE.topic)
         said = await farm.planners[A].order(Order(pool=SHOP, do="stop"))
         assert not said.accepted
         assert said.text.startswith("too few nodes answered")
@@ -68,12 +68,12 @@ def test_people_are_told_once_that_a_rolling_change_halted(
         assert (await farm.planners[A].order(Order(pool=SHOP, do="roll"))).accepted
         await asyncio.sleep(80)
         assert farm.touched[-1] == f"start {first}", "after one more elsewhere"
-        silent = {node: farm.tellers[node].pop(AGREE) for node in (B, C)}
+        silent = {node: farm.tellers[node].pop(AGREE.topic) for node in (B, C)}
         farm.instances[first].failure = "shop-app: exit 1"
         await asyncio.sleep(20)
         assert farm.told("halted") == [], "nobody has agreed"
         for node, teller in silent.items():
-            farm.tellers[node][AGREE] = teller
+            farm.tellers[node][AGREE.topic] = teller
         await asyncio.sleep(20)
         assert len(farm.told("halted")) == 1
         assert farm.told(f"in the place of {first}: it failed on {first}: shop-app: exit 1")

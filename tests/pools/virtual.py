@@ -25,7 +25,7 @@ from agent.core.messages import BringInService, Command
 from agent.core.model import Cluster, Heartbeat, Hierarchy
 from agent.core.phrases import Phrase
 from agent.pools.model import Mode, PoolSpec
-from agent.runtime.colleagues import Colleagues, Silent
+from agent.runtime.colleagues import Colleagues, Silent, _Handler
 from agent.runtime.context import ServiceContext
 from agent.runtime.pools import agreeing
 from agent.runtime.pools.coordinator import Coordinator
@@ -40,7 +40,6 @@ SHOP, DEAD_S, BOOTED_S = HierarchyId("shop"), 2.0, 1_000.0
 VOTERS, WORKERS = [tuple(map(NodeId, each)) for each in (("a", "b", "c"), ("w1", "w2", "w3", "w4"))]
 BOOT = Instant(0)
 START_S, STOP_S = 3.0, 1.0
-Teller = Callable[[bytes], Awaitable[bytes]]
 
 
 @dataclass
@@ -97,13 +96,13 @@ class _Rpc(Colleagues):
 
     def __init__(self, farm: Farm, me: NodeId) -> None:
         super().__init__(Unavailable(), reraise)
-        self._farm, self._me, self._tellers = farm, me, farm.tellers[me]
+        self._farm, self._me, self._handlers = farm, me, farm.tellers[me]
 
     def why_silent(self, peer: NodeId) -> str:
         return "lost" if peer in VOTERS and self._farm.lost(self._me, peer) else ""
 
-    async def ask(self, peer: NodeId, topic: str, body: bytes, within_s: float) -> bytes:
-        return await self._farm.exchange(self._me, peer, topic, body, within_s)
+    async def _exchange(self, peer: NodeId, topic: str, body: bytes, timeout_s: float) -> bytes:
+        return await self._farm.exchange(self._me, peer, topic, body, timeout_s)
 
 
 class _InstantDisk:
@@ -159,7 +158,7 @@ class Farm:
         self.taken_up: list[tuple[NodeId, str]] = []  # by workers, from whoever plans
         self.broken = ""  # a configuration with which no instance works
         self.instances: dict[NodeId, Instance] = {}
-        self.tellers: dict[NodeId, dict[str, Teller]] = {each: {} for each in (*VOTERS, *WORKERS)}
+        self.tellers: dict[NodeId, dict[str, _Handler]] = {each: {} for each in (*VOTERS, *WORKERS)}
         self._thawed: dict[NodeId, asyncio.Event] = {}  # of those that are frozen
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
         spec = Hierarchy(name=SHOP, resources=(), nodes=WORKERS)
@@ -302,14 +301,14 @@ class Farm:
         since = [self.silent[each] for each in (one, other) if each in self.silent]
         return one != other and bool(since) and self.now_s() - min(since) > self._dead_s
 
-    async def exchange(self, me: NodeId, peer: NodeId, topic: str, body: bytes, within_s: float) -> bytes:
+    async def exchange(self, me: NodeId, peer: NodeId, topic: str, body: bytes, timeout_s: float) -> bytes:
         """A question or its answer may be lost; then the one who asks can't tell which."""
         if me in WORKERS or peer in WORKERS or not self.lost(me, peer):  # they send each other no heartbeats
             await asyncio.sleep(self.random.uniform(0.001, 0.05))
             if not {me, peer} & self.silent.keys() and topic in self.tellers[peer]:
-                told = await self.tellers[peer][topic](body)
+                told = await self.tellers[peer][topic].handle(body)
                 await asyncio.sleep(self.random.uniform(0.001, 0.05))
                 if not {me, peer} & self.silent.keys():
                     return told
-            await asyncio.sleep(within_s)
+            await asyncio.sleep(timeout_s)
         raise Silent("no answer")

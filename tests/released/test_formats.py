@@ -23,6 +23,7 @@ from agent.comm.codec import (
     encode_letter,
 )
 from agent.core.effects import Durable
+from agent.core.ids import NodeId
 from agent.core.messages import Question, Register, Told
 from agent.core.state import NodeState
 from agent.pools.shown import Order, PoolShown
@@ -96,10 +97,13 @@ TYPES: dict[str, Any] = {
     "task-answer response": tasks.Taken,
     "tasks response": list[tasks.Task],
 }
-TOPICS = {
-    applying.TOPIC, company.NEED, company.STOP, drillbook.TOPIC, drilling.TOPIC, explaining.TOPIC,
-    history.TOPIC, planning.TOPIC, readiness.LOOKED, readiness.RELIED_ON, tasks.ANSWER_TOPIC,
-    tasks.LIST_TOPIC, wire.AGREE, wire.ORDER, wire.REPORT, wire.SHOW,
+METHODS = {
+    method.topic: method
+    for method in (
+        applying.CONFIGURATION, company.NEED, company.STOP, drillbook.REPORTS, drilling.DRILL,
+        explaining.EXPLAIN, history.EVENTS, planning.STATE, readiness.LOOKED, readiness.RELIED_ON,
+        tasks.ANSWER, tasks.LIST, wire.AGREE, wire.ORDER, wire.REPORT, wire.SHOW,
+    )
 }  # fmt: skip
 
 
@@ -136,7 +140,23 @@ def test_format_keeps_its_schema_and_decodes_without_loss(commit: str, name: str
 
 
 def test_rpc_topics_keep_their_names(commit: str) -> None:
-    assert set(recorded(commit, "rpc.json")["calls"]) <= TOPICS
+    assert set(recorded(commit, "rpc.json")["calls"]) <= set(METHODS)
+
+
+@pytest.mark.parametrize("topic", METHODS)
+def test_rpc_method_reproduces_recorded_bytes(commit: str, topic: str) -> None:
+    method, found = METHODS[topic], bodies(commit)
+    for codec, body in (
+        (method.request, found[f"{topic} request"]),
+        (method.response, found[f"{topic} response"]),
+    ):
+        assert codec.encode(codec.decode(body)) == body
+
+
+def test_worker_poll_shares_the_topic_of_worker_reports(commit: str) -> None:
+    report = bodies(commit)["pool-report request"]
+    assert (wire.POLL.topic, wire.POLL.request.encode(None)) == ("pool-report", b"")
+    assert wire.POLL.response.encode(wire.POLL.response.decode(report)) == report
 
 
 def test_json_rpc_bodies_decode_without_loss(commit: str) -> None:
@@ -147,7 +167,7 @@ def test_json_rpc_bodies_decode_without_loss(commit: str) -> None:
 
 def test_plan_snapshot_decodes_without_loss(commit: str) -> None:
     body = bodies(commit)["state response"]
-    snapshot = planning._read(body)
+    snapshot = planning._read(NodeId("b"), planning.STATE.response.decode(body))
     decoded = {"at": snapshot.at, "incarnation": snapshot.incarnation, "state": snapshot.state}
     assert missing(json.loads(msgspec.json.encode(decoded)), json.loads(zlib.decompress(body))) == []
 
@@ -161,11 +181,10 @@ def test_replicated_notices_decode_without_loss(commit: str) -> None:
 def test_drill_reports_are_packed_as_in_the_release(commit: str) -> None:
     reports = zlib.decompress(bodies(commit)["drills response"])
     assert losses(reports, list[DrillReport]) == []
-    assert zlib.decompress(drillbook._packed(msgspec.json.decode(reports, type=list[msgspec.Raw]))) == reports
 
 
 def test_joint_restart_responses_keep_their_bytes(commit: str) -> None:
-    current = [body.decode() for body in (company.SPARES_IT, company.NEEDS_IT, company.CANT_STOP)]
+    current = [company.NEED.response.encode(need).decode() for need in company.VoteNeed]
     assert current == recorded(commit, "rpc.json")["need-vote responses"]
 
 

@@ -23,10 +23,10 @@ class _DirectRpc(Colleagues):
         super().__init__(Unavailable(), reraise)
         self._world, self._desks = world, desks
 
-    async def ask(self, peer: NodeId, topic: str, body: bytes, within_s: float) -> bytes:
+    async def _exchange(self, peer: NodeId, topic: str, body: bytes, timeout_s: float) -> bytes:
         if peer not in self._desks or self._world.machines[peer].agent is None:
             raise Silent("it doesn't answer")
-        return await self._desks[peer].context.rpc._tellers[topic](body)
+        return await self._desks[peer].context.rpc._handlers[topic].handle(body)
 
 
 class Desk:

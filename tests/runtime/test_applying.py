@@ -12,7 +12,7 @@ import pytest
 from agent.cli.daemon import build_reloader
 from agent.config.edit import with_machine, with_node
 from agent.config.load import digest_of
-from agent.runtime.applying import CHECK_S, TOPIC
+from agent.runtime.applying import CHECK_S, CONFIGURATION
 from agent.runtime.differences import LASTS_S
 from agent.runtime.renewal import RESTARTS
 from agent.runtime.starting import begin_with
@@ -116,7 +116,7 @@ async def test_a_node_that_dies_meanwhile_is_not_waited_for(tmp_path: Path, text
             await asyncio.Event().wait()
             return b""
 
-        b.agent.colleagues.answer(TOPIC, hang)
+        b.agent.colleagues.register(CONFIGURATION, hang)
         applying = asyncio.create_task(a.applying.apply(text + WEB, dry_run=False))
         await asked.wait()
         b.agent.stop()

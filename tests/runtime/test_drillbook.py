@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
 
 from agent.runtime import drillbook
+from agent.runtime.colleagues import (
+    TEXT,
+)
 from agent.runtime.drillbook import DrillBook
 from tests.runtime.members import both, text
 from tests.runtime.waiting import on_loop
@@ -28,13 +32,14 @@ async def test_every_node_knows_all_reports_and_who_may_have_more(tmp_path: Path
             known = await book.all()
             assert sorted(known.reports) == [report(0), report(1)]
             assert known.silent == {}
-        b.agent.colleagues.answer(drillbook.TOPIC, garbage)
+        b.agent.colleagues.register(replace(drillbook.REPORTS, response=TEXT), garbage)
         known = await here.all()
-        assert (known.reports, known.silent) == ([report(0)], {"b": "its answer can't be read"})
+        assert (known.reports, [*known.silent]) == ([report(0)], ["b"])
+        assert known.silent["b"].startswith("its answer can't be read")
 
 
-async def garbage(_body: bytes) -> bytes:
-    return b"garbage"
+async def garbage(_request: None) -> str:
+    return "garbage"
 
 
 @on_loop

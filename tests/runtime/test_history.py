@@ -199,16 +199,16 @@ async def test_a_clock_that_differs_is_noticed(tmp_path: Path) -> None:
     port = free_port()
     a, b = Node(tmp_path, A, port), Node(tmp_path, B, port)
 
-    async def an_hour_ahead(body: bytes) -> bytes:
-        news = msgspec.json.decode(await a.history._tell(body))
-        return msgspec.json.encode(news | {"time": news["time"] + 3_600})
+    async def an_hour_ahead(asked: module._AskedEvents) -> module._News:
+        news = await a.history._tell(asked)
+        return msgspec.structs.replace(news, time=news.time + 3_600)
 
     async with a.on(), b.on():
         await b.hears(A)
         assert (await b.sources())[A].ahead_s == pytest.approx(
             0, abs=60
         )  # a busy machine may stop amid the question
-        a.colleagues.answer(module.TOPIC, an_hour_ahead)
+        a.colleagues.register(module.EVENTS, an_hour_ahead)
         assert (await b.sources())[A].ahead_s == pytest.approx(3_600, abs=60)
 
 
@@ -218,8 +218,12 @@ async def test_a_question_that_cannot_be_read_is_refused_and_ends_nothing(tmp_pa
     a, b = Node(tmp_path, A, port), Node(tmp_path, B, port)
     async with a.on(), b.on():
         await b.hears(A)
-        for topic, body in ((module.TOPIC, b"{"), (module.TOPIC, b'{"after": 5}'), ("weather", b"")):
+        for topic, body in (
+            (module.EVENTS.topic, b"{"),
+            (module.EVENTS.topic, b'{"after": 5}'),
+            ("weather", b""),
+        ):
             with pytest.raises(module.Silent, match="another version"):
-                await b.colleagues.ask(A, topic, body, 5.0)
+                await b.colleagues._exchange(A, topic, body, 5.0)
         a.tell("still here")
         await until(lambda: b.knows(A) == ["still here"])

@@ -151,7 +151,7 @@ async def test_a_silent_owner_leaves_it_unknown_and_mends_nothing(tmp_path: Path
         standby.readiness._told[node(standby).state.cluster.hierarchies[0].name] = frozenset(
             {"the file x is …"}
         )
-        owner.colleagues._tellers.clear()
+        owner.colleagues._handlers.clear()
         found = await look(standby)
         assert (found.compared_with, found.shortfalls) == ("", [])
         assert found.why_not.startswith("nothing could be compared with a: ")

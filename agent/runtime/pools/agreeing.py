@@ -17,13 +17,16 @@ from agent.core.enums import PeerStanding
 from agent.core.ids import HierarchyId, NodeId
 from agent.files import replace_file
 from agent.pools.page import Page
-from agent.runtime.colleagues import Silent
+from agent.runtime.colleagues import (
+    DECODE_ERRORS,
+    Silent,
+)
 from agent.runtime.context import ServiceContext
 from agent.runtime.disk import Disk
-from agent.runtime.pools.wire import AGREE, UNREADABLE, Agreed, Book
+from agent.runtime.pools.wire import AGREE, Agreed, Book
 
 FILE = "pools.json"  # in the state directory
-DISK_S, ANSWER_S = 2.0, 2.0
+DISK_S = 2.0
 FOLLOWS_FOR_S = 6.0  # a node's word on whom it follows is believed so long
 
 CHANGED = "another node has changed the pools meanwhile: repeat the command"
@@ -40,7 +43,7 @@ class Agreement:
         self._context, self._disk, self._path = context, Disk(DISK_S), context.state_dir / FILE
         self._unsaved = False  # the disk didn't take the book
         self._told: dict[NodeId, tuple[float, Agreed]] = {}  # what others said last, and when
-        context.rpc.answer(AGREE, self._hear)
+        context.rpc.register(AGREE, self._hear)
 
     async def load(self) -> None:
         """What an earlier life knew; nothing where that can't be read: others have it."""
@@ -50,7 +53,7 @@ class Agreement:
                 self.book = stored
         except FileNotFoundError:
             pass
-        except (OSError, *UNREADABLE) as error:
+        except (OSError, *DECODE_ERRORS) as error:
             _log.warning("%s can't be read, so another node's is taken: %s", self._path, error)
 
     def planner(self) -> NodeId | None:
@@ -137,17 +140,16 @@ class Agreement:
         if self._context.rpc.why_silent(peer):
             return None
         try:
-            told = await self._context.rpc.ask(peer, AGREE, msgspec.json.encode(book), ANSWER_S)
-            agreed = msgspec.json.decode(told, type=Agreed)
-        except (Silent, *UNREADABLE):
+            agreed = await self._context.rpc.call(peer, AGREE, book)
+        except Silent:
             return None
         self._told[peer] = self._context.clock.monotonic(), agreed
         return agreed.book
 
-    async def _hear(self, body: bytes) -> bytes:
+    async def _hear(self, book: Book) -> Agreed:
         """Another node's book: the newer one is kept."""
-        await self._keep(msgspec.json.decode(body, type=Book))
-        agreed = Agreed(
+        await self._keep(book)
+        return Agreed(
             node=self._context.me,
             book=self.book,
             unsaved=self._unsaved,
@@ -155,7 +157,6 @@ class Agreement:
             digest=self._context.config.digest,
             places=self._places(),
         )
-        return msgspec.json.encode(agreed)
 
     async def _keep(self, book: Book) -> None:
         """The newer one holds, also where the disk doesn't take it: that is tried again."""

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-
-import msgspec
 
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
@@ -36,7 +35,10 @@ from agent.pools.planner import (
 from agent.pools.rolling import Halt, Look
 from agent.pools.shown import Order, PoolShown, Watched
 from agent.pools.together import Together
-from agent.runtime.colleagues import Silent
+from agent.runtime.colleagues import (
+    Silent,
+    UnreadableReplyError,
+)
 from agent.runtime.context import ServiceContext
 from agent.runtime.health import HealthWatch, PolicySubject
 from agent.runtime.pools.agreeing import Agreement
@@ -47,13 +49,12 @@ from agent.runtime.pools.lasting import Lasting
 from agent.runtime.pools.orders import done_for, ordered, told
 from agent.runtime.pools.proposals import Proposals
 from agent.runtime.pools.views import Views
-from agent.runtime.pools.wire import ORDER, REPORT, SHOW, UNREADABLE, Done, Errand, Orders, WorkerReport
+from agent.runtime.pools.wire import ORDER, REPORT, SHOW, Done, Errand, Orders, WorkerReport
 from agent.runtime.tasks import Open, TaskResult
 from agent.words import in_english
 
 LOOK_S = 0.5
 COMPARE_S = 3.0  # between two looks at the others' books while nothing changes
-ASK_S = 4.0  # for whoever plans to answer an operator
 HEALTHY_MS = 10_000  # an instance that was begun anew is up for so long before the next one's turn
 DENIED_FOR_MS = 900_000  # what an operator refused isn't proposed again
 
@@ -79,9 +80,9 @@ class Coordinator:
         self._changing, self._balancers = asyncio.Lock(), Balancers(context)
         self._everything = Everything(context, self._agreement)
         self._views = Views(context, self._agreement, self._heard, self._balancers)
-        context.rpc.answer(REPORT, self._hear)
-        context.rpc.answer(ORDER, self._ordered)
-        context.rpc.answer(SHOW, self._shown)
+        context.rpc.register(REPORT, self._hear)
+        context.rpc.register(ORDER, self._do)
+        context.rpc.register(SHOW, self._shown)
 
     async def run(self) -> None:
         """Until cancelled."""
@@ -117,11 +118,8 @@ class Coordinator:
         planner = self._agreement.planner()
         if planner not in {None, self._context.me}:
             assert planner is not None
-            try:
-                told = await self._context.rpc.ask(planner, SHOW, b"", ASK_S)
-                return msgspec.json.decode(told, type=list[PoolShown])
-            except (Silent, *UNREADABLE):
-                pass
+            with suppress(Silent):
+                return await self._context.rpc.call(planner, SHOW, None)
         return self._seen()
 
     def _seen(self) -> list[PoolShown]:
@@ -147,12 +145,11 @@ class Coordinator:
         if planner == self._context.me:
             return await self._do(order)
         try:
-            told = await self._context.rpc.ask(planner, ORDER, msgspec.json.encode(order), ASK_S)
-            return msgspec.json.decode(told, type=Done)
+            return await self._context.rpc.call(planner, ORDER, order)
+        except UnreadableReplyError:
+            return Done(accepted=False, text=f"{planner} answers what this version can't read: upgrade it")
         except Silent as silent:
             return Done(accepted=False, text=f"{planner} plans, and doesn't answer: {silent}")
-        except UNREADABLE:
-            return Done(accepted=False, text=f"{planner} answers what this version can't read: upgrade it")
 
     # Planning
 
@@ -285,16 +282,15 @@ class Coordinator:
 
     # What workers and operators say
 
-    async def _hear(self, body: bytes) -> bytes:
+    async def _hear(self, report: WorkerReport) -> Orders:
         """A worker's report; it is answered with what belongs there."""
-        report = msgspec.json.decode(body, type=WorkerReport)
         worker, planner = NodeId(report.node), self._agreement.planner()
         is_known = self._heard.take(report)
         if not is_known or planner != self._context.me or not self._plans():
-            return msgspec.json.encode(Orders(ask=planner or ""))
+            return Orders(ask=planner or "")
         config, book = self._context.config, self._agreement.book
         takes_up = self._agreement.has_same_file() and worker == self._heard.next_to_change(book.pools)
-        orders = Orders(
+        return Orders(
             ask=planner,
             number=book.number,
             runs=[str(each.name) for each in config.pools if self._shall_run(each, worker)],
@@ -302,7 +298,6 @@ class Coordinator:
             config=config.text if takes_up else None,
             digest=config.digest if takes_up else "",
         )
-        return msgspec.json.encode(orders)
 
     def _shall_run(self, spec: PoolSpec, node: NodeId) -> bool:
         """Does an instance belong there, or have clients yet that it answers?"""
@@ -325,11 +320,8 @@ class Coordinator:
             return None
         return Errand(pool=spec.name, roll=roll.number, program=roll.program)
 
-    async def _ordered(self, body: bytes) -> bytes:
-        return msgspec.json.encode(await self._do(msgspec.json.decode(body, type=Order)))
-
-    async def _shown(self, _body: bytes) -> bytes:
-        return msgspec.json.encode(self._seen())
+    async def _shown(self, _request: None) -> list[PoolShown]:
+        return self._seen()
 
     async def _do(self, order: Order) -> Done:
         """Write down an operator's word, on every node that is heard."""

@@ -7,8 +7,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-import msgspec
-
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import Phrase, say
@@ -19,9 +17,8 @@ from agent.pools.planner import Change
 from agent.runtime.colleagues import Silent
 from agent.runtime.context import ServiceContext
 from agent.runtime.health import PolicySubject
-from agent.runtime.pools.wire import REPORT, UNREADABLE, Ran, WorkerReport
+from agent.runtime.pools.wire import POLL, Ran, WorkerReport
 
-ASK_S = 0.5  # a worker that lives answers within milliseconds
 _CHANGING = (InstanceState.STARTING, InstanceState.STOPPING)
 _RUNS_NOT = (None, InstanceState.DOWN, InstanceState.FAILED)
 
@@ -97,9 +94,8 @@ class Heard:
 
     async def _ask(self, node: NodeId) -> bool:
         try:
-            told = await self._context.rpc.ask(node, REPORT, b"", ASK_S)
-            return self.take(msgspec.json.decode(told, type=WorkerReport))
-        except (Silent, *UNREADABLE):
+            return self.take(await self._context.rpc.call(node, POLL, None))
+        except Silent:
             return False
 
     def ran(self, pool: HierarchyId, node: NodeId) -> Ran | None:

@@ -9,9 +9,12 @@ import msgspec
 from agent.core.ids import HierarchyId, NodeId
 from agent.pools.model import InstanceState, Worker
 from agent.pools.page import Page
-
-UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError)  # what decoding raises
-REPORT, AGREE, ORDER, SHOW = "pool-report", "pool-agree", "pool-order", "pool-show"  # topics
+from agent.pools.shown import Order, PoolShown
+from agent.runtime.colleagues import (
+    EMPTY,
+    Method,
+    json_of,
+)
 
 
 class Errand(msgspec.Struct, frozen=True, kw_only=True):
@@ -125,3 +128,11 @@ class Done(msgspec.Struct, frozen=True, kw_only=True):
 
     accepted: bool
     text: str
+
+
+AGREE = Method("pool-agree", json_of(Book), json_of(Agreed), 2.0)
+ORDER = Method("pool-order", json_of(Order), json_of(Done), 4.0)
+SHOW = Method("pool-show", EMPTY, json_of(list[PoolShown]), 4.0)
+# One topic serves two methods: voters register REPORT, and workers register POLL.
+REPORT = Method("pool-report", json_of(WorkerReport), json_of(Orders), 30.0)  # or until the next report
+POLL = Method("pool-report", EMPTY, json_of(WorkerReport), 0.5)  # a live worker replies within milliseconds

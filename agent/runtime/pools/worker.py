@@ -10,9 +10,8 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
-import msgspec
 import psutil
 
 from agent.core.enums import Phase
@@ -21,13 +20,17 @@ from agent.core.messages import BringInService, TakeOutOfService
 from agent.pools.model import InstanceState
 from agent.pools.shown import Order, PoolShown, Watched
 from agent.pools.together import Together
-from agent.runtime.colleagues import Silent
+from agent.runtime.colleagues import (
+    Method,
+    Silent,
+    UnreadableReplyError,
+)
 from agent.runtime.consumption import Consumption
 from agent.runtime.context import ServiceContext
 from agent.runtime.health import figures_here
 from agent.runtime.pools.errands import Errands, RunProgram
 from agent.runtime.pools.usage import Usage
-from agent.runtime.pools.wire import ORDER, REPORT, SHOW, UNREADABLE, Done, Orders, WorkerReport
+from agent.runtime.pools.wire import ORDER, POLL, REPORT, SHOW, Done, Orders, WorkerReport
 from agent.runtime.reloaded import Reloaded
 from agent.runtime.view import LocalHierarchy
 
@@ -44,6 +47,9 @@ _STATES = {
     Phase.STOPPING: InstanceState.STOPPING,
     Phase.STUCK: InstanceState.FAILED,
 }
+
+Request = TypeVar("Request")
+Response = TypeVar("Response")
 
 _log = logging.getLogger(__name__)
 
@@ -77,7 +83,7 @@ class WorkerDuty:
         self._group: asyncio.TaskGroup | None = None  # while it runs
         self._again_at = 0.0  # when what was refused may be sent again
         self._called = asyncio.Event()  # by whoever plans: orders may wait there
-        context.rpc.answer(REPORT, self._tell)
+        context.rpc.register(POLL, self._tell)
 
     async def run(self) -> None:
         """Report until cancelled."""
@@ -101,8 +107,8 @@ class WorkerDuty:
     async def show(self) -> list[PoolShown]:
         """Every pool, as whoever plans sees it; nothing while nobody answers."""
         try:
-            return msgspec.json.decode(await self._ask(SHOW, b""), type=list[PoolShown])
-        except (Silent, *UNREADABLE):
+            return await self._ask(SHOW, None)
+        except Silent:
             return []
 
     def watched(self) -> Watched:
@@ -118,36 +124,37 @@ class WorkerDuty:
     async def order(self, order: Order) -> Done:
         """An operator's word, carried to whoever plans."""
         try:
-            return msgspec.json.decode(await self._ask(ORDER, msgspec.json.encode(order)), type=Done)
-        except (Silent, *UNREADABLE) as why:
+            return await self._ask(ORDER, order)
+        except Silent as why:
             return Done(accepted=False, text=f"no planning node is reached: {why}")
 
-    async def _ask(self, topic: str, body: bytes) -> bytes:
+    async def _ask(self, method: Method[Request, Response], request: Request) -> Response:
         """What whoever plans answers; raises Silent."""
         silence = Silent("no node that votes answers")
         for voter in self._in_turn():
             try:
-                return await self._context.rpc.ask(voter, topic, body, ANSWER_S)
+                return await self._context.rpc.call(voter, method, request, timeout_s=ANSWER_S)
+            except UnreadableReplyError:
+                raise  # this voter has executed the request, so no other may
             except Silent as silent:
                 silence = silent
         raise silence
 
-    async def _tell(self, _body: bytes) -> bytes:
+    async def _tell(self, _request: None) -> WorkerReport:
         """Whoever plans asks, as it hasn't heard of this node, or has new orders for it."""
         self._called.set()
-        return msgspec.json.encode(self._how_it_is())
+        return self._how_it_is()
 
     async def _report(self) -> None:
         """To whoever plans; it is looked for where that node is silent."""
-        body = msgspec.json.encode(self._how_it_is())
+        report = self._how_it_is()
         for voter in self._in_turn():
             try:
-                told = await self._context.rpc.ask(voter, REPORT, body, self._every_s)
-                orders = msgspec.json.decode(told, type=Orders)
-            except Silent:
+                orders = await self._context.rpc.call(voter, REPORT, report, timeout_s=self._every_s)
+            except UnreadableReplyError as error:
+                _log.warning("%s: %s", voter, error)
                 continue
-            except UNREADABLE as error:
-                _log.warning("%s answers what this version can't read: %s", voter, error)
+            except Silent:
                 continue
             if orders.runs is not None:
                 self._asks = voter
