@@ -214,8 +214,8 @@ class Facade:
         happens = incident(wanted)
         if isinstance(happens, BringInService):
             return await self.command(happens)
-        why = await self._services.drilling.begin(wanted.event, wanted.name, asker())
-        return AnswerReport(accepted=not why, text=why or f"begun: {wanted.event} {wanted.name}")
+        result = await self._services.drilling.begin(wanted.event, wanted.name, asker())
+        return AnswerReport(accepted=result.accepted, text=result.text)
 
     async def keep_drill(self, report: DrillReport) -> DrillReport:
         """Tell in the events how a drill went, and keep its report."""
@@ -251,12 +251,10 @@ class Facade:
 
     async def config_of(self, node: str) -> ConfigText:
         """What a node has in force."""
-        if node not in self._agent.config.cluster.nodes:
-            raise LookupError(f"no node is called {node}")
         found = await self._services.applying.of(NodeId(node))
-        if found.why_unknown:
-            raise LookupError(f"{node}: {found.why_unknown}")
-        return ConfigText(node=node, text=found.text)
+        if isinstance(found, str):
+            return ConfigText(node=node, text=found)
+        raise LookupError(str(found))
 
     def depart(self) -> AnswerReport:
         """The machine is about to stop."""

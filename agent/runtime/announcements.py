@@ -22,7 +22,8 @@ from agent.core.phrases import Phrase, say
 from agent.files import replace_file
 from agent.runtime.context import ServiceContext
 from agent.runtime.disk import Disk
-from agent.runtime.tasks import Open, Task, TaskResult, number_of
+from agent.runtime.result import Result
+from agent.runtime.tasks import Open, Task, number_of
 from agent.words import in_english
 from recovery_kits.blocking import Blocking
 
@@ -115,13 +116,13 @@ class Announcements:
         self._context.emit(Kind.ANNOUNCED, severity, text)
         await self._keep(each, None if asks else True)
 
-    async def _answer(self, each: Announcement, accept: bool) -> TaskResult:
+    async def _answer(self, each: Announcement, accept: bool) -> Result:
         await self._keep(each, accept)
         if not accept:
-            return TaskResult(accepted=True, says=say("keeps-services", node=self._context.me))
+            return Result.done(say("keeps-services", node=self._context.me))
         await self._move(self._context.clock.time())
         says = say("moves-services", node=self._context.me, when=_clock(each.begins - BEFORE_S))
-        return TaskResult(accepted=True, says=says)
+        return Result.done(says)
 
     async def _keep(self, each: Announcement, answer: bool | None) -> None:
         known = {other.id for other in self._known}

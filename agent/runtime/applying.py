@@ -24,18 +24,14 @@ from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId
 from agent.core.messages import Question
-from agent.core.phrases import say
+from agent.core.phrases import Phrase, Words, say
 from agent.core.vocabulary import KINDS
-from agent.runtime.colleagues import (
-    Method,
-    Silent,
-    json_of,
-)
+from agent.runtime.colleagues import Method, Silent, json_of
 from agent.runtime.context import ServiceContext
 from agent.runtime.differences import Differences, InForce, describe
 from agent.runtime.reload import CHECK_LIMIT_S, Reloader
-from agent.runtime.reloaded import Reloaded
-from agent.runtime.succession import UNTIL_THEN, Succession
+from agent.runtime.result import Rejection, Result, Status, join_lines
+from agent.runtime.succession import Succession
 from agent.runtime.unlike import Unlike
 from agent.runtime.versions import Expected, Version
 
@@ -74,13 +70,6 @@ class _Told(msgspec.Struct, frozen=True):
 CONFIGURATION = Method("configuration", json_of(_Asked), json_of(_Told), max(CHECK_S, TAKE_S, TELL_S))
 
 
-class Difference(NamedTuple):
-    """Another node's configuration."""
-
-    text: str
-    why_unknown: str = ""
-
-
 class _Untaken(NamedTuple):
     """What a peer has and this node refused."""
 
@@ -113,80 +102,83 @@ class Applying:
 
     async def apply(
         self, text: str, *, dry_run: bool, instead_of: str = "", name: str = "", user: str = ""
-    ) -> Reloaded:
+    ) -> Result:
         """Put it in force on every node that is heard, or say why it is on none.
 
         `instead_of`: the digest of the text that it was made from, so that nobody's change is undone unseen.
         `name`: of the file that it is from; `user`: who wants it.
         """
         me, heard = self._context.me, self._heard()
-        if why := await self._book.why_closed() or self._why_not(text, heard):
-            return Reloaded(accepted=False, text=why)
+        if rejection := await self._book.check_loaded() or self._check_can_apply(text, heard):
+            return Result.rejected(rejection)
         if instead_of not in {"", self._context.config.text_digest}:
-            return Reloaded(accepted=False, text=self._came_between())
+            return Result.rejected(self._came_between())
         self._busy = me, self._context.clock.monotonic() + BUSY_S
         try:
             wanted, text = text, await self._succession.with_former(text, name)
-            both = "" if text == wanted else f"\n{UNTIL_THEN}"
+            both = "" if text == wanted else say("both-arbiters-vote")
             asked = _Asked("preview" if dry_run else "reserve", me, text=text, name=name)
-            checks = await self._everywhere(heard, asked, self._reloader.preview(text, name), CHECK_S)
+            _, checks = await self._everywhere(heard, asked, self._reloader.preview(text, name), CHECK_S)
             accepted, warnings = all(each.accepted for each in checks.values()), checks[me].warnings
             if dry_run or not accepted:
                 await self._everywhere(heard, _Asked("free", me), _nothing(), TELL_S)
-                unchanged = "" if accepted or dry_run else "\nnothing was changed"
-                text = f"{_lines(checks, refused_alone=not accepted)}{both if accepted else ''}{unchanged}"
-                return Reloaded(accepted=accepted, text=text, warnings=warnings if accepted else ())
+                if accepted:
+                    return Result.done(join_lines(_lines(checks), both), warnings)
+                unchanged = "" if dry_run else say("apply-unchanged")
+                return Result.rejected(join_lines(_lines(checks, refused_alone=True), unchanged))
             before = self.versions.newest
             number = 0 if self._is_everywhere(text, checks) else self._next_number(checks)
             asked = _Asked("apply", me, number, text, user=user)
-            taken = await self._everywhere(heard, asked, self._take(asked), TAKE_S)
+            own, taken = await self._everywhere(heard, asked, self._take(asked), TAKE_S)
         except CantEdit as error:
-            return Reloaded(accepted=False, text=str(error))
+            return Result.rejected(str(error))
         finally:
             self._busy = "", 0.0
         away = (each for each in self._staying() if each not in {me, *heard})
-        later = "".join(f"\n{each}: {self._later(each)}" for each in away)
-        accepted = all(each.accepted for each in taken.values())
-        title = f"version {number}\n" if number else ""
-        replaced = _replaced(before, self._context.clock.time()) if number else ""
-        text = f"{title}{_lines(taken)}{both}{later}{replaced}"
-        return Reloaded(accepted=accepted, text=text, warnings=warnings)
+        message = join_lines(
+            say("apply-version", number=number) if number else "",
+            _lines(taken),
+            both,
+            *map(self._later, away),
+            _replaced(before, self._context.clock.time()) if number else "",
+        )
+        return Result(
+            own.status if all(each.accepted for each in taken.values()) else Status.REJECTED,
+            message,
+            warnings,
+        )
 
-    async def of(self, node: NodeId) -> Difference:
-        """The configuration that a node has in force."""
+    async def of(self, node: NodeId) -> str | Rejection:
+        """Return the text of a node's active configuration, or the reason why it is unavailable."""
+        if node not in self._context.config.cluster.nodes:
+            return Rejection(say("unknown-node", node=node))
         if node == self._context.me:
-            return Difference(self._context.config.text)
+            return self._context.config.text
         try:
-            return Difference((await self._ask(node, _Asked("text"), TELL_S)).text)
+            return (await self._ask(node, _Asked("text"), TELL_S)).text
         except Silent as silent:
-            return Difference("", str(silent))
+            return Rejection(say("about", what=node, why=str(silent)))
 
     def _heard(self) -> list[NodeId]:
         return [each for each in self._context.peers if not self._context.rpc.why_silent(each)]
 
-    def _why_not(self, text: str, heard: list[NodeId]) -> str:
-        """Why nothing can be applied from here now; empty if it can."""
+    def _check_can_apply(self, text: str, heard: list[NodeId]) -> Rejection | None:
+        """Check that this node may start a cluster-wide change now."""
         context = self._context
         if is_worker(context.me, context.config):
             voters = " or ".join(context.config.guests)
-            return (
-                f"{context.me} is a worker, and gets its configuration from the other nodes: "
-                f"run this on {voters}"
-            )
+            return Rejection(say("apply-on-worker", node=context.me, voters=voters))
         if self._is_busy():
-            return f"{self._busy[0]} is applying another configuration: try again in a moment"
+            return Rejection(say("apply-busy-retry", node=self._busy[0]))
         if len(text) > MOST_TEXT:
-            return f"it has {len(text)} characters, and {MOST_TEXT} can be sent: write it on each node"
-        nodes = context.config.cluster.nodes
-        for each in nodes:
-            if each not in heard and context.cluster.peer_status(each) is PeerStanding.ALIVE:
-                return f"{each}: {context.rpc.why_silent(each)}: upgrade it, or write the file on each node"
-        if context.cluster.has_majority(self._context.clock.boottime_ms()):
-            return ""
-        missing = ", ".join(each for each in nodes if each not in {context.me, *heard})
-        return (
-            f"too few nodes are heard here (missing: {missing}): others may have a majority without this one"
-        )
+            return Rejection(say("apply-too-long", length=len(text), limit=MOST_TEXT))
+        missing = [peer for peer in context.peers if peer not in heard]
+        for peer in missing:
+            if context.cluster.peer_status(peer) is PeerStanding.ALIVE:
+                return Rejection(say("apply-peer-too-old", node=peer, why=context.rpc.why_silent(peer)))
+        if context.cluster.has_majority(context.clock.boottime_ms()):
+            return None
+        return Rejection(say("apply-no-majority", missing=missing))
 
     def _staying(self) -> list[NodeId]:
         """The nodes, but for those whose machine is about to be removed or replaced."""
@@ -194,25 +186,19 @@ class Applying:
         gone = Counter(then.cluster.replaced) - Counter(now.cluster.replaced)
         return [each for each in now.cluster.nodes if each not in gone]
 
-    def _later(self, away: NodeId) -> str:
+    def _later(self, away: NodeId) -> Phrase:
         """What becomes of a node that isn't there."""
         if self._context.cluster.protocol_version(away) >= KINDS[Question]:
-            return "away; gets it when it is back"
-        by_hand = f"write it into {self._context.config.source} there before it starts"
-        return f"away, and its agent may be too old to take it later: {by_hand}"
+            return say("apply-later", node=away)
+        return say("apply-later-by-hand", node=away, source=str(self._context.config.source))
 
-    def _came_between(self) -> str:
+    def _came_between(self) -> Phrase:
         newest = self.versions.newest
-        if newest is not None and newest.text != self._context.config.text:
-            return (
-                f"comments in the file were changed after version {newest.number}: "
-                "make your change in that version"
-            )
-        which = f"version {newest.number}, made on {newest.node}," if newest else "another configuration"
-        return (
-            f"{which} is in force instead of the one that this was made from: "
-            "make your change in that version"
-        )
+        if newest is None:
+            return say("apply-stale-base")
+        if newest.text != self._context.config.text:
+            return say("apply-stale-comments", number=newest.number)
+        return say("apply-stale-version", number=newest.number, node=newest.node)
 
     def _is_everywhere(self, text: str, told: Mapping[str, _Told]) -> bool:
         """Whether it was applied to all these nodes before, and is in force on them."""
@@ -229,14 +215,14 @@ class Applying:
         return bool(self._busy[0]) and self._context.clock.monotonic() < self._busy[1]
 
     async def _everywhere(
-        self, peers: list[NodeId], asked: _Asked, here: Awaitable[Reloaded], within_s: float
-    ) -> Mapping[str, _Told]:
-        """What each node says, this one first."""
+        self, peers: list[NodeId], asked: _Asked, here: Awaitable[Result], within_s: float
+    ) -> tuple[Result, Mapping[str, _Told]]:
+        """Return the result on this node, and the reply of every node with this node's first."""
         there = self._context.rpc.call_all(peers, CONFIGURATION, asked, timeout_s=within_s)
         own, (replies, failures) = await asyncio.gather(here, there)
         replies |= {peer: _Told(accepted=False, words=str(failure)) for peer, failure in failures.items()}
         mine = _Told(accepted=own.accepted, words=own.text, warnings=own.warnings)
-        return {self._context.me: mine, **{peer: replies[peer] for peer in peers}}
+        return own, {self._context.me: mine, **{peer: replies[peer] for peer in peers}}
 
     async def _ask(self, peer: NodeId, asked: _Asked, within_s: float) -> _Told:
         """Raises Silent."""
@@ -257,16 +243,16 @@ class Applying:
             text=self._context.config.text if asked.do == "text" else "",
         )
 
-    async def _do(self, asked: _Asked) -> Reloaded:
+    async def _do(self, asked: _Asked) -> Result:
         """What a peer asks of this node."""
         if asked.do in {"version", "text"}:
             return await _nothing()
         if asked.do == "preview":
             return await self._reloader.preview(asked.text, asked.name)
-        if why := await self._book.why_closed():
-            return Reloaded(accepted=False, text=why)
+        if rejection := await self._book.check_loaded():
+            return Result.rejected(rejection)
         if self._is_busy() and self._busy[0] != asked.by:
-            return Reloaded(accepted=False, text=f"{self._busy[0]} is applying another configuration")
+            return Result.rejected(say("apply-busy", node=self._busy[0]))
         self._busy = asked.by, self._context.clock.monotonic() + BUSY_S
         try:
             if asked.do == "reserve":
@@ -276,7 +262,7 @@ class Applying:
             if asked.do != "reserve":
                 self._busy = "", 0.0
 
-    async def _take(self, asked: _Asked, *, late: bool = False) -> Reloaded:
+    async def _take(self, asked: _Asked, *, late: bool = False) -> Result:
         """Put it in force; without a number it is no new version, and only has to stand in the file."""
         number, text = asked.number, asked.text
         version = Version(
@@ -356,20 +342,20 @@ class Applying:
         known, again_at = self._untaken, self._context.clock.monotonic() + TAKE_AGAIN_S
         self._untaken = _Untaken(told.digest, result.text, again_at)
         if known[:2] != self._untaken[:2]:
-            says = say("config-not-taken", number=told.number, peer=peer, why=result.text)
+            says = say("config-not-taken", number=told.number, peer=peer, why=result.message)
             self._context.emit(Kind.CONFIG_REFUSED, Severity.WARNING, says)
 
 
-def _replaced(version: Version | None, now: float) -> str:
+def _replaced(version: Version | None, now: float) -> Words:
     """Said of one that was just made: whoever applies another may not have seen it."""
     age_s = now - version.time if version is not None else RECENT_S
     if version is None or not version.applied or age_s >= RECENT_S:
         return ""
-    return f"\nit replaces version {version.number}, made on {version.node} {max(age_s, 0):.1f} s ago"
+    return say("apply-replaces", number=version.number, node=version.node, seconds=f"{max(age_s, 0):.1f}")
 
 
-async def _nothing() -> Reloaded:
-    return Reloaded(accepted=True, text="")
+async def _nothing() -> Result:
+    return Result.done()
 
 
 def _lines(told: Mapping[str, _Told], *, refused_alone: bool = False) -> str:

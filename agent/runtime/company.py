@@ -21,16 +21,11 @@ from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding, Quorum
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.parts import Parts
-from agent.core.phrases import Words, say
+from agent.core.phrases import say
 from agent.core.reporting import arbiter_troubles
-from agent.runtime.colleagues import (
-    EMPTY,
-    TEXT,
-    Codec,
-    Method,
-    Silent,
-)
+from agent.runtime.colleagues import EMPTY, TEXT, Codec, Method, Silent
 from agent.runtime.context import ServiceContext
+from agent.runtime.result import Rejection
 from agent.runtime.stepping import AGREE_LIMIT_S
 
 ANSWER_S = AGREE_LIMIT_S + 1.0
@@ -74,7 +69,7 @@ class Company:
         context.rpc.register(NEED, self._tell_need)
         context.rpc.register(STOP, self._follow)
 
-    async def stop(self) -> Words:
+    async def stop(self) -> Rejection | None:
         """End this agent, and those that must end with it; or say for what that waits."""
         parts = self._parts
         is_voter = parts.state.cluster.quorum is Quorum.MAJORITY
@@ -82,14 +77,14 @@ class Company:
         try:
             needs = await self._ask(owners, NEED)
         except Silent as silent:
-            return say("may-need-vote", why=str(silent))
+            return Rejection(say("may-need-vote", why=str(silent)))
         if unable := [peer for peer in owners if needs[peer] is VoteNeed.CANT_STOP]:
-            return say("needs-vote", node=unable[0])
+            return Rejection(say("needs-vote", node=unable[0]))
         if VoteNeed.NEEDS_IT in needs.values():  # all of them, for more than one vote is away then
             self._shutdown.stop_with_others(partial(self._take_along, owners))
         else:
             self._shutdown.stop()
-        return ""
+        return None
 
     async def _take_along(self, owners: list[NodeId]) -> None:
         try:

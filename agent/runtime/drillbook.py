@@ -13,12 +13,7 @@ from typing import NamedTuple
 import msgspec
 
 from agent.files import replace_file
-from agent.runtime.colleagues import (
-    EMPTY,
-    Method,
-    compressed,
-    json_of,
-)
+from agent.runtime.colleagues import EMPTY, Method, compressed, json_of
 from agent.runtime.context import ServiceContext
 from agent.runtime.disk import Disk
 

@@ -18,13 +18,9 @@ from agent.core.enums import Phase
 from agent.core.events import Departing
 from agent.core.ids import Instant, NodeId, PathId, Tag, later
 from agent.core.phrases import Phrase, say
-from agent.runtime.colleagues import (
-    TEXT,
-    Method,
-    Silent,
-    json_of,
-)
+from agent.runtime.colleagues import Method, Silent, json_of
 from agent.runtime.context import ServiceContext
+from agent.runtime.result import REJECTION, Rejection, Result, Status
 from agent.words import in_english
 
 WITHIN_S = 2.0
@@ -50,7 +46,7 @@ class _DrillRequest(msgspec.Struct, frozen=True):
         )
 
 
-DRILL = Method("drill", json_of(_DrillRequest), TEXT, WITHIN_S)  # the response is empty, or the rejection
+DRILL = Method("drill", json_of(_DrillRequest), REJECTION, WITHIN_S)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,11 +66,14 @@ class Drilling:
         self._context, self._faults = context, faults
         context.rpc.register(DRILL, self._begin)
 
-    async def begin(self, event: str, name: str, user: str) -> str:
-        """Have it happen, as `user` wants; why it doesn't, or "" if it does."""
+    async def begin(self, event: str, name: str, user: str) -> Result:
+        """Start a drill for `user` on the nodes that it concerns."""
         asked = _DrillRequest(self._context.me, event, name, user)
         nodes = self._concerned(event, name)
-        return "; ".join(filter(None, await asyncio.gather(*(self._ask(each, asked) for each in nodes))))
+        outcomes = await asyncio.gather(*(self._ask(node, asked) for node in nodes))
+        if reasons := [rejection.message for rejection in outcomes if rejection]:
+            return Result.rejected(say("clauses", clauses=reasons))
+        return Result(Status.PENDING, say("drill-accepted", event=event, name=name))
 
     def _concerned(self, event: str, name: str) -> Sequence[NodeId]:
         cluster = self._context.cluster
@@ -89,16 +88,16 @@ class Drilling:
             return () if owner is None else (owner,)
         return (NodeId(name),)
 
-    async def _ask(self, node: NodeId, asked: _DrillRequest) -> str:
+    async def _ask(self, node: NodeId, asked: _DrillRequest) -> Rejection | None:
         if node == self._context.me:
             return await self._begin(asked)
         try:
             return await self._context.rpc.call(node, DRILL, asked)
         except Silent as silent:
-            return f"nothing happens at {node}, as far as is known: {silent}"
+            return Rejection(say("drill-node-unavailable", node=node, why=str(silent)))
 
-    async def _begin(self, asked: _DrillRequest) -> str:
-        """Why this node doesn't do it, or nothing."""
+    async def _begin(self, asked: _DrillRequest) -> Rejection | None:
+        """Inject the drill's fault on this node, unless it is rejected."""
         context = self._context
         drill = say("drill", whence=asked.whence)
         why = in_english(drill)
@@ -112,29 +111,29 @@ class Drilling:
                     PathId(asked.name), PATH_FOR * context.config.cluster.heartbeat.dead_after_ms
                 )
             case "resource-failed":
-                if why_not := self._fail(Tag(asked.name), why):
-                    return why_not
+                if rejection := self._fail(Tag(asked.name), why):
+                    return rejection
             case "leave":
                 self._faults.depart(Departing(self._context.clock.boottime_ms()))
                 self._restart_once_left(loop.time() + LEFT_WITHIN_S)
             case _:
-                return f"{context.me} doesn't know the drill {asked.event}: install the same version"
+                return Rejection(say("drill-unknown", node=context.me, event=asked.event))
         context.emit(
             Kind.DRILL,
             Severity.INFO,
             say("drill-begun", event=asked.event, name=asked.name, whence=asked.whence),
         )
-        return ""
+        return None
 
-    def _fail(self, tag: Tag, why: str) -> str:
+    def _fail(self, tag: Tag, why: str) -> Rejection | None:
         resources = (each for spec in self._context.config.cluster.hierarchies for each in spec.resources)
         interval_ms = next((each.check_interval_ms for each in resources if each.tag == tag), 0)
         if not interval_ms:
-            return f"{tag} is never checked (check_interval), so nobody would find that it has failed"
+            return Rejection(say("drill-unchecked", tag=tag))
         self._faults.fail_resource(
             tag, later(self._context.clock.boottime_ms(), 2 * interval_ms + FOUND_WITHIN_MS), why
         )
-        return ""
+        return None
 
     def _restart_once_left(self, until_s: float) -> None:
         """A machine that stops doesn't come back before its agent begins anew: systemd starts it again."""

@@ -7,12 +7,7 @@ import asyncio
 import msgspec
 
 from agent.core.ids import FOREVER, HierarchyId, NodeId
-from agent.runtime.colleagues import (
-    TEXT,
-    Method,
-    Silent,
-    json_of,
-)
+from agent.runtime.colleagues import TEXT, Method, Silent, json_of
 from agent.runtime.context import ServiceContext
 
 WITHIN_S = 2.0

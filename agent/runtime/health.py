@@ -38,7 +38,8 @@ from agent.pools.health import (
 from agent.pools.shown import PolicyShown
 from agent.runtime.consumption import Consumption
 from agent.runtime.context import ServiceContext
-from agent.runtime.tasks import Open, Task, TaskResult, number_of
+from agent.runtime.result import Rejection, Result
+from agent.runtime.tasks import Open, Task, number_of
 from agent.words import in_english
 
 LOOK_S = 10.0
@@ -51,9 +52,9 @@ class PolicySubject(NamedTuple):
     node: NodeId
 
 
-Restart = Callable[[Policy, PolicySubject], Awaitable[str]]  # begin it anew; why it can't be, or ""
+Restart = Callable[[Policy, PolicySubject], Awaitable[Rejection | None]]
 Spares = Callable[[Policy, PolicySubject], bool]  # is it left alone now, whatever is wrong with it?
-Hinders = Callable[[PolicySubject], Words]  # what an operator has to do before it can begin anew; "": nothing
+Hinders = Callable[[PolicySubject], Rejection | None]  # what an operator has to resolve before a restart
 
 
 class HealthWatch:
@@ -65,7 +66,7 @@ class HealthWatch:
         restart: Restart,
         spares: Spares,
         *,
-        hinders: Hinders = lambda _thing: "",
+        hinders: Hinders = lambda _thing: None,
     ) -> None:
         self._context, self._restart, self._spares, self._hinders = context, restart, spares, hinders
         self._records: dict[tuple[str, PolicySubject], HealthRecord] = {}
@@ -142,7 +143,7 @@ class HealthWatch:
         if gives_up:
             then = say("unwell-hopeless", restarts=record.in_a_row)
         elif why and policy.mode is not PolicyMode.MONITOR and (hindrance := self._hinders(thing)):
-            then = say("unwell-hindered", why=hindrance)
+            then = say("unwell-hindered", why=hindrance.message)
         elif number is not None:
             then = say("unwell-question", number=number)
         known_why, known_then = self._told.get(key, ("", None))
@@ -164,30 +165,29 @@ class HealthWatch:
             and not self._hinders(thing)
         )
 
-    async def _begin_anew(self, setup: HealthSetup, thing: PolicySubject, why: Words) -> str:
-        """Why it can't be; empty: it begins."""
-        if trouble := await self._restart(setup.policy, thing):
-            return trouble
+    async def _begin_anew(self, setup: HealthSetup, thing: PolicySubject, why: Words) -> Rejection | None:
+        """Start the restart and record it, unless it is rejected."""
+        if rejection := await self._restart(setup.policy, thing):
+            return rejection
         key = setup.policy.name, thing
         self._records[key] = restarted(self._records.get(key, HealthRecord()), self._context.clock.time_ms())
         self._restarts[key] += 1
         text = say("restarted", name=thing.name, node=thing.node, why=why)
         self._context.emit(Kind.UNWELL, Severity.INFO, text)
-        return ""
+        return None
 
-    async def _answer(self, number: int, accept: bool) -> TaskResult:
+    async def _answer(self, number: int, accept: bool) -> Result:
         asked = self._asked.pop(number, None)
         if asked is None:
-            return TaskResult(accepted=False, says=f"task {number} was answered a moment ago")
+            return Result.rejected(say("task-answered", number=number))
         setup, thing, why = asked
         if not accept:
             key = setup.policy.name, thing
-            self._records[key] = replace(
-                self._records[key], restarted_ms=self._context.clock.time_ms()
-            )  # asked again as late
-            return TaskResult(accepted=True, says=say("keeps-running"))
-        trouble = await self._begin_anew(setup, thing, why)
-        return TaskResult(accepted=not trouble, says=trouble or say("is-restarted", name=thing.name))
+            now_ms = self._context.clock.time_ms()
+            self._records[key] = replace(self._records[key], restarted_ms=now_ms)  # asked again as late
+            return Result.done(say("keeps-running"))
+        rejection = await self._begin_anew(setup, thing, why)
+        return Result.rejected(rejection) if rejection else Result.done(say("is-restarted", name=thing.name))
 
 
 class HierarchyHealth:
@@ -230,21 +230,21 @@ class HierarchyHealth:
         is_new = self._context.clock.boottime_ms() - hierarchy.since < policy.restart_every_ms
         return is_new or cluster.hierarchy_maintenance(thing.name) is not None
 
-    async def _begin_anew(self, policy: Policy, thing: PolicySubject) -> str:
+    async def _begin_anew(self, policy: Policy, thing: PolicySubject) -> Rejection | None:
         if policy.reaction is Reaction.SWITCH_OVER:
             return await self._switch_over(thing)
         at = self._context.clock.boottime_ms()
         if why_not := self._context.cluster.restart_blocker(thing.name, at):
-            return why_not
+            return Rejection(why_not)
         self._restart(BeginningAnew(at, thing.name, f"by the health policy {policy.name}"))
-        return ""
+        return None
 
-    async def _switch_over(self, thing: PolicySubject) -> str:
+    async def _switch_over(self, thing: PolicySubject) -> Rejection | None:
         to = self._context.cluster.switchover_target(thing.name, self._context.clock.boottime_ms())
         if to is None:
-            return f"no other node can take {thing.name} now"
+            return Rejection(say("no-switchover-target", name=thing.name))
         answer = await self._context.submit(BringInService(hierarchy=thing.name, node=to))
-        return "" if answer.accepted else answer.text
+        return None if answer.accepted else Rejection(answer.text)
 
 
 def figures_here(

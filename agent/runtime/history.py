@@ -21,14 +21,7 @@ from pathlib import Path
 import msgspec
 
 from agent.core.ids import NodeId
-from agent.runtime.colleagues import (
-    DECODE_ERRORS,
-    Colleagues,
-    Method,
-    Silent,
-    UnreadableReplyError,
-    json_of,
-)
+from agent.runtime.colleagues import DECODE_ERRORS, Colleagues, Method, Silent, UnreadableReplyError, json_of
 from agent.runtime.noticelog import LoggedNotice, NoticeLog, decode_notice, encode_notice
 
 FRESH_WITHIN_S = 1.0  # for all peers together to tell what is new

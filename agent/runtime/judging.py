@@ -14,6 +14,7 @@ from agent.config.model import Config
 from agent.config.workers import seen_by
 from agent.core.ids import NodeId, Tag
 from agent.core.node import Node
+from agent.core.phrases import Words, say
 from agent.fencing.secretfiles import exposed_by
 from agent.plan.incidents import ConfigReplaced
 from agent.runtime.context import ServiceContext
@@ -21,9 +22,11 @@ from agent.runtime.disk import Disk
 from agent.runtime.hostcheck import objections
 from agent.runtime.kitbox import KitBroken
 from agent.runtime.noticelog import LoggedNotice
+from agent.runtime.result import join_lines
 from agent.runtime.starting import Beginning, cut_off_by
 from agent.runtime.trial import altered, ended_by, hurt_by, moved_by, stranded_by
 from agent.runtime.whereabouts import in_service
+from agent.words import in_english
 from recovery_kits.contract import Kit
 from recovery_kits.registry import kits
 
@@ -34,11 +37,15 @@ AGREE_S = 5.0  # for a node that was reloaded just before to be heard of it
 class Refusal(Exception):
     """The configuration stays as it is; says why."""
 
+    def __init__(self, message: Words) -> None:
+        super().__init__(in_english(message))
+        self.message = message
+
 
 class NeedsRestart(Refusal):
     """Only a starting agent can take it up."""
 
-    def __init__(self, why: str, config: Config, touched: Collection[Tag], harm: Sequence[str]) -> None:
+    def __init__(self, why: Words, config: Config, touched: Collection[Tag], harm: Sequence[str]) -> None:
         """`touched`: resources that it changes as well, which only a running agent can do.
 
         `harm`: what it would do to what is in service, with a restart or without; then the way out.
@@ -77,10 +84,10 @@ class Judge:
         except ConfigError as error:
             raise Refusal(str(error)) from error
         except OSError as error:
-            raise Refusal(f"{source}: {error.strerror}") from error
+            raise Refusal(say("about", what=str(source), why=str(error.strerror))) from error
         if self._context.me not in config.cluster.nodes:  # alone: all else that differs comes of it
-            nodes = ", ".join(sorted(config.cluster.nodes))
-            raise Refusal(f"{source}: this machine is {self._context.me}, and the file has only {nodes}")
+            me, nodes = self._context.me, sorted(config.cluster.nodes)
+            raise Refusal(say("config-lacks-node", source=str(source), node=me, nodes=nodes))
         return config
 
     async def examine(self, config: Config) -> tuple[Plan, Mapping[Tag, Kit[Any]]]:
@@ -89,7 +96,7 @@ class Judge:
             found, made = await self._examine(config)
             if self.plan(config) == found:
                 return found, made
-        raise Refusal("something is being started or stopped again and again: try again later")
+        raise Refusal(say("config-unsettled"))
 
     async def _examine(self, config: Config) -> tuple[Plan, Mapping[Tag, Kit[Any]]]:
         before, beginning = self._context.config, self._beginning
@@ -101,12 +108,11 @@ class Judge:
             try:
                 mistakes = await self._disk.do(lambda: list(cut_off_by(before, config)))
             except OSError as error:
-                raise Refusal(f"{config.key_file}: {error.strerror}") from error
+                raise Refusal(say("about", what=str(config.key_file), why=str(error.strerror))) from error
             if mistakes:
                 raise Refusal("\n".join(mistakes))  # alone: a restart would be refused for them
             if owners := self._owners_that_go_by(config):
-                why = f"{', '.join(owners)} use it already: restart this agent; applications keep running"
-                raise NeedsRestart(why, config, (), ())
+                raise NeedsRestart(say("config-used-by-owners", nodes=owners), config, (), ())
             added = [tag for tag in config.resources if tag not in before.resources]
             touched = [*found.removed, *found.changed, *added] if self.active() else []
             why = "\n".join([*reasons, *found.refusals])
@@ -125,25 +131,26 @@ class Judge:
             raise Refusal("\n".join(reasons))
         return found, made
 
-    def would(self, found: Plan, config: Config) -> str:
+    def would(self, found: Plan, config: Config) -> Words:
         """What putting it in force would do here: one line for each thing that becomes of resources."""
         before, active = self._context.config, self.active()
         moves = moved_by(self._node, config.cluster)
-        parts = (
-            ("taken out of service and restarted", found.replaced),
-            ("taken out of service and deleted", found.removed),
-            ("left running, and checked with the new parameters", found.retuned),
-            ("left running, with the new parts added", found.grown),
+        replaced, removed, retuned, grown = (
+            [tag for tag in tags if tag in active]
+            for tags in (found.replaced, found.removed, found.retuned, found.grown)
         )
         new = [tag for tag in config.resources if tag not in before.resources]
-        ends = ended_by(before, config)
-        told = [*lines(parts, active), *ends, *([f"new: {', '.join(new)}"] if new else []), *moves]
-        return "\n".join(
-            [
-                f"{config.source} would come into force: {config.digest}",
-                *(told or ["nothing that runs here changes"]),
-            ]
+        effects = join_lines(
+            say("would-restart", tags=replaced) if replaced else "",
+            say("would-delete", tags=removed) if removed else "",
+            say("would-recheck", tags=retuned) if retuned else "",
+            say("would-grow", tags=grown) if grown else "",
+            *ended_by(before, config),
+            say("would-add", tags=new) if new else "",
+            *moves,
         )
+        title = say("would-activate", source=str(config.source), digest=config.digest)
+        return join_lines(title, effects or say("would-change-nothing-running"))
 
     async def incident(self, text: str, name: str) -> ConfigReplaced:
         """What a text that may come into force is to the core, on every node; raises LookupError."""
@@ -168,11 +175,8 @@ class Judge:
         until = self._context.clock.monotonic() + AGREE_S
         while behind := self._behind(config, tags):
             if self._context.clock.monotonic() > until:
-                where = "; ".join(f"{', '.join(each.tags)} on {each.node}" for each in behind)
-                raise Refusal(
-                    f"still in service with the previous configuration: {where}: run kage config reload "
-                    "there first"
-                )
+                where = [say("resources-on", tags=list(each.tags), node=each.node) for each in behind]
+                raise Refusal(say("config-peer-behind", clauses=where))
             await asyncio.sleep(AGREE_S / 20)
 
     def active(self) -> set[Tag]:
@@ -188,9 +192,9 @@ class Judge:
         try:
             exposed = await self._disk.do(lambda: exposed_by(config, before))
         except OSError as error:
-            raise Refusal(f"the files of fencing's secrets: {error.strerror}") from error
+            raise Refusal(say("secrets-unreadable", why=str(error.strerror))) from error
         if exposed:
-            raise Refusal("\n".join(f"fencing: {each}" for each in exposed))
+            raise Refusal(join_lines(*(say("about", what="fencing", why=str(each)) for each in exposed)))
 
     async def _against(self, config: Config, found: Plan, made: Mapping[Tag, Kit[Any]]) -> list[str]:
         """Why what is in service wouldn't go on as it does."""
@@ -216,9 +220,3 @@ class Judge:
             if each.node != self._context.me and known.get(each.node) not in new
         ]
         return [each for each in there if each.tags]
-
-
-def lines(parts: Iterable[tuple[str, tuple[Tag, ...]]], active: Collection[Tag]) -> list[str]:
-    """What becomes of which resources that run here; of others, nothing does."""
-    here = ((what, [tag for tag in tags if tag in active]) for what, tags in parts)
-    return [f"{what}: {', '.join(tags)}" for what, tags in here if tags]

@@ -14,7 +14,8 @@ from agent.runtime.context import ServiceContext
 from agent.runtime.disk import Disk
 from agent.runtime.judging import Refusal
 from agent.runtime.kept import KEYS
-from agent.runtime.reloaded import FileRefused, Reloaded, tell_refused
+from agent.runtime.reloaded import FileRefused, tell_refused
+from agent.runtime.result import Result
 
 
 class KeyFile:
@@ -29,19 +30,19 @@ class KeyFile:
         """The keys in use."""
         return self._comm.keyring
 
-    async def reload(self, *, asked: bool) -> Reloaded | None:
+    async def reload(self, *, asked: bool) -> Result | None:
         """What became of it, reported as well; None if it holds what is in force."""
         try:
             ring = await self._take()
         except Refusal as refusal:
-            stays, why = say("keys-stay"), str(refusal)
+            stays, why = say("keys-stay"), refusal.message
             self.refused = tell_refused(self._context.emit, stays, why, self.refused, again=asked)
-            return Reloaded(accepted=False, text=why)
+            return Result.rejected(why)
         self.refused = None
         if ring is None:
             return None
         self._context.emit(Kind.CONFIG_LOADED, Severity.INFO, say("keys-in-force", keys=str(ring)))
-        return Reloaded(accepted=True, text=f"keys in force now: {ring}")
+        return Result.done(say("keys-activated", keys=str(ring)))
 
     async def _take(self) -> Keyring | None:
         """Put its keys in force; None if they are. Raises Refusal."""
@@ -51,13 +52,13 @@ class KeyFile:
             if ring.ids == comm.key_ids:
                 return None
             if reasons := comm.why_not(ring):
-                raise Refusal(f"{path}: {'; '.join(reasons)}; then kage config reload")
+                raise Refusal(say("keys-unsafe", path=str(path), clauses=reasons))
             await self._disk.do(lambda: ring.keep(kept))
         except keys.KeyFileError as error:
             if isinstance(error.__cause__, FileNotFoundError):  # other nodes have it: a new one isn't the way
-                raise Refusal(f"{path}: no such file; copy {kept} there, mode 0400") from error
+                raise Refusal(say("keys-missing", path=str(path), copy=str(kept))) from error
             raise Refusal(str(error)) from error
         except OSError as error:
-            raise Refusal(f"{path}: {error.strerror}") from error
+            raise Refusal(say("about", what=str(path), why=str(error.strerror))) from error
         comm.use_keys(ring)
         return ring

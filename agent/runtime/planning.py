@@ -17,13 +17,7 @@ from agent.plan.course import Course, follow
 from agent.plan.incidents import Incident
 from agent.plan.lengths import Lengths
 from agent.plan.rehearsal import Rehearsal, Snapshot
-from agent.runtime.colleagues import (
-    DECODE_ERRORS,
-    EMPTY,
-    Method,
-    compressed,
-    json_of,
-)
+from agent.runtime.colleagues import DECODE_ERRORS, EMPTY, Method, compressed, json_of
 from agent.runtime.context import ServiceContext
 from agent.runtime.noticelog import LoggedNotice
 from agent.runtime.slices import in_slices

@@ -25,13 +25,7 @@ from agent.core.node import Node
 from agent.core.phrases import say
 from agent.core.reporting import arbiter_troubles
 from agent.runtime.clock import boottime_ms
-from agent.runtime.colleagues import (
-    EMPTY,
-    Colleagues,
-    Method,
-    Silent,
-    json_of,
-)
+from agent.runtime.colleagues import EMPTY, Colleagues, Method, Silent, json_of
 from agent.runtime.hostcheck import absent, findings
 from agent.runtime.sameness import ABSENT, KINDS, HostFacts, days_left
 from recovery_kits.contract import CommandFailed, Kit, KitError, Run, Same

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Collection, Coroutine, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Protocol
@@ -28,17 +28,18 @@ from agent.core.effects import Kind, Severity
 from agent.core.events import Retiring
 from agent.core.ids import Tag
 from agent.core.node import Node
-from agent.core.phrases import say
+from agent.core.phrases import Phrase, Words, say
 from agent.core.state import Activity
 from agent.fencing.secretfiles import all_exposed
 from agent.runtime.clock import boottime_ms
 from agent.runtime.context import ServiceContext
 from agent.runtime.disk import Disk
-from agent.runtime.judging import Judge, NeedsRestart, Refusal, lines
+from agent.runtime.judging import Judge, NeedsRestart, Refusal
 from agent.runtime.kept import KEYS, KeptDamaged, keep, read_kept, replace_source
 from agent.runtime.keyfile import KeyFile
-from agent.runtime.reloaded import FileRefused, Reloaded, tell_refused
-from agent.runtime.renewal import RESTARTS, Renewal
+from agent.runtime.reloaded import FileRefused, tell_refused
+from agent.runtime.renewal import Renewal
+from agent.runtime.result import Result, Status, join_lines
 from agent.runtime.starting import Beginning
 from agent.runtime.trial import altered, ended_by, moved_by
 from agent.runtime.versions import VersionBook, forget_restart
@@ -49,7 +50,6 @@ ANSWER_S = 8.0  # an operator is told by then, if only that it goes on
 CHECK_LIMIT_S = 40.0  # of what is only looked at: a machine that is slow has nothing against it
 SETTLE_LIMIT_S = 5.0  # for a starting agent to know what runs, when an operator asks meanwhile
 LOOK_S = 0.05
-ONLY_WORDS = "only comments, or the order of keys,"
 
 
 class ConfigTarget(Protocol):
@@ -100,7 +100,7 @@ class Reloader:
         if beginning is not None and beginning.refused:
             self.refused = FileRefused(beginning.refused, time.time(), beginning.refused_digest)
         self._one_at_a_time = asyncio.Lock()
-        self._under_way = set[asyncio.Task[Reloaded]]()
+        self._under_way = set[asyncio.Task[Result]]()
 
     async def begin(self) -> None:
         """Keep what the agent began with, and judge the files once it is known what runs."""
@@ -133,28 +133,28 @@ class Reloader:
         elif before and not self.unkept:
             self._context.emit(Kind.STORE_MENDED, Severity.INFO, say("config-saved"))
 
-    async def reload(self) -> Reloaded:
+    async def reload(self) -> Result:
         """Read both files, by an operator's word; put in force what is right and may replace the old."""
         return await self._begun(self._reload_all())
 
-    async def apply(self, text: str) -> Reloaded:
+    async def apply(self, text: str) -> Result:
         """The same of a text that is written into the file for it; if refused, the file is as before."""
         return await self._begun(self._apply(text))
 
-    async def take_up(self, text: str) -> Reloaded:
+    async def take_up(self, text: str) -> Result:
         """The same, however long it takes."""
         return await self._apply(text)
 
-    async def _begun(self, reloading: Coroutine[Any, Any, Reloaded]) -> Reloaded:
+    async def _begun(self, reloading: Coroutine[Any, Any, Result]) -> Result:
         work = asyncio.create_task(reloading, name="reload")
         self._under_way.add(work)
         work.add_done_callback(self._under_way.discard)
         await asyncio.wait({work}, timeout=ANSWER_S)
         if work.done():
             return work.result()
-        return Reloaded(accepted=True, text="in progress: kage status and kage events show the result")
+        return Result(Status.PENDING, say("reload-in-progress"))
 
-    async def preview(self, text: str | None = None, name: str = "") -> Reloaded:
+    async def preview(self, text: str | None = None, name: str = "") -> Result:
         """What `reload` would do, or `apply` with a text from a file of that name; or why it wouldn't.
 
         The answer may take `CHECK_LIMIT_S`.
@@ -163,28 +163,27 @@ class Reloader:
             async with asyncio.timeout(CHECK_LIMIT_S):
                 return await self._preview(text, name)
         except TimeoutError:
-            why = f"its checks aren't done here within {CHECK_LIMIT_S:g} s: try again when less runs here"
-            return Reloaded(accepted=False, text=why)
+            return Result.rejected(say("preview-timed-out", seconds=f"{CHECK_LIMIT_S:g}"))
 
-    async def _preview(self, text: str | None, name: str) -> Reloaded:
+    async def _preview(self, text: str | None, name: str) -> Result:
         async with self._one_at_a_time:
             await self._settled(SETTLE_LIMIT_S)
             try:
                 config = await self.judge.read(text, name)
                 if config.digest == self._context.config.digest:
-                    same = f"nothing would change: {self._source} is in force already ({config.digest})"
+                    same = say("would-change-nothing", source=str(self._source), digest=config.digest)
                     if config.text != self._context.config.text:
-                        same = f"{ONLY_WORDS} would change ({config.digest})"
-                    return Reloaded(accepted=True, text=same)
+                        same = say("would-change-comments", digest=config.digest)
+                    return Result.done(same)
                 found, _ = await self.judge.examine(config)
             except NeedsRestart as refusal:
                 if text is None:
-                    return Reloaded(accepted=False, text=str(refusal))
+                    return Result.rejected(refusal.message)
                 return await self.renewal.foresee(refusal)
             except Refusal as refusal:
-                return Reloaded(accepted=False, text=str(refusal))
+                return Result.rejected(refusal.message)
         warnings = _new_notes(self._context.config, config)
-        return Reloaded(accepted=True, text=self.judge.would(found, config), warnings=warnings)
+        return Result.done(self.judge.would(found, config), warnings=warnings)
 
     async def is_edited(self) -> bool:
         """Does the file say anything else than what is in force? Also if it can't be read."""
@@ -210,23 +209,26 @@ class Reloader:
                 await self._drop_what_waits()
             await self.key_file.reload(asked=False)
 
-    async def _reload_all(self) -> Reloaded:
+    async def _reload_all(self) -> Result:
         async with self._one_at_a_time:
             await self._settled(SETTLE_LIMIT_S)
             result = await self._reload(asked=True)
             ring = await self.key_file.reload(asked=True)
         if ring is None:
             return result
-        return replace(result, accepted=result.accepted and ring.accepted, text=f"{result.text}; {ring.text}")
+        status = result.status if ring.accepted else Status.REJECTED
+        return Result(status, say("clauses", clauses=(result.message, ring.message)), result.warnings)
 
-    async def _apply(self, text: str) -> Reloaded:
+    async def _apply(self, text: str) -> Result:
         async with self._one_at_a_time:
             await self._settled(SETTLE_LIMIT_S)
             in_force = self._context.config.text
             try:
                 put_back, edits = await self._disk.do(lambda: replace_source(self._source, text, in_force))
             except OSError as error:
-                return Reloaded(accepted=False, text=f"{self._source} can't be written: {error.strerror}")
+                return Result.rejected(
+                    say("config-unwritable", source=str(self._source), why=str(error.strerror))
+                )
             # Whatever else was asked before; what has come in between it waits for.
             result = await self._reload(
                 asked=True, may_restart=lambda needs: not (needs.touched or needs.harm)
@@ -235,19 +237,19 @@ class Reloader:
                 with suppress(OSError):  # then it is told as refused, for as long as it stands there
                     await self._disk.do(put_back)
             elif edits is not None:
-                lost = f"{self._source} had changes that were never in force: they are in {edits}"
-                return replace(result, text=f"{result.text}\n{lost}")
+                lost = say("config-edits-saved", source=str(self._source), copy=str(edits))
+                return replace(result, message=join_lines(result.message, lost))
             return result
 
     async def _reload(
         self, *, asked: bool, may_restart: Callable[[NeedsRestart], bool] = lambda _: False
-    ) -> Reloaded:
+    ) -> Result:
         digest, before = "", self._context.config
         try:
             config = await self.judge.read()
             digest = config.digest
             try:
-                text = await self._put_in_force(config, asked=asked)
+                status, message = Status.DONE, await self._put_in_force(config, asked=asked)
                 await self._drop_what_waits()
             except NeedsRestart as refusal:
                 if not may_restart(refusal):
@@ -255,12 +257,12 @@ class Reloader:
                 self.renewal.begin(config)
                 with suppress(OSError):  # then an agent that is killed before its turn says what to do
                     await self._disk.do(self.renewal.note)
-                text = RESTARTS
+                status, message = Status.PENDING, say("restart-for-config")
         except Refusal as refusal:
-            self._tell_refused(str(refusal), digest, again=asked)
-            return Reloaded(accepted=False, text=str(refusal))
+            self._tell_refused(refusal.message, digest, again=asked)
+            return Result.rejected(refusal.message)
         self.refused = None
-        return Reloaded(accepted=True, text=text, warnings=_new_notes(before, config))
+        return Result(status, message, _new_notes(before, config))
 
     async def _drop_what_waits(self) -> None:
         """Another configuration is in force: what was to begin with the next restart is out of date."""
@@ -269,35 +271,29 @@ class Reloader:
             with suppress(OSError):  # then one node may take it up again, if its file says so again
                 await self._disk.do(lambda: forget_restart(self._context.state_dir))
 
-    def _tell_refused(self, why: str, digest: str, *, again: bool = True) -> None:
+    def _tell_refused(self, why: Words, digest: str, *, again: bool = True) -> None:
         stays = say("config-stays")
         self.refused = replace(
             tell_refused(self._context.emit, stays, why, self.refused, again=again), digest=digest
         )
 
-    async def _put_in_force(self, config: Config, *, asked: bool) -> str:
+    async def _put_in_force(self, config: Config, *, asked: bool) -> Words:
         target, before = self._target, self._context.config
         if config.digest == before.digest:
             if config.text == before.text:
-                return f"nothing changed: {self._source} is in force already ({config.digest})"
+                return say("changed-nothing", source=str(self._source), digest=config.digest)
             await self._keep(config)
             target.reword(config)
-            return f"{ONLY_WORDS} changed ({config.digest})"
+            return say("changed-comments", digest=config.digest)
         found, made = await self.judge.examine(config)
         serving = [tag for tag in found.retiring if _serves(target.node, tag)]
         if serving and not asked:
-            raise Refusal(
-                f"{', '.join(serving)} would have to be taken out of service, and saving a file stops "
-                "nothing. To do it: kage config reload; with --dry-run it only says what it would do"
-            )
+            raise Refusal(say("saving-stops-no-resource", tags=serving))
         if (ends := ended_by(before, config)) and not asked:
-            raise Refusal(f"{'; '.join(ends)}, and saving a file stops nothing. To do it: kage config apply")
+            raise Refusal(say("saving-stops-no-pool", clauses=ends))
         moves = moved_by(target.node, config.cluster)
         if moves and not asked:
-            raise Refusal(
-                f"{'; '.join(moves)}, and saving a file moves nothing. To move it: kage config reload. To "
-                "keep it here: correct the order of nodes, or switchback"
-            )
+            raise Refusal(say("saving-moves-nothing", clauses=moves))
         await self.judge.after_others(config, found.retiring)
         active = self.judge.active()
         await self._take_out(target.node, found.retiring)
@@ -308,20 +304,22 @@ class Reloader:
             raise
         after = self.judge.plan(config)  # something may have started while it was taken out or written
         started = sorted(self.judge.active().intersection(after.retiring))
-        reasons = [*after.refusals, *(f"{tag} was started meanwhile: try again" for tag in started)]
+        reasons: list[Words] = [*after.refusals, *(say("started-meanwhile", tag=tag) for tag in started)]
         if target.node.state.stopping:
             # It would check nothing that is new, and the next agent couldn't know that this doesn't run.
-            reasons.append("this agent is stopping: the next one reads the file")
+            reasons.append(say("reload-while-stopping"))
         if reasons:
             target.feed(Retiring(boottime_ms(), ()))
             await self._keep(before)
-            raise Refusal("\n".join(reasons))
+            raise Refusal(join_lines(*reasons))
         target.adopt(config, made, changed=found.replaced, grown=found.grown, altered=altered(before, config))
         self.loaded_time = time.time()
         self._context.emit(
             Kind.CONFIG_LOADED, Severity.INFO, say("config-in-force", which=self.book.enter(config))
         )
-        return "; ".join([f"in force now: {config.digest}", *_did(found, active), *moves])
+        return say(
+            "clauses", clauses=[say("config-activated", digest=config.digest), *_did(found, active), *moves]
+        )
 
     async def _keep(self, config: Config) -> None:
         """Have it on disk for the next start; raises Refusal."""
@@ -337,7 +335,9 @@ class Reloader:
             await self._disk.do(write)
         except OSError as error:
             refused.set()
-            raise Refusal(f"it can't be saved for the next start: {directory}: {error.strerror}") from error
+            raise Refusal(
+                say("config-unsavable", directory=str(directory), why=str(error.strerror))
+            ) from error
 
     async def _take_out(self, node: Node, tags: tuple[Tag, ...]) -> None:
         """Take just these out of service here; raises Refusal when one can't be, and then all are back."""
@@ -356,10 +356,7 @@ class Reloader:
             stays = [tag for each in lives for tag in active if tag in each and not each[tag].retiring]
             if stays or boottime_ms() > until:
                 self._target.feed(Retiring(boottime_ms(), ()))
-                names = ", ".join(stays or active)
-                raise Refusal(
-                    f"{names} can't be taken out of service, so nothing was changed: kage events shows why"
-                )
+                raise Refusal(say("config-cannot-stop", tags=stays or active))
             await asyncio.sleep(LOOK_S)
 
     async def _settled(self, within_s: float) -> None:
@@ -396,5 +393,8 @@ def _new_notes(before: Config, after: Config) -> tuple[str, ...]:
     return tuple(each for each in after.notes if each not in before.notes)
 
 
-def _did(found: Plan, active: Collection[Tag]) -> list[str]:
-    return lines((("restarted", found.replaced), ("deleted", found.removed)), active)
+def _did(found: Plan, active: Collection[Tag]) -> Iterator[Phrase]:
+    if restarted := [tag for tag in found.replaced if tag in active]:
+        yield say("resources-restarted", tags=restarted)
+    if deleted := [tag for tag in found.removed if tag in active]:
+        yield say("resources-deleted", tags=deleted)

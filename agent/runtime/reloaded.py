@@ -1,4 +1,4 @@
-"""What became of a changed configuration or key file."""
+"""Record and report that a changed configuration or key file was rejected."""
 
 from __future__ import annotations
 
@@ -6,21 +6,9 @@ import time
 from dataclasses import dataclass
 
 from agent.core.effects import Kind, Severity
-from agent.core.phrases import Phrase, say
+from agent.core.phrases import Phrase, Words, say
 from agent.runtime.context import Emit
-
-
-@dataclass(frozen=True)
-class Reloaded:
-    """What became of a reload; `text` is for people."""
-
-    accepted: bool
-    text: str
-    warnings: tuple[str, ...] = ()  # of the new configuration; the one before didn't have them
-
-    @property
-    def all_text(self) -> str:
-        return "\n".join([self.text, *(f"warning: {each}" for each in self.warnings)])
+from agent.words import in_english
 
 
 @dataclass(frozen=True)
@@ -33,10 +21,11 @@ class FileRefused:
 
 
 def tell_refused(
-    emit: Emit, stays: Phrase, why: str, before: FileRefused | None, *, again: bool
+    emit: Emit, stays: Phrase, why: Words, before: FileRefused | None, *, again: bool
 ) -> FileRefused:
     """Say why the file isn't in force, and what is instead; what is known already only if `again`."""
-    known = before is not None and before.why == why
+    text = in_english(why)
+    known = before is not None and before.why == text
     if again or not known:
         emit(Kind.CONFIG_REFUSED, Severity.WARNING, say("about", what=stays, why=why))
-    return before if before is not None and known else FileRefused(why, time.time())
+    return before if before is not None and known else FileRefused(text, time.time())

@@ -24,21 +24,17 @@ from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding
 from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId, later
 from agent.core.node import Node
-from agent.core.phrases import Words, say
+from agent.core.phrases import say
 from agent.runtime.company import Company
 from agent.runtime.context import ServiceContext
 from agent.runtime.judging import NeedsRestart
 from agent.runtime.kept import keep
-from agent.runtime.reloaded import Reloaded
+from agent.runtime.result import Rejection, Result, join_lines, rejection_of
 from agent.runtime.starting import harm_of_a_restart
-from agent.runtime.succession import why_unfit
+from agent.runtime.succession import check_new_arbiters
 from agent.runtime.versions import VersionBook, await_restart, awaited, forget_restart
 from agent.runtime.whereabouts import in_service
 
-RESTARTS = "its agent restarts for it, one node after the other; applications keep running"
-WAY_OUT = (
-    "take that hierarchy out of service to continue, or apply the configuration in force again to cancel"
-)
 LOOK_S = 0.2
 TELL_AFTER_S = 60.0  # that it waits, and for what
 REST_GRANTS = 2  # times dead_after, for a peer that is back to have its arbiter and its peers
@@ -60,42 +56,34 @@ class Renewal:
         """Is this agent's end a restart for a change, here or on a peer?"""
         return self.next is not None or self._company.follows is not None
 
-    def why_not(self, needs: NeedsRestart) -> str:
-        """Why that can't be taken up while services run; empty if it can."""
+    def _check_rolling(self, needs: NeedsRestart) -> Rejection | None:
+        """Check that a rolling restart can activate the configuration while services run."""
         if needs.harm:
-            return "\n".join(needs.harm)
+            return rejection_of(*needs.harm)
         if needs.touched:
-            return (
-                f"{', '.join(needs.touched)} would change, too, and only a running agent can do that: apply "
-                "that change first, and then what needs a restart"
-            )
-        return self._why_not(needs.config, FOREVER)  # what only takes time is waited for
+            return Rejection(say("restart-changes-resources", tags=list(needs.touched)))
+        return self._check_voters(needs.config, FOREVER)  # what only takes time is waited for
 
-    async def foresee(self, needs: NeedsRestart) -> Reloaded:
+    async def foresee(self, needs: NeedsRestart) -> Result:
         """What comes of applying it to all nodes."""
-        if not (why := self.why_not(needs)):
-            unfit = await why_unfit(
-                self._context.config, needs.config
-            )  # which nothing done by hand would mend
-            return Reloaded(accepted=not unfit, text=unfit or RESTARTS)
-        if self.next is not None:
-            harm = self._harm(self.next)
-            again = harm or "try again when `kage nodes` shows it for all nodes"
-            text = f"this agent restarts with configuration {self.next.digest} first: {again}"
-            return Reloaded(accepted=False, text=text)
-        if needs.harm:  # which says the way out, and isn't done by hand either
-            return Reloaded(accepted=False, text=why)
         now = self._context.config
-        write = f"write the new configuration into {now.source}"
-        by_hand = f"{needs}\nbefore that, {write}"
+        if (rejection := self._check_rolling(needs)) is None:
+            unusable = await check_new_arbiters(now, needs.config)  # which no manual procedure would fix
+            return Result.rejected(unusable) if unusable else Result.done(say("restart-for-config"))
+        if self.next is not None:
+            harm = self._check_harm(self.next)
+            then = harm.message if harm else say("retry-after-restart")
+            return Result.rejected(say("restart-pending", digest=self.next.digest, then=then))
+        if needs.harm:  # which says the way out, and isn't done by hand either
+            return Result.rejected(rejection)
+        by_hand = say("restart-by-hand", steps=needs.message, source=str(now.source))
         if needs.config.cluster.voters_mark != now.cluster.voters_mark:  # whatever else it changes
-            by_hand = f"take every hierarchy out of service, {write} on each node, then restart all agents"
-        return Reloaded(accepted=False, text=f"{why}\nor by hand: {by_hand}")
+            by_hand = say("restart-all-by-hand", source=str(now.source))
+        return Result.rejected(join_lines(rejection.message, by_hand))
 
-    def _why_not(self, config: Config, at: Instant) -> str:
+    def _check_voters(self, config: Config, at: Instant) -> Rejection | None:
         voters = self._node.parts.authority.why_no_change(config.cluster, at)
-        reasons = [*why_not_one_by_one(self._context.config, config), voters]
-        return "\n".join(filter(None, reasons))
+        return rejection_of(*why_not_one_by_one(self._context.config, config), voters)
 
     def begin(self, config: Config) -> None:
         """End when it is this agent's turn."""
@@ -121,21 +109,21 @@ class Renewal:
     async def run(self) -> None:
         """Until cancelled."""
         quiet_since = self._context.clock.monotonic()
-        told: Words = ""
+        told: Rejection | None = None
         while True:
             if self.next is None:
                 await self._begun.wait()
-                quiet_since, told = self._context.clock.monotonic(), ""
+                quiet_since, told = self._context.clock.monotonic(), None
             self._begun.clear()
             await asyncio.sleep(LOOK_S)
             if (config := self.next) is None or self._company.follows is not None:
                 continue
-            if not (why := self._why_wait(config) or await self._company.stop()):
+            if not (why := self._check_turn(config) or await self._company.stop()):
                 self._context.emit(Kind.CONFIG_LOADED, Severity.INFO, say("restarts", digest=config.digest))
                 return
             if why != told and self._context.clock.monotonic() - quiet_since > TELL_AFTER_S:
                 quiet_since, told = self._context.clock.monotonic(), why
-                text = say("restart-waits", digest=config.digest, why=why)
+                text = say("restart-waits", digest=config.digest, why=why.message)
                 self._context.emit(Kind.CONFIG_REFUSED, Severity.WARNING, text)
 
     def finish(self) -> None:
@@ -144,7 +132,7 @@ class Renewal:
             return
         node = self._node
         voters = node.parts.authority.why_no_change(config.cluster, node.state.stepped_at)
-        if why := voters or self._harm(config):
+        if why := rejection_of(voters) or self._check_harm(config):
             if self._company.follows is None:  # else its own turn is still to come
                 _log.warning("the previous configuration stays in force: %s", why)
             if self._company.has_failed:  # each try puts an owner at risk: an operator begins the next one
@@ -167,28 +155,24 @@ class Renewal:
                 error.strerror,
             )
 
-    def _why_wait(self, config: Config) -> Words:
-        """For what this agent's restart waits."""
+    def _check_turn(self, config: Config) -> Rejection | None:
+        """Check that it is this agent's turn to restart."""
         context, node = self._context, self._node
-        known, rest_ms = (
-            context.cluster.peer_info(),
-            REST_GRANTS * context.config.cluster.heartbeat.dead_after_ms,
-        )
+        known, now = context.cluster.peer_info(), context.clock.boottime_ms()
+        rest_ms = REST_GRANTS * context.config.cluster.heartbeat.dead_after_ms
         for name in self._others:
             peer = node.state.peers[name]
-            if peer.standing is not PeerStanding.ALIVE or self._context.clock.boottime_ms() < later(
-                peer.since, rest_ms
-            ):
-                return say("not-back-yet", node=name)
+            if peer.standing is not PeerStanding.ALIVE or now < later(peer.since, rest_ms):
+                return Rejection(say("not-back-yet", node=name))
             if (
                 self._rank(node, name) < self._rank(node, context.me)
                 and known[name].config_digest != config.digest
             ):
-                return say("restarts-first", node=name)
-        return self._why_not(config, node.state.stepped_at) or self._harm(config)
+                return Rejection(say("restarts-first", node=name))
+        return self._check_voters(config, node.state.stepped_at) or self._check_harm(config)
 
-    def _harm(self, config: Config) -> str:
-        """To what runs by the configuration in force, here or on a node that stays.
+    def _check_harm(self, config: Config) -> Rejection | None:
+        """Check that the restart harms nothing that runs here or on a node that stays.
 
         A node that this agent has never heard counts if it left the hierarchy running, unless it is off.
         """
@@ -206,7 +190,7 @@ class Renewal:
             if each.node in {me, *alike} or (each.node not in heard and _was_left_running(node, name))
         }
         harm = list(harm_of_a_restart(now, config, running, {me}))
-        return "\n".join([*harm, WAY_OUT]) if harm else ""
+        return rejection_of(*harm, say("restart-way-out")) if harm else None
 
     @staticmethod
     def _rank(node: Node, name: NodeId) -> tuple[bool, int]:

@@ -21,18 +21,17 @@ from agent.core.ids import NodeId
 from agent.core.phrases import say
 from agent.runtime.context import ServiceContext
 from agent.runtime.judging import Judge, Refusal
-from agent.runtime.reloaded import Reloaded
+from agent.runtime.result import Rejection, Result, rejection_of
 
 TELL_AFTER_S = 60.0
 TRY_S = 7.0  # within what a node has for its answer
-UNTIL_THEN = "the old arbiter votes, too, until every node has the new one"
 
 
 class Succession:
     """Seen from one agent."""
 
     def __init__(
-        self, context: ServiceContext, judge: Judge, apply: Callable[[str], Awaitable[Reloaded]]
+        self, context: ServiceContext, judge: Judge, apply: Callable[[str], Awaitable[Result]]
     ) -> None:
         """`apply`: to all nodes."""
         self._context, self._judge, self._apply = context, judge, apply
@@ -62,21 +61,23 @@ class Succession:
             try:
                 result = await self._apply(without_former_arbiter(config.text))
             except CantEdit as error:
-                result = Reloaded(accepted=False, text=str(error))
+                result = Result.rejected(str(error))
             if not result.accepted and at_s - self._since_s > TELL_AFTER_S and result.text != self._told:
                 self._told = result.text
-                self._context.emit(Kind.CONFIG_REFUSED, Severity.WARNING, say("old-arbiter", why=result.text))
+                self._context.emit(
+                    Kind.CONFIG_REFUSED, Severity.WARNING, say("old-arbiter", why=result.message)
+                )
 
 
-async def why_unfit(before: Config, after: Config) -> str:
-    """Why this node can't have the vote of an arbiter that is new; empty if it can."""
+async def check_new_arbiters(before: Config, after: Config) -> Rejection | None:
+    """Check that this node can use each arbiter that `after` adds."""
     new = [
         each for each in after.arbiters if arbiter_mark(each, after.aws.region) not in before.cluster.arbiters
     ]
-    return next(filter(None, [await _trouble(each, after) for each in new]), "")
+    return next(filter(None, [await _check_arbiter(each, after) for each in new]), None)
 
 
-async def _trouble(arbiter: ArbiterParameters, config: Config) -> str:
+async def _check_arbiter(arbiter: ArbiterParameters, config: Config) -> Rejection | None:
     opened = open_arbiter(
         arbiter,
         config.cluster.name,
@@ -88,5 +89,7 @@ async def _trouble(arbiter: ArbiterParameters, config: Config) -> str:
             async with asyncio.timeout(TRY_S):
                 findings = await opened.validate()
         except TimeoutError:
-            return f"the new arbiter doesn't answer within {TRY_S:g} s"
-    return "\n".join(f"the new arbiter: {each.problem}: {each.remedy}" for each in findings)
+            return Rejection(say("new-arbiter-timed-out", seconds=f"{TRY_S:g}"))
+    return rejection_of(
+        *(say("new-arbiter-unusable", problem=each.problem, remedy=each.remedy) for each in findings)
+    )

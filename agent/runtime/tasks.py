@@ -15,15 +15,10 @@ import msgspec
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Confirm
-from agent.core.phrases import Words, say
-from agent.runtime.colleagues import (
-    EMPTY,
-    Method,
-    Silent,
-    json_of,
-)
+from agent.core.phrases import say
+from agent.runtime.colleagues import EMPTY, Method, Silent, json_of
 from agent.runtime.context import ServiceContext
-from agent.words import in_english
+from agent.runtime.result import RESULT, Result
 
 LISTED_WITHIN_S, ANSWERED_WITHIN_S = 2.0, 6.0
 
@@ -47,29 +42,15 @@ class Given(msgspec.Struct, frozen=True, kw_only=True):
     user: str = ""
 
 
-class Taken(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of it."""
-
-    accepted: bool
-    text: str
-
-
 LIST = Method("tasks", EMPTY, json_of(list[Task]), LISTED_WITHIN_S)
-ANSWER = Method("task-answer", json_of(Given), json_of(Taken), ANSWERED_WITHIN_S)
-
-
-class TaskResult(NamedTuple):
-    """The same on the node that asked, whose event is made from it."""
-
-    accepted: bool
-    says: Words
+ANSWER = Method("task-answer", json_of(Given), RESULT, ANSWERED_WITHIN_S)
 
 
 class Open(NamedTuple):
     """A question of this node, and what an answer does."""
 
     task: Task
-    take: Callable[[bool], Awaitable[TaskResult]]
+    take: Callable[[bool], Awaitable[Result]]
 
 
 def number_of(*key: str | int | tuple[str, str] | None) -> int:
@@ -100,37 +81,35 @@ class Tasks:
         others = [task for tasks in replies.values() for task in tasks]
         return [*(each.task for each in self._here()), *others], silent
 
-    async def answer(self, number: int, *, accept: bool, user: str = "") -> Taken:
+    async def answer(self, number: int, *, accept: bool, user: str = "") -> Result:
         """Tell the node that asked what `user` says."""
         tasks, silent = await self.all()
         found = [each for each in tasks if each.number == number]
         if not found:
-            unsure = "".join(f"; {node} can't be asked: {why}" for node, why in silent.items())
-            text = (
-                f"there is no task {number}: it was answered, or there is no reason for it any more{unsure}"
-            )
-            return Taken(accepted=False, text=text)
+            unsure = [say("node-unavailable", node=node, why=why) for node, why in silent.items()]
+            gone = say("task-unknown", number=number)
+            return Result.rejected(say("clauses", clauses=[gone, *unsure]))
         node, given = NodeId(found[0].node), Given(number=number, accept=accept, user=user)
         if node == self._context.me:
             return await self._take(given)
         try:
             return await self._context.rpc.call(node, ANSWER, given)
         except Silent as silence:
-            return Taken(accepted=False, text=f"{node} asked, and doesn't answer: {silence}")
+            return Result.rejected(say("task-node-unavailable", node=node, why=str(silence)))
 
     async def _list(self, _request: None) -> list[Task]:
         return [each.task for each in self._here()]
 
-    async def _take(self, given: Given) -> Taken:
+    async def _take(self, given: Given) -> Result:
         """Nothing else happens between the look and the answer, so that a second one finds no question."""
         asked = next((each for each in self._here() if each.task.number == given.number), None)
         if asked is None:
-            return Taken(accepted=False, text=f"task {given.number} was answered a moment ago")
+            return Result.rejected(say("task-answered", number=given.number))
         result = await asked.take(given.accept)
         what = f"{'accept' if given.accept else 'deny'} {given.number}"
         by = say("asked-by", what=what, user=given.user or say("an-operator"))
-        self._context.emit(Kind.COMMAND, Severity.INFO, say("about", what=by, why=result.says))
-        return Taken(accepted=result.accepted, text=in_english(result.says))
+        self._context.emit(Kind.COMMAND, Severity.INFO, say("about", what=by, why=result.message))
+        return result
 
     def _here(self) -> list[Open]:
         return [each for source in self._sources for each in source()]
@@ -150,6 +129,6 @@ class Tasks:
             )
             yield Open(task, partial(self._confirm, name))
 
-    async def _confirm(self, name: HierarchyId, accept: bool) -> TaskResult:
+    async def _confirm(self, name: HierarchyId, accept: bool) -> Result:
         answer = await self._context.submit(Confirm(hierarchy=name, take=accept))
-        return TaskResult(accepted=answer.accepted, says=answer.text)
+        return Result.from_answer(answer.accepted, answer.text)

@@ -21,6 +21,7 @@ from agent.core.ids import NodeId
 from agent.core.phrases import Words, say
 from agent.files import replace_file
 from agent.runtime.disk import Disk
+from agent.runtime.result import Rejection
 from agent.words import in_english
 
 HISTORY = "configurations.json"  # in the state directory
@@ -138,12 +139,14 @@ class VersionBook:
         self.enter(config)
         self._open.set()
 
-    async def why_closed(self) -> str:
-        """Why a change would be written over earlier ones; empty if they are known."""
+    async def check_loaded(self) -> Rejection | None:
+        """Wait briefly for the history to load. Until then, a change would overwrite it and is rejected."""
         with suppress(TimeoutError):
             async with asyncio.timeout(OPEN_S):
                 await self._open.wait()
-        return "" if self._open.is_set() else f"{self.versions.path} can't be read yet: try again later"
+        if self._open.is_set():
+            return None
+        return Rejection(say("history-unreadable", path=str(self.versions.path)))
 
     def enter(self, config: Config) -> Words:
         """It is in force; what to call it."""

@@ -130,9 +130,8 @@ class Watched:
         self.told.append(text)
         self.japanese.append(texts("ja").tell(says))
 
-    async def _begin(self, _policy: Policy, thing: PolicySubject) -> str:
+    async def _begin(self, _policy: Policy, thing: PolicySubject) -> None:
         self.begun.append(thing)
-        return ""
 
     def look(self) -> None:
         asyncio.run(self.watch.look({THING: Figures(age_ms=2 * HOUR_MS, memory=90.0)}))

@@ -30,7 +30,7 @@ from agent.runtime.context import ServiceContext
 from agent.runtime.pools import agreeing
 from agent.runtime.pools.coordinator import Coordinator
 from agent.runtime.pools.worker import WorkerDuty
-from agent.runtime.reloaded import Reloaded
+from agent.runtime.result import Result
 from agent.runtime.view import ClusterView, LocalHierarchy
 from agent.words import texts
 from tests.services import FakeClock, NoConsumption, Unavailable, make_config, make_context, reraise
@@ -256,11 +256,11 @@ class Farm:
             usage=_Busy(self),
         )
 
-    async def _take_up(self, me: NodeId, text: str) -> Reloaded:
+    async def _take_up(self, me: NodeId, text: str) -> Result:
         self.taken_up.append((me, text))
         self.configs[me] = replace(self.configs[me], digest=text, text=text)
         self._judge(me)
-        return Reloaded(accepted=True, text="")
+        return Result.done()
 
     def _judge(self, me: NodeId) -> None:
         instance = self.instances[me]

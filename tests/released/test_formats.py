@@ -36,6 +36,7 @@ from agent.runtime import (
     history,
     planning,
     readiness,
+    result,
     tasks,
 )
 from agent.runtime.kept import KeptConfig
@@ -85,7 +86,7 @@ TYPES: dict[str, Any] = {
     "pool-agree request": wire.Book,
     "pool-agree response": wire.Agreed,
     "pool-order request": Order,
-    "pool-order response": wire.Done,
+    "pool-order response": result._WireResult,
     "pool-report request": wire.WorkerReport,
     "pool-report response": wire.Orders,
     "pool-show response": list[PoolShown],
@@ -94,7 +95,7 @@ TYPES: dict[str, Any] = {
     "relied-on response": list[readiness._Fact],
     "state response": _DecodedState,
     "task-answer request": tasks.Given,
-    "task-answer response": tasks.Taken,
+    "task-answer response": result._WireResult,
     "tasks response": list[tasks.Task],
 }
 METHODS = {

@@ -12,10 +12,11 @@ import pytest
 from agent.cli.daemon import build_reloader
 from agent.config.edit import with_machine, with_node
 from agent.config.load import digest_of
+from agent.core.phrases import say
 from agent.runtime.applying import CHECK_S, CONFIGURATION
 from agent.runtime.differences import LASTS_S
-from agent.runtime.renewal import RESTARTS
 from agent.runtime.starting import begin_with
+from agent.words import in_english
 from tests.runtime.inside import ME, NAME, PEER, make_agent, running, told
 from tests.runtime.members import DEAD_AFTER, WEB, both, member, text, until_b_stands_by
 from tests.runtime.waiting import on_loop, until
@@ -293,7 +294,7 @@ async def test_an_agent_that_is_killed_before_its_turn_to_restart_waits_for_it_a
     longer = text.replace(f'"{DEAD_AFTER}"', '"11s"')
     async with both(tmp_path, text) as (a, _):
         result = await a.applying.apply(longer, dry_run=False)
-        assert RESTARTS in result.text, result.text
+        assert in_english(say("restart-for-config")) in result.text, result.text
         await a.reloader.keep()
     home = tmp_path / "a"
     beginning = await asyncio.to_thread(begin_with, a.file, home / "state", "0.1.0")

@@ -63,7 +63,7 @@ async def test_nobody_overwrites_a_file_that_was_changed_by_hand_but_an_operator
         await b.applying._catch_up(ME)
         assert (a.digest, b.digest) == (by_hand, applied)
         assert by_hand != applied
-        assert (await b.applying.of(ME)).text == text
+        assert await b.applying.of(ME) == text
         healed = await b.applying.apply(b.file.read_text(), dry_run=False)
         assert healed.accepted, healed.text
         assert a.digest == b.digest == applied

@@ -8,9 +8,7 @@ from pathlib import Path
 import msgspec
 
 from agent.runtime import drillbook
-from agent.runtime.colleagues import (
-    TEXT,
-)
+from agent.runtime.colleagues import TEXT
 from agent.runtime.drillbook import DrillBook
 from tests.runtime.members import both, text
 from tests.runtime.waiting import on_loop

@@ -16,11 +16,13 @@ from agent.config.load import parse, read_text
 from agent.config.model import Config
 from agent.core.events import Stopping
 from agent.core.messages import BringInService, TakeOutOfService
+from agent.core.phrases import say
 from agent.runtime import judging
 from agent.runtime import reload as module
 from agent.runtime.clock import boottime_ms
 from agent.runtime.kept import KEYS, keep, read_kept
 from agent.runtime.reload import Reloader
+from agent.runtime.result import Result, Status
 from agent.runtime.starting import Beginning
 from recovery_kits.registry import kits
 from tests.runtime.inside import ME, NAME, make_agent, read_config, running, told, write_config
@@ -304,7 +306,7 @@ async def test_the_last_word_counts_while_a_restart_waits_also_after_one_that_ca
     reloader = build_reloader(agent, Beginning(agent.config, "not by a restart alone", refused_digest))
     async with running(agent):
         for later in (before, f"{before}# another word", before + WEB):
-            assert (await reloader.apply(slower)).text == module.RESTARTS
+            assert (await reloader.apply(slower)) == Result(Status.PENDING, say("restart-for-config"))
             assert reloader.renewal.next is not None
             early = await reloader.preview(slower + WEB)
             assert f"restarts with configuration {refused_digest} first: try again" in early.text
@@ -356,7 +358,7 @@ async def test_a_restart_waits_while_it_would_harm_what_was_started_after_the_ch
         await agent.command(TakeOutOfService(hierarchy=NAME))
         await until(lambda: not reloader.judge.active())
         changed = before.replace(*change).replace('"50ms"', '"60ms"')
-        assert (await reloader.apply(changed)).text == module.RESTARTS
+        assert (await reloader.apply(changed)) == Result(Status.PENDING, say("restart-for-config"))
         await agent.command(BringInService(hierarchy=NAME, node=ME))
         await until(lambda: len(told(agent, "in-service")) == 2)
         waiting = asyncio.create_task(reloader.renewal.run())

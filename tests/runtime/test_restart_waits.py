@@ -9,9 +9,11 @@ import pytest
 
 from agent.core.enums import PeerStanding
 from agent.core.messages import BringInService, TakeOutOfService
+from agent.core.phrases import say
 from agent.runtime import renewal
 from agent.runtime.kept import read_kept
 from agent.runtime.whereabouts import in_service
+from agent.words import in_english
 from tests.runtime.inside import ME, NAME, PEER, told
 from tests.runtime.members import DEAD_AFTER, Member, both, member, text, until_b_stands_by
 from tests.runtime.waiting import on_loop, until
@@ -29,7 +31,7 @@ async def apply_while_it_is_down(a: Member, b: Member, text: str) -> str:
     await b.reloader.keep()
     await take_out(a, b)
     other = text.replace("hierarchy.app", "hierarchy.shop").replace(f'"{DEAD_AFTER}"', '"11s"')
-    assert renewal.RESTARTS in (await a.applying.apply(other, dry_run=False)).text
+    assert in_english(say("restart-for-config")) in (await a.applying.apply(other, dry_run=False)).text
     await until(lambda: b.reloader.renewal.next)
     return other
 
@@ -74,9 +76,9 @@ async def test_its_next_agent_waits_too_which_has_never_heard_that_owner(tmp_pat
     b.file.write_text(text)
     async with member(tmp_path / "b", PEER, text) as b:
         b.reloader.renewal.begin(waiting)
-        assert renewal.WAY_OUT in (await b.applying.apply(waiting.text, dry_run=True)).text
+        assert in_english(say("restart-way-out")) in (await b.applying.apply(waiting.text, dry_run=True)).text
         b.parts.machines[NAME].life.candidacy.vouched_off = (ME,)  # --owner-is-off
-        assert not b.reloader.renewal._harm(waiting)
+        assert not b.reloader.renewal._check_harm(waiting)
 
 
 @on_loop
@@ -91,6 +93,8 @@ async def test_the_way_out_is_told_though_another_wait_was_told_before(
         await until(lambda: told(b.agent, "config-refused"))
         await start_on_a(a, b)
         monkeypatch.setattr(renewal, "REST_GRANTS", 0)
-        await until(lambda: renewal.WAY_OUT in told(b.agent, "config-refused")[-1].notice.text)
+        await until(
+            lambda: in_english(say("restart-way-out")) in told(b.agent, "config-refused")[-1].notice.text
+        )
         waiting.cancel()
-        assert renewal.WAY_OUT in (await b.applying.apply(other, dry_run=True)).text
+        assert in_english(say("restart-way-out")) in (await b.applying.apply(other, dry_run=True)).text

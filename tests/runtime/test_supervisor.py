@@ -152,7 +152,7 @@ async def test_failed_rpc_handler_raises_alarm_and_later_requests_are_served(
                 await a.agent.readiness.ask(PEER)
         (alarm,) = told(b.agent, "duty-broke")
         assert alarm.notice.phrase["task"] == "rpc readiness"
-        assert (await a.applying.of(PEER)).text == b.agent.config.text
+        assert await a.applying.of(PEER) == b.agent.config.text
         b.agent.supervisor._failures.clear()  # expected
 
 

@@ -7,7 +7,8 @@ from dataclasses import replace
 
 from agent.core.ids import NodeId
 from agent.core.model import Confirmation
-from agent.runtime.tasks import Taken, Tasks
+from agent.runtime.result import Result
+from agent.runtime.tasks import Tasks
 from tests.runtime.desk import Desk
 from tests.simulated.world import World
 from tests.spec.reference import GROUPWARE, A, B, C, groupware, running
@@ -40,7 +41,7 @@ def test_of_two_answers_at_once_the_first_counts() -> None:
     world, asker, other = asking()
     (task,) = asyncio.run(other.all())[0]
 
-    async def both() -> list[Taken]:
+    async def both() -> list[Result]:
         denied = other.answer(task.number, accept=False)
         return await asyncio.gather(denied, asker.answer(task.number, accept=True))
 

@@ -36,9 +36,9 @@ async def test_nothing_is_written_over_earlier_versions_that_a_slow_disk_hasnt_s
     monkeypatch.setattr(book.versions, "load", slow)
     config = read_config(write_config(tmp_path))
     assert book.enter(config) == "a new configuration"
-    assert "can't be read yet" in await book.why_closed()
+    assert "can't be read yet" in str(await book.check_loaded())
     await book.open(config)
-    assert not await book.why_closed()
+    assert await book.check_loaded() is None
     assert [each.number for each in book.versions.all()] == [7, 8]
 
 

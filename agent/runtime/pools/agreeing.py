@@ -15,22 +15,18 @@ import msgspec
 
 from agent.core.enums import PeerStanding
 from agent.core.ids import HierarchyId, NodeId
+from agent.core.phrases import say
 from agent.files import replace_file
 from agent.pools.page import Page
-from agent.runtime.colleagues import (
-    DECODE_ERRORS,
-    Silent,
-)
+from agent.runtime.colleagues import DECODE_ERRORS, Silent
 from agent.runtime.context import ServiceContext
 from agent.runtime.disk import Disk
 from agent.runtime.pools.wire import AGREE, Agreed, Book
+from agent.runtime.result import Rejection, Result
 
 FILE = "pools.json"  # in the state directory
 DISK_S = 2.0
 FOLLOWS_FOR_S = 6.0  # a node's word on whom it follows is believed so long
-
-CHANGED = "another node has changed the pools meanwhile: repeat the command"
-UNANSWERED = "too few nodes answered, but it may still take effect: kage pools shows what is in force"
 
 _log = logging.getLogger(__name__)
 
@@ -107,20 +103,20 @@ class Agreement:
         *,
         out: Mapping[HierarchyId, int] | None = None,
         lost: tuple[str, ...] | None = None,
-    ) -> str:
-        """Have every node that is heard write these pages down; why they aren't in force, "" if they are.
+    ) -> Result:
+        """Replicate these pages to every reachable node. They are active if the result is accepted.
 
         `above`: the number of a book that workers have followed and nobody has any more. `out`: what was
         stopped with everything else, `lost`: see Book; None: as it is.
         """
         book = self.book.after(pages, self._context.me, above, out=out, lost=lost)
-        why = await self._spread(book)
-        if not why:
-            await self._keep(book)
-        return why
+        if rejection := await self._spread(book):
+            return Result.rejected(rejection)
+        await self._keep(book)
+        return Result.done()
 
-    async def _spread(self, book: Book) -> str:
-        """Why it isn't agreed, "" if it is."""
+    async def _spread(self, book: Book) -> Rejection | None:
+        """Send `book` to all peers, and check that a majority has it."""
         peers = self._context.peers
         told = dict(
             zip(peers, await asyncio.gather(*(self._tell(peer, book) for peer in peers)), strict=True)
@@ -129,11 +125,13 @@ class Agreement:
         newest = max(answers, key=lambda each: (each.number, each.by), default=book)
         if newest.is_newer(book):
             await self._keep(newest)
-            return CHANGED
+            return Rejection(say("pools-changed-meanwhile"))
         if len(answers) + 1 > len(peers) - len(answers):
-            return ""
+            return None
         is_alone = all(self._context.rpc.why_silent(peer) for peer in peers if told[peer] is None)
-        return "" if is_alone and self.planner() == self._context.me else UNANSWERED
+        if is_alone and self.planner() == self._context.me:
+            return None
+        return Rejection(say("pools-unconfirmed"))
 
     async def _tell(self, peer: NodeId, book: Book) -> Book | None:
         """The peer's book after it has heard of this one; None: it says nothing."""

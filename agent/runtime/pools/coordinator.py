@@ -14,7 +14,7 @@ from functools import partial
 
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
-from agent.core.phrases import Words, say
+from agent.core.phrases import say
 from agent.pools import rolling
 from agent.pools.health import Policy
 from agent.pools.model import InstanceState, Mode, PoolSpec
@@ -35,10 +35,7 @@ from agent.pools.planner import (
 from agent.pools.rolling import Halt, Look
 from agent.pools.shown import Order, PoolShown, Watched
 from agent.pools.together import Together
-from agent.runtime.colleagues import (
-    Silent,
-    UnreadableReplyError,
-)
+from agent.runtime.colleagues import Silent, UnreadableReplyError
 from agent.runtime.context import ServiceContext
 from agent.runtime.health import HealthWatch, PolicySubject
 from agent.runtime.pools.agreeing import Agreement
@@ -49,8 +46,9 @@ from agent.runtime.pools.lasting import Lasting
 from agent.runtime.pools.orders import done_for, ordered, told
 from agent.runtime.pools.proposals import Proposals
 from agent.runtime.pools.views import Views
-from agent.runtime.pools.wire import ORDER, REPORT, SHOW, Done, Errand, Orders, WorkerReport
-from agent.runtime.tasks import Open, TaskResult
+from agent.runtime.pools.wire import ORDER, REPORT, SHOW, Errand, Orders, WorkerReport
+from agent.runtime.result import Rejection, Result, join_lines
+from agent.runtime.tasks import Open
 from agent.words import in_english
 
 LOOK_S = 0.5
@@ -137,19 +135,19 @@ class Coordinator:
         """What starts and stops after what; `balancers`: kits that answer while all else is stopped."""
         return await self._everything.show(balancers)
 
-    async def order(self, order: Order) -> Done:
+    async def order(self, order: Order) -> Result:
         """An operator's word, carried to whoever plans."""
         planner = self._agreement.planner()
         if planner is None:
-            return Done(accepted=False, text="too few nodes are heard to agree on that")
+            return Result.rejected(say("pools-no-majority"))
         if planner == self._context.me:
             return await self._do(order)
         try:
             return await self._context.rpc.call(planner, ORDER, order)
         except UnreadableReplyError:
-            return Done(accepted=False, text=f"{planner} answers what this version can't read: upgrade it")
+            return Result.rejected(say("planner-unreadable", node=planner))
         except Silent as silent:
-            return Done(accepted=False, text=f"{planner} plans, and doesn't answer: {silent}")
+            return Result.rejected(say("planner-unavailable", node=planner, why=str(silent)))
 
     # Planning
 
@@ -209,7 +207,7 @@ class Coordinator:
         is_news = (
             pages != known or followed > self._agreement.book.number or gone != self._agreement.book.lost
         )
-        if is_news and not await self._agreement.propose(pages, above=followed, lost=gone):
+        if is_news and (await self._agreement.propose(pages, above=followed, lost=gone)).accepted:
             for change in done:
                 self._context.emit(Kind.POOL_CHANGED, Severity.INFO, told(change))
             for name, halt in halts.items():
@@ -241,25 +239,26 @@ class Coordinator:
             or self._heard.worker(thing.node).resting
         )
 
-    def _hinders(self, thing: PolicySubject) -> Words:
+    def _hinders(self, thing: PolicySubject) -> Rejection | None:
         """After a change that failed nobody knows whether an instance that works would start again."""
         roll = self._agreement.book.pools.get(thing.name, Page()).roll
-        return say("roll-is-halted", pool=thing.name) if roll is not None and roll.halted else ""
+        return Rejection(say("roll-is-halted", pool=thing.name)) if roll is not None and roll.halted else None
 
-    async def _begin_anew(self, _policy: Policy, thing: PolicySubject) -> str:
+    async def _begin_anew(self, _policy: Policy, thing: PolicySubject) -> Rejection | None:
         """One instance, as a rolling change does it: the others go on."""
         if all(each.name != thing.name for each in self._context.config.pools):
-            return f"there is no pool {thing.name} any more"
+            return Rejection(say("pool-removed", pool=thing.name))
         async with self._changing:
             pages = self._agreement.book.pools
             page = pages.get(thing.name, Page())
             if page.roll is not None or thing.node not in page.runs:
-                return f"a rolling change runs in {thing.name}: this waits"
+                return Rejection(say("pool-rolling-waits", pool=thing.name))
             page = replace(
                 page,
                 roll=Roll(number=self._context.clock.time_ms(), left=(thing.node,), settle_ms=HEALTHY_MS),
             )
-            return await self._agreement.propose({**pages, thing.name: page})
+            result = await self._agreement.propose({**pages, thing.name: page})
+        return None if result.accepted else Rejection(result.message)
 
     def _view(self, pages: Mapping[HierarchyId, Page], at_ms: int) -> View:
         workers = {each: self._balancers.as_served(worker) for each, worker in self._heard.workers().items()}
@@ -323,7 +322,7 @@ class Coordinator:
     async def _shown(self, _request: None) -> list[PoolShown]:
         return self._seen()
 
-    async def _do(self, order: Order) -> Done:
+    async def _do(self, order: Order) -> Result:
         """Write down an operator's word, on every node that is heard."""
         if order.do == HIERARCHY_OUT:
             async with self._changing:
@@ -331,42 +330,37 @@ class Coordinator:
         spec = next((each for each in self._context.config.pools if each.name == order.pool), None)
         if spec is None:
             there = ", ".join(each.name for each in self._context.config.pools) or "none"
-            return Done(accepted=False, text=f"the cluster runs no pool {order.pool}; there is {there}")
+            return Result.rejected(say("pool-unknown", pool=order.pool, pools=there))
         if order.node is not None and order.node not in spec.nodes:
-            nodes = ", ".join(spec.nodes)
-            return Done(accepted=False, text=f"{spec.name} can't run on {order.node}; it can on {nodes}")
+            return Result.rejected(say("pool-not-on-node", pool=spec.name, node=order.node, nodes=spec.nodes))
         async with self._changing:
             pages = self._agreement.book.pools
             known, at_ms = pages.get(spec.name, Page()), self._context.clock.time_ms()
             gone = lost(spec, known, View(at_ms=at_ms, workers=self._heard.workers()))
             page, what = ordered(spec, known, order, at_ms, lost=gone)
-            text = in_english(what)
             if page is None:
-                return Done(accepted=False, text=text)
-            if why := await self._agreement.propose({**pages, spec.name: page}):
-                return Done(accepted=False, text=why)
+                return Result.rejected(what)
+            if not (result := await self._agreement.propose({**pages, spec.name: page})).accepted:
+                return result
         self._context.emit(Kind.COMMAND, Severity.INFO, done_for(order, what))
-        if unsaved := ", ".join(self._agreement.unsaved()):
-            text += (
-                f"\n{unsaved} can't write that to disk, and forgets it when its agent ends: free some space"
-            )
-        return Done(accepted=True, text=text)
+        unsaved = self._agreement.unsaved()
+        return Result.done(join_lines(what, say("pools-unsaved", nodes=unsaved) if unsaved else ""))
 
-    async def _answer(self, number: int, accept: bool) -> TaskResult:
+    async def _answer(self, number: int, accept: bool) -> Result:
         """An operator's answer to a proposal: whoever comes later finds none."""
         change = self._proposals.take(number)
         if change is None:
-            return TaskResult(accepted=False, says=f"task {number} was answered a moment ago")
+            return Result.rejected(say("task-answered", number=number))
         at_ms = self._context.clock.time_ms()
         async with self._changing:
             pages = self._agreement.book.pools
             page = pages.get(change.pool, Page())
             page = carried_out(page, change, at_ms) if accept else denied(page, change, at_ms + DENIED_FOR_MS)
-            if why := await self._agreement.propose({**pages, change.pool: page}):
-                return TaskResult(accepted=False, says=why)
+            if not (result := await self._agreement.propose({**pages, change.pool: page})).accepted:
+                return result
         if accept:
             self._context.emit(Kind.POOL_CHANGED, Severity.INFO, told(change))
-        return TaskResult(accepted=True, says=told(change) if accept else say("refused"))
+        return Result.done(told(change) if accept else say("refused"))
 
     @property
     def _dead_after_s(self) -> float:

@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from agent.core.ids import HierarchyId
+from agent.core.phrases import say
 from agent.pools.together import Together, in_order
 from agent.runtime.context import ServiceContext
 from agent.runtime.pools.agreeing import Agreement
-from agent.runtime.pools.wire import Done
+from agent.runtime.result import Result
 
 HIERARCHY_OUT = "hierarchy-out"
 
@@ -23,13 +24,13 @@ class Everything:
     def __init__(self, context: ServiceContext, agreement: Agreement) -> None:
         self._context, self._agreement = context, agreement
 
-    async def note(self, name: HierarchyId, term: int) -> Done:
+    async def note(self, name: HierarchyId, term: int) -> Result:
         """A hierarchy is about to be stopped with everything else."""
         known = {each.name for each in self._context.config.cluster.hierarchies}
         book = self._agreement.book
         out = {each: then for each, then in book.out.items() if each in known} | {name: term}
-        why = await self._agreement.propose(book.pools, out=out)
-        return Done(accepted=not why, text=why or f"{name} stops with everything else")
+        result = await self._agreement.propose(book.pools, out=out)
+        return Result.done(say("stops-with-all", name=name)) if result.accepted else result
 
     async def show(self, balancers: Collection[str]) -> list[Together]:
         """Every hierarchy and pool; `balancers`: kits that answer clients while all else is stopped."""

@@ -12,7 +12,6 @@ from agent.pools.model import Mode, PoolSpec
 from agent.pools.page import Page, Roll
 from agent.pools.planner import Change
 from agent.pools.shown import Order
-from agent.words import in_english
 
 _Answer = tuple[Page | None, Words]  # the page after it, and what it does; None: it can't be done, and why
 
@@ -30,16 +29,16 @@ def ordered(spec: PoolSpec, page: Page, order: Order, at_ms: int, *, lost: Seque
         case "roll":
             return _roll(spec, page, order, at_ms)
         case "end-roll" if page.roll is None:
-            return None, f"no rolling change runs in {spec.name}"
+            return None, say("roll-absent", pool=spec.name)
         case "end-roll":
             return replace(page, roll=None), say("roll-ended", pool=spec.name)
-    return None, f"{order.do} isn't known here: upgrade this node"
+    return None, say("pool-order-unknown", command=order.do)
 
 
 def _start(spec: PoolSpec, page: Page, at_ms: int) -> _Answer:
     runs = page.runs or page.resumes_on or ()
     if page.mode_at(spec, at_ms) is Mode.MANUAL and not runs and page.resumes_on is None:
-        return None, f"{spec.name} is manual: say where, by --node"
+        return None, say("pool-needs-node", pool=spec.name)
     page = replace(page, stopped=False, denied=(), runs=runs, resumes_on=None)
     if page.not_on:
         return page, say("pool-runs-but", pool=spec.name, nodes=list(page.not_on))
@@ -59,7 +58,7 @@ def _start_on(spec: PoolSpec, page: Page, node: NodeId, lost: Sequence[NodeId]) 
     if len(page.runs) >= spec.most and was_stopped:
         return page, say("pool-may-run", pool=spec.name, node=node, full=full)
     if len(page.runs) >= spec.most:
-        return None, f"{in_english(full)}: stop one first, or raise `most`"
+        return None, say("pool-at-maximum", full=full)
     return replace(page, runs=(*page.runs, node)), say("pool-starts", pool=spec.name, node=node)
 
 
@@ -81,22 +80,22 @@ def _mode(spec: PoolSpec, page: Page, order: Order, at_ms: int) -> _Answer:
     mode = next((each for each in Mode if each.value == order.mode), None)
     until_ms = at_ms + round(order.for_s * 1_000) if order.for_s else 0
     if mode is None:
-        return None, f"there is no mode {order.mode}"
+        return None, say("unknown-pool-mode", mode=str(order.mode))
     text = say(f"pool-mode-{mode.value}", pool=spec.name)
     return replace(page, mode=mode, mode_until_ms=until_ms, denied=()), text
 
 
 def _roll(spec: PoolSpec, page: Page, order: Order, at_ms: int) -> _Answer:
     if page.is_rolling:
-        return None, f"a rolling change runs in {spec.name} already: kage pools shows how far it is"
+        return None, say("roll-in-progress", pool=spec.name)
     if not page.runs:
-        return None, f"{spec.name} has no instance"
+        return None, say("pool-empty", pool=spec.name)
     try:
         is_absolute = not order.program or shlex.split(order.program)[0].startswith("/")
     except (IndexError, ValueError):
         is_absolute = False
     if not is_absolute:
-        return None, f"write the program's absolute path, and quotes in pairs, not {order.program[:60]}"
+        return None, say("roll-bad-program", program=order.program[:60])
     spares = [node for node in spec.nodes if order.program and node not in page.runs]
     left, settle_ms = (*page.runs, *spares), round(order.settle_s * 1_000)
     roll = Roll(number=at_ms, left=left, program=order.program, settle_ms=settle_ms)

@@ -10,11 +10,8 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.pools.model import InstanceState, Worker
 from agent.pools.page import Page
 from agent.pools.shown import Order, PoolShown
-from agent.runtime.colleagues import (
-    EMPTY,
-    Method,
-    json_of,
-)
+from agent.runtime.colleagues import EMPTY, Method, json_of
+from agent.runtime.result import RESULT
 
 
 class Errand(msgspec.Struct, frozen=True, kw_only=True):
@@ -123,15 +120,8 @@ class Agreed(msgspec.Struct, frozen=True, kw_only=True):
     places: dict[str, list[str]] | None = None  # the pools in that, and where each may run; None: unknown
 
 
-class Done(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of it."""
-
-    accepted: bool
-    text: str
-
-
 AGREE = Method("pool-agree", json_of(Book), json_of(Agreed), 2.0)
-ORDER = Method("pool-order", json_of(Order), json_of(Done), 4.0)
+ORDER = Method("pool-order", json_of(Order), RESULT, 4.0)
 SHOW = Method("pool-show", EMPTY, json_of(list[PoolShown]), 4.0)
 # One topic serves two methods: voters register REPORT, and workers register POLL.
 REPORT = Method("pool-report", json_of(WorkerReport), json_of(Orders), 30.0)  # or until the next report

@@ -17,21 +17,18 @@ import psutil
 from agent.core.enums import Phase
 from agent.core.ids import NodeId
 from agent.core.messages import BringInService, TakeOutOfService
+from agent.core.phrases import say
 from agent.pools.model import InstanceState
 from agent.pools.shown import Order, PoolShown, Watched
 from agent.pools.together import Together
-from agent.runtime.colleagues import (
-    Method,
-    Silent,
-    UnreadableReplyError,
-)
+from agent.runtime.colleagues import Method, Silent, UnreadableReplyError
 from agent.runtime.consumption import Consumption
 from agent.runtime.context import ServiceContext
 from agent.runtime.health import figures_here
 from agent.runtime.pools.errands import Errands, RunProgram
 from agent.runtime.pools.usage import Usage
-from agent.runtime.pools.wire import ORDER, POLL, REPORT, SHOW, Done, Orders, WorkerReport
-from agent.runtime.reloaded import Reloaded
+from agent.runtime.pools.wire import ORDER, POLL, REPORT, SHOW, Orders, WorkerReport
+from agent.runtime.result import Result
 from agent.runtime.view import LocalHierarchy
 
 REPORTS = 2  # within `dead_after`
@@ -61,7 +58,7 @@ class WorkerDuty:
         self,
         context: ServiceContext,
         *,
-        activate: Callable[[str], Awaitable[Reloaded]],
+        activate: Callable[[str], Awaitable[Result]],
         run_program: RunProgram,
         consumption: Consumption,
         usage: Usage,
@@ -121,12 +118,12 @@ class WorkerDuty:
             f"{self._context.me} is a worker: run this on {' or '.join(self._context.config.guests)}"
         )
 
-    async def order(self, order: Order) -> Done:
+    async def order(self, order: Order) -> Result:
         """An operator's word, carried to whoever plans."""
         try:
             return await self._ask(ORDER, order)
         except Silent as why:
-            return Done(accepted=False, text=f"no planning node is reached: {why}")
+            return Result.rejected(say("planner-unreachable", why=str(why)))
 
     async def _ask(self, method: Method[Request, Response], request: Request) -> Response:
         """What whoever plans answers; raises Silent."""

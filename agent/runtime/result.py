@@ -1,0 +1,107 @@
+"""Typed outcomes of configuration changes and service commands.
+
+A message is a phrase: an id in the message catalogue, and its values. A plain string is text from elsewhere,
+such as a parser, a kit, the core or a peer. The API and the RPC send `accepted` and the English text.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+
+import msgspec
+
+from agent.core.phrases import Words, say
+from agent.runtime.colleagues import Codec
+from agent.words import in_english
+
+
+@dataclass(frozen=True)
+class Rejection:
+    """The reason why a precondition does not hold. A check returns None if it holds."""
+
+    message: Words
+
+    def __str__(self) -> str:
+        """Return the English text."""
+        return in_english(self.message)
+
+
+class Status(Enum):
+    """The outcome of a request."""
+
+    DONE = "done"
+    PENDING = "pending"  # accepted, and still in progress
+    REJECTED = "rejected"
+
+
+@dataclass(frozen=True)
+class Result:
+    """The outcome of a request, with a message for the operator."""
+
+    status: Status
+    message: Words = ""
+    warnings: tuple[str, ...] = ()
+
+    @classmethod
+    def done(cls, message: Words = "", warnings: tuple[str, ...] = ()) -> Result:
+        """Return the result of a completed request."""
+        return cls(Status.DONE, message, warnings)
+
+    @classmethod
+    def rejected(cls, reason: Words | Rejection) -> Result:
+        """Return the result of a rejected request."""
+        return cls(Status.REJECTED, reason.message if isinstance(reason, Rejection) else reason)
+
+    @classmethod
+    def from_answer(cls, accepted: bool, text: str) -> Result:
+        """Convert an answer of the core or a peer, neither of which distinguishes done from pending."""
+        return cls(Status.DONE if accepted else Status.REJECTED, text)
+
+    @property
+    def accepted(self) -> bool:
+        """Whether the request is done or pending."""
+        return self.status is not Status.REJECTED
+
+    @property
+    def text(self) -> str:
+        """The message in English."""
+        return in_english(self.message)
+
+    @property
+    def all_text(self) -> str:
+        """The message in English, followed by one line per warning."""
+        return "\n".join([self.text, *(f"warning: {warning}" for warning in self.warnings)])
+
+
+def join_lines(*messages: Words) -> Words:
+    """Return one message that shows each non-empty message on its own line."""
+    present = [message for message in messages if message]
+    if len(present) <= 1:
+        return present[0] if present else ""
+    middle = len(present) // 2  # halving keeps the nesting shallow
+    return say("lines", first=join_lines(*present[:middle]), rest=join_lines(*present[middle:]))
+
+
+def rejection_of(*reasons: Words) -> Rejection | None:
+    """Return a rejection that lists the non-empty `reasons`, or None if there is none."""
+    message = join_lines(*reasons)
+    return Rejection(message) if message else None
+
+
+class _WireResult(msgspec.Struct, frozen=True):
+    accepted: bool
+    text: str
+
+
+def _decode_result(body: bytes) -> Result:
+    wire = msgspec.json.decode(body, type=_WireResult)
+    return Result.from_answer(wire.accepted, wire.text)
+
+
+RESULT = Codec[Result](
+    lambda result: msgspec.json.encode(_WireResult(result.accepted, result.text)), _decode_result
+)
+REJECTION = Codec[Rejection | None](
+    lambda rejection: str(rejection or "").encode(), lambda body: rejection_of(body.decode())
+)

@@ -1,0 +1,49 @@
+"""Typed results keep their message id and values, and convert to the fields of released agents."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from agent.cli.daemon import build_reloader, build_services
+from agent.core.phrases import say
+from agent.runtime import applying
+from agent.runtime.result import REJECTION, RESULT, Rejection, Result, Status, join_lines, rejection_of
+from agent.words import in_english
+from tests.runtime.inside import make_agent
+from tests.runtime.waiting import on_loop
+
+
+def test_pending_result_is_sent_as_accepted_with_english_text() -> None:
+    pending = Result(Status.PENDING, say("reload-in-progress"))
+    expected = b'{"accepted":true,"text":"in progress: kage status and kage events show the result"}'
+    assert RESULT.encode(pending) == expected
+
+
+def test_rejected_result_stays_rejected_across_rpc() -> None:
+    received = RESULT.decode(RESULT.encode(Result.rejected(Rejection(say("task-answered", number=7)))))
+    assert received == Result(Status.REJECTED, "task 7 was answered a moment ago")
+
+
+def test_absent_rejection_is_an_empty_reply() -> None:
+    assert REJECTION.encode(None) == b""
+    assert REJECTION.decode(b"") is None
+    assert rejection_of("", "") is None
+
+
+@pytest.mark.parametrize("count", [0, 1, 2, 3, 5_000])
+def test_join_lines_keeps_order_and_skips_empty_messages(count: int) -> None:
+    lines = [f"line {{{number}}}" for number in range(count)]
+    assert in_english(join_lines("", *lines, "")) == "\n".join(lines)
+
+
+@on_loop
+async def test_apply_rejects_oversized_text_with_message_id_and_values(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    services = build_services(agent, build_reloader(agent))
+    await services.reloader.book.open(agent.config)
+    result = await services.applying.apply("#" * (applying.MOST_TEXT + 1), dry_run=True)
+    assert result == Result.rejected(
+        say("apply-too-long", length=applying.MOST_TEXT + 1, limit=applying.MOST_TEXT)
+    )
