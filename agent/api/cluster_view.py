@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 
 from agent.api.copies import copy_views
-from agent.api.maintenance import maintenance_view
 from agent.api.quorum import authority_view, wait_view
 from agent.api.reports import (
     HierarchyOnNode,
     HierarchyView,
+    MaintenanceView,
     NodeView,
     PathView,
     ReachView,
@@ -20,11 +20,11 @@ from agent.api.source import ReportSource
 from agent.core import maintenance, reporting
 from agent.core.enums import PathState, PeerStanding
 from agent.core.ids import NodeId, Tag
-from agent.core.messages import HierarchyReport, ResourceReport
+from agent.core.messages import HierarchyReport, Maintenance, ResourceReport
 from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.placement import UNREPORTED, WHY_AWAY
-from agent.core.state import PeerLife
+from agent.core.state import NodeState, PeerLife
 from agent.runtime.clock import boottime_ms
 
 
@@ -153,3 +153,26 @@ def _report(agent: ReportSource, node: Node, name: NodeId, spec: Hierarchy) -> H
     if node.state.peers[name].standing is not PeerStanding.ALIVE:
         return None
     return node.parts.reported(name, spec.name)
+
+
+def maintenance_view(state: NodeState, word: Maintenance | None) -> MaintenanceView | None:
+    """What there is to tell of a word in force."""
+    if word is None:
+        return None
+    peers = {name: peer for name, peer in state.peers.items() if peer.standing is PeerStanding.ALIVE}
+    return MaintenanceView(
+        until_time=word.until_ms / 1_000,
+        since_time=word.since_ms / 1_000,
+        why=word.why,
+        stops=word.stops,
+        moves=word.moves,
+        unheard=[
+            name
+            for name, peer in peers.items()
+            if peer.report is None or not any(_same(each, word) for each in peer.report.maintenance)
+        ],
+    )
+
+
+def _same(one: Maintenance, other: Maintenance) -> bool:
+    return (one.hierarchy, one.node, one.number) == (other.hierarchy, other.node, other.number)

@@ -9,7 +9,16 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from agent.api.answers import LARGEST_TEXT_BYTES, HttpError, decode, read_body, to_answer, to_json
-from agent.api.contract import APPLIED_WITHIN_S, AgentFacade
+from agent.api.asker import asker
+from agent.api.commands import answer_report
+from agent.api.facade import Facade
+from agent.api.operations import Guard, Operation, Within, console_get, console_post, post
+from agent.api.reports import ConfigReport, ConfigText, PlanReport, VersionView
+from agent.api.reports.configuration import APPLIED_WITHIN_S
+from agent.core.ids import NodeId
+from agent.runtime.applying import Applying
+from agent.runtime.reload import Reloader
+from agent.runtime.result import Rejection
 
 
 class Applied(msgspec.Struct, forbid_unknown_fields=True):
@@ -31,31 +40,57 @@ class PlannedText(msgspec.Struct, forbid_unknown_fields=True):
 class ConfigEndpoints:
     """One method for each route."""
 
-    def __init__(self, agent: AgentFacade) -> None:
-        self._agent = agent
+    def __init__(self, reports: Facade, reloader: Reloader, applying: Applying) -> None:
+        self._reports, self._reloader, self._applying = reports, reloader, applying
+
+    def operations(self, within: Within, guard: Guard) -> tuple[Operation, ...]:
+        """Return the operations of this module."""
+        return (
+            console_get("/v1/config", guard(self.show), "the configuration in force", ConfigReport),
+            post("/v1/config/reload", within(self.reload), "read this node's file again"),
+            post("/v1/config/preview", self.preview, "what reading it again would do"),
+            console_post(
+                "/v1/config/apply", guard(self.apply), "apply a configuration to every node", body=Applied
+            ),
+            console_post(
+                "/v1/config/plan",
+                guard(self.plan),
+                "what applying it would do to the services",
+                answer=PlanReport,
+                body=PlannedText,
+            ),
+            Operation("/v1/config/versions", self.versions, "what was in force here", list[VersionView]),
+            Operation(
+                "/v1/config/nodes/{node}", within(self.of_node), "what a node has in force", ConfigText
+            ),
+        )
 
     async def show(self, _request: Request) -> Response:
         """What is in force here."""
-        return to_json(self._agent.config())
+        return to_json(self._reports.config())
 
     async def reload(self, _request: Request) -> Response:
         """This node's file, read again."""
-        return to_answer(await self._agent.reload_config())
+        return to_answer(answer_report(await self._reloader.reload()))
 
     async def preview(self, _request: Request) -> Response:
         """What that would do."""
         async with asyncio.timeout(APPLIED_WITHIN_S):
-            return to_answer(await self._agent.reload_config(dry_run=True))
+            return to_answer(answer_report(await self._reloader.preview()))
 
     async def apply(self, request: Request) -> Response:
         """A text in force on all nodes, or on none."""
         body = await read_body(request, LARGEST_TEXT_BYTES)
         wanted = decode(body, Applied, 'send {"text": "…"}, and "dry_run": true to only see what it would do')
         async with asyncio.timeout(APPLIED_WITHIN_S):
-            answer = await self._agent.apply_config(
-                wanted.text, dry_run=wanted.dry_run, instead_of=wanted.instead_of, name=wanted.name
+            result = await self._applying.apply(
+                wanted.text,
+                dry_run=wanted.dry_run,
+                instead_of=wanted.instead_of,
+                name=wanted.name,
+                user=asker(),
             )
-        return to_answer(answer)
+        return to_answer(answer_report(result))
 
     async def plan(self, request: Request) -> Response:
         """What applying it would do to the services."""
@@ -63,17 +98,19 @@ class ConfigEndpoints:
         wanted = decode(body, PlannedText, 'send {"text": "…"}')
         try:
             async with asyncio.timeout(APPLIED_WITHIN_S):
-                return to_json(await self._agent.plan_config(wanted.text, wanted.name))
+                return to_json(await self._reports.plan_config(wanted.text, wanted.name))
         except LookupError as error:
             raise HttpError(504, str(error), "`kage nodes` shows the state of each node") from None
 
     async def versions(self, _request: Request) -> Response:
         """What was in force here."""
-        return to_json(self._agent.versions())
+        versions = self._applying.versions.all()
+        return to_json([VersionView(**msgspec.structs.asdict(version)) for version in versions])
 
     async def of_node(self, request: Request) -> Response:
         """What is in force on another node."""
-        try:
-            return to_json(await self._agent.config_of(request.path_params["node"]))
-        except LookupError as error:
-            raise HttpError(404, str(error), "`kage status` shows the nodes") from None
+        node = NodeId(request.path_params["node"])
+        found = await self._applying.of(node)
+        if isinstance(found, Rejection):
+            raise HttpError(404, str(found), "`kage status` shows the nodes")
+        return to_json(ConfigText(node=node, text=found))

@@ -11,10 +11,14 @@ from msgspec.structs import replace
 
 from agent.api.event_view import drill_notices, seconds
 from agent.api.picture import Bar, PictureRow, draw
-from agent.api.reports import DrilledHierarchy, DrillReport, DrillsReport
+from agent.api.planned import incident
+from agent.api.reports import DrilledHierarchy, DrillReport, DrillsReport, PlanWanted
 from agent.core.effects import Notice
+from agent.core.messages import BringInService
 from agent.runtime.context import ServiceContext
 from agent.runtime.drillbook import DrillBook
+from agent.runtime.drilling import Drilling
+from agent.runtime.result import Result
 
 LONGEST = 110  # characters of a line in the picture
 
@@ -25,9 +29,22 @@ class Drills:
     """Of one agent."""
 
     def __init__(
-        self, context: ServiceContext, book: DrillBook, add_notice: Callable[[Notice], None]
+        self,
+        context: ServiceContext,
+        drilling: Drilling,
+        book: DrillBook,
+        add_notice: Callable[[Notice], None],
     ) -> None:
         self._context, self._book, self._add_notice = context, book, add_notice
+        self._drilling = drilling
+
+    async def start(self, wanted: PlanWanted, user: str) -> Result:
+        """Start a drill. A switchover is an ordinary command; every other drill injects a fault."""
+        happens = incident(wanted)
+        if isinstance(happens, BringInService):
+            answer = await self._context.submit(happens, user)
+            return Result.from_answer(answer.accepted, answer.text)
+        return await self._drilling.begin(wanted.event, wanted.name, user)
 
     async def keep(self, report: DrillReport, user: str) -> DrillReport:
         """The same, with where it lies; `picture` stays empty where the disk doesn't take it."""

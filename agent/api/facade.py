@@ -4,40 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
-import msgspec
-
-from agent.api.asker import asker
 from agent.api.cluster_view import hierarchy_view, node_view
 from agent.api.console_view import console_report
-from agent.api.contract import Story
 from agent.api.event_view import event_view, event_views, source_view
 from agent.api.planned import incident, plan_report
-from agent.api.pools import BALANCERS
 from agent.api.quorum import arbiter_view
 from agent.api.ready import ready_view
 from agent.api.reports import (
-    AnswerReport,
     ConfigReport,
-    ConfigText,
     ConsoleReport,
     Counters,
-    DrillReport,
-    DrillsReport,
     EventView,
-    ExplanationView,
     PlanReport,
     PlanWanted,
     ReadyView,
     RefusedView,
+    SourceView,
     StatusReport,
-    TasksReport,
-    TaskView,
     TimelineReport,
     TimelinesReport,
-    VersionView,
 )
 from agent.api.services import Services
 from agent.api.source import ReportSource
@@ -45,14 +34,9 @@ from agent.api.timeline import every_timeline, timelines
 from agent.api.upgrading import plan_upgrade
 from agent.api.warnings import warnings
 from agent.config.workers import is_worker
-from agent.core.events import Departing
-from agent.core.ids import HierarchyId, NodeId
-from agent.core.messages import BringInService, Command
-from agent.pools.shown import Order, PoolShown, Watched
-from agent.pools.together import Together
-from agent.runtime.clock import boottime_ms
+from agent.core.ids import NodeId
+from agent.pools.shown import Watched
 from agent.runtime.colleagues import Silent
-from agent.runtime.context import Submit
 from agent.runtime.history import NodeSource
 from agent.runtime.readiness import ANSWER_WITHIN_S, StandbyLook
 from agent.runtime.reloaded import FileRefused
@@ -60,13 +44,18 @@ from agent.runtime.slices import in_slices
 from agent.words import in_english
 
 
-class Facade:
-    """Fulfils `agent.api.contract.AgentFacade`."""
+class Story(NamedTuple):
+    """The events of the nodes."""
 
-    def __init__(
-        self, agent: ReportSource, services: Services, submit: Submit, depart: Callable[[Departing], None]
-    ) -> None:
-        self._agent, self._services, self._submit, self._depart = agent, services, submit, depart
+    events: Mapping[str, Sequence[EventView]]  # by node, oldest first
+    nodes: list[SourceView]
+
+
+class Facade:
+    """Builds the reports that combine several sources. It changes nothing."""
+
+    def __init__(self, agent: ReportSource, services: Services) -> None:
+        self._agent, self._services = agent, services
 
     def status(self) -> StatusReport:
         """The cluster as this node sees it now."""
@@ -162,25 +151,6 @@ class Facade:
         """What the console must know to let people in."""
         return console_report(self._agent)
 
-    async def reload_config(self, *, dry_run: bool = False) -> AnswerReport:
-        """Read the file again, or tell what that would do."""
-        result = await (self._services.reloader.preview() if dry_run else self._services.reloader.reload())
-        return AnswerReport(accepted=result.accepted, text=result.all_text)
-
-    async def apply_config(
-        self, text: str, *, dry_run: bool, instead_of: str = "", name: str = ""
-    ) -> AnswerReport:
-        """Put a configuration in force on every node."""
-        result = await self._services.applying.apply(
-            text, dry_run=dry_run, instead_of=instead_of, name=name, user=asker()
-        )
-        return AnswerReport(accepted=result.accepted, text=result.all_text)
-
-    async def explain(self, name: str) -> list[ExplanationView]:
-        """Why each node runs that hierarchy or doesn't."""
-        told = await self._services.explaining.all(HierarchyId(name))
-        return [ExplanationView(**msgspec.structs.asdict(each)) for each in told]
-
     async def plan(self, wanted: PlanWanted) -> PlanReport:
         """What would happen; raises LookupError, with why, where that can't be known."""
         if wanted.event == "upgrade":
@@ -199,72 +169,10 @@ class Facade:
         )
         return plan_report("config-apply", name, rehearsed, checked.all_text.splitlines())
 
-    async def tasks(self) -> TasksReport:
-        """What waits for an operator's word."""
-        tasks, silent = await self._services.tasks.all()
-        return TasksReport(tasks=[TaskView(**msgspec.structs.asdict(each)) for each in tasks], silent=silent)
-
-    async def answer_task(self, number: int, *, accept: bool) -> AnswerReport:
-        """An operator's word."""
-        taken = await self._services.tasks.answer(number, accept=accept, user=asker())
-        return AnswerReport(accepted=taken.accepted, text=taken.text)
-
-    async def drill(self, wanted: PlanWanted) -> AnswerReport:
-        """Have it happen for real."""
-        happens = incident(wanted)
-        if isinstance(happens, BringInService):
-            return await self.command(happens)
-        result = await self._services.drilling.begin(wanted.event, wanted.name, asker())
-        return AnswerReport(accepted=result.accepted, text=result.text)
-
-    async def keep_drill(self, report: DrillReport) -> DrillReport:
-        """Tell in the events how a drill went, and keep its report."""
-        return await self._services.drills.keep(report, asker())
-
-    async def kept_drills(self) -> DrillsReport:
-        """The reports that nodes have kept."""
-        return await self._services.drills.all()
-
-    async def run_pools(self) -> list[PoolShown]:
-        """Every pool that the cluster runs."""
-        return await self._services.pools.show()
-
     def watched(self) -> Watched:
         """Pools and policies that this node looks after."""
         pools = self._services.pools.watched()
         return Watched(pools=pools.pools, policies=[*pools.policies, *self._services.health.views()])
-
-    async def order_pool(self, order: Order) -> AnswerReport:
-        """An operator's word on one."""
-        done = await self._services.pools.order(msgspec.structs.replace(order, user=asker()))
-        return AnswerReport(accepted=done.accepted, text=done.text)
-
-    async def together(self) -> list[Together]:
-        """What is started and stopped in which order."""
-        return await self._services.pools.together(BALANCERS)
-
-    def versions(self) -> list[VersionView]:
-        """The configurations that were in force here."""
-        return [
-            VersionView(**msgspec.structs.asdict(each)) for each in self._services.applying.versions.all()
-        ]
-
-    async def config_of(self, node: str) -> ConfigText:
-        """What a node has in force."""
-        found = await self._services.applying.of(NodeId(node))
-        if isinstance(found, str):
-            return ConfigText(node=node, text=found)
-        raise LookupError(str(found))
-
-    def depart(self) -> AnswerReport:
-        """The machine is about to stop."""
-        self._depart(Departing(boottime_ms()))
-        return AnswerReport(accepted=True, text=f"{self._agent.me} is leaving")
-
-    async def command(self, command: Command) -> AnswerReport:
-        """Begin what an operator asks."""
-        answer = await self._submit(command, asker())
-        return AnswerReport(accepted=answer.accepted, text=answer.text)
 
 
 def _refused_view(source: Path, refused: FileRefused | None) -> RefusedView | None:

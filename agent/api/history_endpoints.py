@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Mapping, Sequence
+from functools import partial
 
 import msgspec
 from starlette.requests import Request
@@ -10,9 +11,10 @@ from starlette.responses import Response
 
 from agent.api.answers import HttpError, to_json
 from agent.api.availability import availability
-from agent.api.contract import AgentFacade
+from agent.api.facade import Facade
 from agent.api.history import Wanted, merged, read_places, write_places
 from agent.api.lookup import find_hierarchy
+from agent.api.operations import Operation, Within, console_get
 from agent.api.reports import (
     AvailabilityReport,
     AvailabilityView,
@@ -27,14 +29,28 @@ from agent.runtime.slices import in_slices
 class HistoryEndpoints:
     """One method for each route."""
 
-    def __init__(self, agent: AgentFacade) -> None:
-        self._agent = agent
+    def __init__(self, reports: Facade) -> None:
+        self._reports = reports
+
+    def operations(self, within: Within) -> tuple[Operation, ...]:
+        """Return the operations of this module."""
+        get = partial(console_get, query=Wanted.__struct_fields__)
+        return (
+            get("/v1/history/events", within(self.events), "all nodes' events", HistoryReport),
+            get("/v1/history/timelines", within(self.timelines), "all nodes' moves", TimelinesReport),
+            get(
+                "/v1/history/availability",
+                within(self.availability),
+                "how long hierarchies were in service",
+                AvailabilityReport,
+            ),
+        )
 
     async def events(self, request: Request) -> Response:
         """The newest events that are wanted; after an earlier answer the next ones."""
         wanted, after = _read(request)
-        story = await self._agent.history(after, here=wanted.here)
-        tags = _tags(self._agent.status(), wanted.of)
+        story = await self._reports.history(after, here=wanted.here)
+        tags = _tags(self._reports.status(), wanted.of)
         found = await in_slices(_found(story.events, wanted, tags))
         ids = after | {node: events[-1].id for node, events in story.events.items() if events}
         chosen = found[: wanted.limit] if wanted.after else found[-wanted.limit :]
@@ -52,9 +68,9 @@ class HistoryEndpoints:
     async def timelines(self, request: Request) -> Response:
         """The newest timelines that are wanted, newest first."""
         wanted, _ = _read(request)
-        told = await self._agent.all_timelines(here=wanted.here)
+        told = await self._reports.all_timelines(here=wanted.here)
         if wanted.of:
-            hierarchy = find_hierarchy(self._agent.status(), wanted.of)
+            hierarchy = find_hierarchy(self._reports.status(), wanted.of)
             wanted = msgspec.structs.replace(wanted, of=hierarchy.name if hierarchy else wanted.of)
         found = [each for each in told.timelines if wanted.is_timeline(each)]
         return to_json(TimelinesReport(timelines=found[: wanted.limit], nodes=told.nodes))
@@ -62,7 +78,7 @@ class HistoryEndpoints:
     async def availability(self, request: Request) -> Response:
         """For how much of the time each hierarchy was in service."""
         wanted, _ = _read(request)
-        story, status = await self._agent.history({}, here=wanted.here), self._agent.status()
+        story, status = await self._reports.history({}, here=wanted.here), self._reports.status()
         until = min(wanted.until or status.time, status.time)
         if wanted.since >= until:
             raise HttpError(400, "since: it must be before now, and before until")

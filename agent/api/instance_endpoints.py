@@ -9,8 +9,14 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from agent.api.answers import HttpError, decode, read_body, to_answer, to_json
-from agent.api.contract import AgentFacade
-from agent.pools.shown import Order
+from agent.api.asker import asker
+from agent.api.commands import answer_report
+from agent.api.operations import Operation, Within, console_get, console_post
+from agent.api.pools import BALANCERS
+from agent.pools.shown import Order, PoolShown
+from agent.pools.together import Together
+from agent.runtime.pools.coordinator import Coordinator
+from agent.runtime.pools.worker import WorkerDuty
 
 LONGEST_S = 366 * 86_400.0
 
@@ -30,17 +36,29 @@ class OrderBody(msgspec.Struct, forbid_unknown_fields=True):
 class InstanceEndpoints:
     """One method for each route."""
 
-    def __init__(self, agent: AgentFacade, *, believed: bool) -> None:
-        self._agent, self._believed = agent, believed  # whoever asks, with a program to run
+    def __init__(self, pools: Coordinator | WorkerDuty, *, believed: bool) -> None:
+        self._pools, self._believed = pools, believed  # whoever asks, with a program to run
+
+    def operations(self, within: Within) -> tuple[Operation, ...]:
+        """Return the operations of this module."""
+        return (
+            console_get("/v1/instances", within(self.all), "pools that the cluster runs", list[PoolShown]),
+            console_get(
+                "/v1/together", within(self.together), "the order of starts and stops", list[Together]
+            ),
+            console_post(
+                "/v1/instances/{name}", within(self.order), "start or stop instances", body=OrderBody
+            ),
+        )
 
     async def all(self, _request: Request) -> Response:
         """Every pool."""
-        return to_json(await self._agent.run_pools())
+        return to_json(await self._pools.show())
 
     async def together(self, _request: Request) -> Response:
         """Every hierarchy and pool."""
         try:
-            return to_json(await self._agent.together())
+            return to_json(await self._pools.together(BALANCERS))
         except LookupError as error:
             raise HttpError(409, str(error), "`kage pools` works here, too") from None
 
@@ -58,5 +76,5 @@ class InstanceEndpoints:
         if said.program and not self._believed:
             raise HttpError(403, "the console may not run a program", "kage pool roll --run, on a node")
         name = request.path_params["name"]
-        order = Order(pool=name, **msgspec.structs.asdict(said))
-        return to_answer(await self._agent.order_pool(order))
+        order = Order(pool=name, user=asker(), **msgspec.structs.asdict(said))
+        return to_answer(answer_report(await self._pools.order(order)))

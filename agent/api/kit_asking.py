@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 
-from agent.api.contract import AgentFacade
+from agent.api.commands import CoreCommands
 from agent.api.reports import AnswerReport
 from agent.core.command_routing import DETAILS
 from agent.core.ids import HierarchyId, NodeId, Tag
@@ -21,8 +21,8 @@ MOST_AT_ONCE = 8  # questions to one node; its agent takes 16
 class KitAsking:
     """The questions that one request leads to, side by side."""
 
-    def __init__(self, agent: AgentFacade) -> None:
-        self._agent = agent
+    def __init__(self, core: CoreCommands) -> None:
+        self._core = core
         self._gates = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(MOST_AT_ONCE))
 
     async def details(self, hierarchy: str, tag: str, node: str) -> AnswerReport:
@@ -30,6 +30,6 @@ class KitAsking:
         command = AskKit(hierarchy=HierarchyId(hierarchy), tag=Tag(tag), node=NodeId(node), verb=DETAILS)
         try:
             async with asyncio.timeout(ASK_WITHIN_S), self._gates[node]:
-                return await self._agent.command(command)
+                return await self._core.command(command)
         except TimeoutError:
             return AnswerReport(accepted=False, text=f"no answer within {ASK_WITHIN_S:g} s")

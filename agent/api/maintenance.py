@@ -10,13 +10,13 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from agent.api.answers import HttpError, decode, read_body, to_answer
-from agent.api.contract import AgentFacade
+from agent.api.commands import CoreCommands
+from agent.api.facade import Facade
 from agent.api.lookup import find_hierarchy, unknown
-from agent.api.reports import AnswerReport, MaintenanceView, StatusReport
-from agent.core.enums import PeerStanding
+from agent.api.operations import Operation, Within, post
+from agent.api.reports import AnswerReport, StatusReport
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Maintain, Maintenance, brief
-from agent.core.state import NodeState
 
 LONGEST_MS = 366 * 86_400_000
 DEFAULT_MS = 4 * 3_600_000
@@ -35,8 +35,12 @@ class MaintenanceBody(msgspec.Struct, forbid_unknown_fields=True):
 class MaintenanceEndpoints:
     """Its one route."""
 
-    def __init__(self, agent: AgentFacade) -> None:
-        self._agent = agent
+    def __init__(self, reports: Facade, core: CoreCommands) -> None:
+        self._reports, self._core = reports, core
+
+    def operations(self, within: Within) -> tuple[Operation, ...]:
+        """Return the operations of this module."""
+        return (post("/v1/maintenance", within(self.change), "change maintenance", body=MaintenanceBody),)
 
     async def change(self, request: Request) -> Response:
         """Begin it, change it, or end it."""
@@ -44,7 +48,7 @@ class MaintenanceEndpoints:
         if not 0 <= (wanted.for_ms or 0) <= LONGEST_MS:
             raise HttpError(400, "maintenance lasts a year at most", "it can be renewed at any time")
         told = [
-            await self._agent.command(Maintain(word=each)) for each in _words(self._agent.status(), wanted)
+            await self._core.command(Maintain(word=each)) for each in _words(self._reports.status(), wanted)
         ]
         texts = dict.fromkeys(each.text for each in told)
         return to_answer(AnswerReport(accepted=all(each.accepted for each in told), text="; ".join(texts)))
@@ -108,26 +112,3 @@ def _word(
         stops=word.stops or known.stops,
         moves=word.moves or known.moves,
     )
-
-
-def maintenance_view(state: NodeState, word: Maintenance | None) -> MaintenanceView | None:
-    """What there is to tell of a word in force."""
-    if word is None:
-        return None
-    peers = {name: peer for name, peer in state.peers.items() if peer.standing is PeerStanding.ALIVE}
-    return MaintenanceView(
-        until_time=word.until_ms / 1_000,
-        since_time=word.since_ms / 1_000,
-        why=word.why,
-        stops=word.stops,
-        moves=word.moves,
-        unheard=[
-            name
-            for name, peer in peers.items()
-            if peer.report is None or not any(_same(each, word) for each in peer.report.maintenance)
-        ],
-    )
-
-
-def _same(one: Maintenance, other: Maintenance) -> bool:
-    return (one.hierarchy, one.node, one.number) == (other.hierarchy, other.node, other.number)

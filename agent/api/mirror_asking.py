@@ -10,28 +10,29 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from agent.api.contract import AgentFacade
+from agent.api.commands import CoreCommands
 from agent.api.copies import mirrors_known
+from agent.api.facade import Facade
 from agent.api.kit_asking import KitAsking
 from agent.api.mirror_remarks import remarks
 from agent.api.mirrors import LegDetails, MirrorDetails, MirrorOnNode, MirrorReport, read_details
 from agent.api.reports import AnswerReport, StatusReport
 
 
-async def all_mirrors(agent: AgentFacade, tag: str | None = None) -> list[MirrorReport]:
+async def all_mirrors(reports: Facade, core: CoreCommands, tag: str | None = None) -> list[MirrorReport]:
     """Every replicated resource, or the one of that tag, as all its nodes see it."""
-    return await _mirrors(agent, agent.status(), tag, None)
+    return await _mirrors(reports, core, reports.status(), tag, only_node=None)
 
 
-async def own_mirrors(agent: AgentFacade, status: StatusReport) -> list[MirrorReport]:
+async def own_mirrors(reports: Facade, core: CoreCommands, status: StatusReport) -> list[MirrorReport]:
     """Every replicated resource as this node alone sees it: nobody else is asked."""
-    return await _mirrors(agent, status, None, status.node)
+    return await _mirrors(reports, core, status, None, only_node=status.node)
 
 
 async def _mirrors(
-    agent: AgentFacade, status: StatusReport, tag: str | None, only_node: str | None
+    reports: Facade, core: CoreCommands, status: StatusReport, tag: str | None, *, only_node: str | None
 ) -> list[MirrorReport]:
-    asking = KitAsking(agent)
+    asking = KitAsking(core)
 
     async def look(mirror: MirrorReport, node: str) -> MirrorDetails | str:
         if only_node not in {None, node}:
@@ -45,7 +46,7 @@ async def _mirrors(
             for node in mirror.nodes
         }
     # Kits may have taken seconds to answer: what the register says beside it is of the same moment.
-    now = status if only_node is not None else agent.status()
+    now = status if only_node is not None else reports.status()
     return [_with_details(each, asked) for each in mirrors_known(now, tag)]
 
 

@@ -6,7 +6,7 @@ wholly understood; nor what `agent.core.copies` refuses. The node that carries i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Annotated, Literal, NamedTuple
 
 import msgspec
@@ -15,10 +15,13 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from agent.api.answers import HttpError, decode, read_body, to_answer, to_json
-from agent.api.contract import AgentFacade
+from agent.api.commands import CoreCommands
 from agent.api.copies import copies, mirrors_known
+from agent.api.facade import Facade
 from agent.api.lookup import hierarchy_of_resource
 from agent.api.mirror_asking import all_mirrors
+from agent.api.mirrors import MirrorReport
+from agent.api.operations import Guard, Operation, Within, console_get, console_post
 from agent.api.reports import AnswerReport, HierarchyView
 from agent.core.copies import Copies
 from agent.core.ids import HierarchyId, NodeId, Tag
@@ -102,17 +105,31 @@ class _Mirror(NamedTuple):
 class MirrorEndpoints:
     """One method for each route."""
 
-    def __init__(self, agent: AgentFacade, verbs: Collection[str]) -> None:
-        """`verbs`: what may be asked."""
-        self._agent, self._verbs = agent, verbs
+    def __init__(self, reports: Facade, core: CoreCommands, *, believed: bool) -> None:
+        """A caller that is not `believed` to be root may use only some of the subcommands."""
+        self._reports, self._core = reports, core
+        self._verbs = BODIES if believed else {verb: BODIES[verb] for verb in (*HARMLESS, *LOSING)}
+
+    def operations(self, within: Within, guard: Guard) -> tuple[Operation, ...]:
+        """Return the operations of this module."""
+        return (
+            console_get("/v1/mirrors", within(self.all), "all replicated data", list[MirrorReport]),
+            console_get("/v1/mirrors/{tag}", within(self.one), "one mirror", MirrorReport),
+            console_post(
+                "/v1/mirrors/{tag}/{verb}",
+                guard(within(self.ask), LOSING),
+                "run one of its commands",
+                verbs=self._verbs,
+            ),
+        )
 
     async def all(self, _request: Request) -> Response:
         """Every mirror."""
-        return to_json(await all_mirrors(self._agent))
+        return to_json(await all_mirrors(self._reports, self._core))
 
     async def one(self, request: Request) -> Response:
         """The mirror of that tag."""
-        (report,) = await all_mirrors(self._agent, self._mirror(request).tag)
+        (report,) = await all_mirrors(self._reports, self._core, self._mirror(request).tag)
         return to_json(report)
 
     async def ask(self, request: Request) -> Response:
@@ -129,7 +146,7 @@ class MirrorEndpoints:
         wanted = await self._convert(mirror, body) if verb == "convert" else _VERBS[verb](mirror, verb, body)
         if isinstance(wanted, str):
             return to_answer(AnswerReport(accepted=False, text=wanted))
-        return to_answer(await self._agent.command(wanted))
+        return to_answer(await self._core.command(wanted))
 
     async def _convert(self, mirror: _Mirror, body: bytes) -> Wanted:
         """Apply the rules of `create`, and give the kit the sizes of the other nodes' disks."""
@@ -137,7 +154,7 @@ class MirrorEndpoints:
         node, lose = _node(mirror, wanted.node), wanted.lose_writes_of
         if why := mirror.copies.why_not("create", node, lose=lose):
             return why
-        (report,) = await all_mirrors(self._agent, mirror.tag)
+        (report,) = await all_mirrors(self._reports, self._core, mirror.tag)
         sizes = (
             f"{peer}={on.details.disk.size_bytes}"
             for peer, on in report.nodes.items()
@@ -156,20 +173,20 @@ class MirrorEndpoints:
 
         Nobody is asked unless all can: a node of an older version would be refused by the others.
         """
-        (report,) = await all_mirrors(self._agent, mirror.tag)
+        (report,) = await all_mirrors(self._reports, self._core, mirror.tag)
         encrypted = {node: on.details and on.details.encrypted for node, on in report.nodes.items()}
         if unable := [node for node, how in encrypted.items() if how is None]:
             why = f"{' and '.join(unable)} can't yet: start its agent, or install this version there"
             return AnswerReport(accepted=False, text=why)
         clear = [node for node, how in encrypted.items() if not how]
         for node in sorted(clear, key=lambda node: node == report.owner):
-            answer = await self._agent.command(mirror.kit_on(node, "encrypt"))
+            answer = await self._core.command(mirror.kit_on(node, "encrypt"))
             if not answer.accepted:
                 return AnswerReport(accepted=False, text=f"{node}: {answer.text}")
         return AnswerReport(accepted=True, text="everything is copied encrypted from now on")
 
     def _mirror(self, request: Request) -> _Mirror:
-        status, tag = self._agent.status(), request.path_params["tag"]
+        status, tag = self._reports.status(), request.path_params["tag"]
         hierarchy = hierarchy_of_resource(status, tag)
         if hierarchy is None or not any(each.tag == tag and each.replicated for each in hierarchy.resources):
             there = [each.tag for view in status.hierarchies for each in view.resources if each.replicated]

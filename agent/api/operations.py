@@ -3,16 +3,27 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from functools import partial
+from typing import Any, Protocol
 
 import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from agent.api.reports import AnswerReport
+
 Endpoint = Callable[[Request], Awaitable[Response]]
+Within = Callable[[Endpoint], Endpoint]  # adds the API's default timeout
+
+
+class Guard(Protocol):
+    """Restricts an endpoint to administrators when it is called through the console's socket."""
+
+    def __call__(self, endpoint: Endpoint, verbs: Collection[str] | None = None, /) -> Endpoint:
+        """Wrap `endpoint`. With `verbs`, only those subcommands are restricted."""
 
 
 class ProblemBody(msgspec.Struct):
@@ -34,7 +45,7 @@ class Operation:
     body: type | None = None
     verbs: Mapping[str, type] = field(default_factory=dict)  # by the last part of the path, and their bodies
     query: tuple[str, ...] = ()  # what may stand in it
-    console: bool = False  # the console may ask it, too
+    console: bool = False  # the console may call it: it can be undone, or its endpoint is guarded
 
     def route(self) -> Route:
         """Starlette's side of it."""
@@ -47,6 +58,11 @@ class Operation:
             yield path, self.body
         for verb, body in self.verbs.items():
             yield path.replace("{verb}", verb), body
+
+
+console_get = partial(Operation, console=True)
+post = partial(Operation, method="POST", answer=AnswerReport)
+console_post = partial(post, console=True)
 
 
 def openapi(operations: Iterable[Operation], version: str) -> dict[str, Any]:

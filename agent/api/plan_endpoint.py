@@ -9,9 +9,13 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from agent.api.answers import HttpError, decode, read_body, to_answer, to_json
-from agent.api.contract import AgentFacade
+from agent.api.asker import asker
+from agent.api.commands import answer_report
+from agent.api.drills import Drills
+from agent.api.facade import Facade
 from agent.api.lookup import find_hierarchy, hierarchy_of_resource, unknown
-from agent.api.reports import DrillReport, PlanWanted, StatusReport
+from agent.api.operations import Guard, Operation, Within, console_get, console_post
+from agent.api.reports import DrillReport, DrillsReport, PlanReport, PlanWanted, StatusReport
 
 HOW = 'send {"event": "node-lost", "name": "NODE"}; docs/api.md lists the events'
 
@@ -21,19 +25,36 @@ LARGEST_REPORT_BYTES = 1 << 20
 class PlanEndpoints:
     """Of one agent."""
 
-    def __init__(self, agent: AgentFacade) -> None:
-        self._agent = agent
+    def __init__(self, reports: Facade, drills: Drills) -> None:
+        self._reports, self._drills = reports, drills
+
+    def operations(self, within: Within, guard: Guard) -> tuple[Operation, ...]:
+        """Return the operations of this module."""
+        return (
+            console_post(
+                "/v1/plan", within(self.plan), "what an event would cause", answer=PlanReport, body=PlanWanted
+            ),
+            console_post("/v1/drills", guard(within(self.drill)), "carry out a drill", body=PlanWanted),
+            console_post(
+                "/v1/drills/report",
+                guard(within(self.keep)),
+                "store a drill's report",
+                answer=DrillReport,
+                body=DrillReport,
+            ),
+            console_get("/v1/drills", within(self.kept), "reports of drills", DrillsReport),
+        )
 
     async def drill(self, request: Request) -> Response:
         """It happens; what ends an agent is asked of another one."""
-        status = self._agent.status()
+        status = self._reports.status()
         wanted = _checked(decode(await read_body(request), PlanWanted, HOW), status)
         if wanted.event == "upgrade":
             raise HttpError(400, "there is no drill of an upgrade", "`kage plan upgrade` shows what it does")
         if wanted.event in {"node-lost", "leave"} and wanted.name == status.node:
             text = f"{wanted.name} is this node, and wouldn't see what happens"
             raise HttpError(400, text, "ask another one")
-        return to_answer(await self._agent.drill(wanted))
+        return to_answer(answer_report(await self._drills.start(wanted, asker())))
 
     async def keep(self, request: Request) -> Response:
         """What a drill measured."""
@@ -42,17 +63,17 @@ class PlanEndpoints:
         )
         if not 0 <= report.start_time <= time.time():
             raise HttpError(400, "start_time: a drill that is over began before now")
-        return to_json(await self._agent.keep_drill(report))
+        return to_json(await self._drills.keep(report, asker()))
 
     async def kept(self, _request: Request) -> Response:
         """What drills measured."""
-        return to_json(await self._agent.kept_drills())
+        return to_json(await self._drills.all())
 
     async def plan(self, request: Request) -> Response:
         """It happens to copies alone."""
-        wanted = _checked(decode(await read_body(request), PlanWanted, HOW), self._agent.status())
+        wanted = _checked(decode(await read_body(request), PlanWanted, HOW), self._reports.status())
         try:
-            return to_json(await self._agent.plan(wanted))
+            return to_json(await self._reports.plan(wanted))
         except LookupError as error:
             raise HttpError(504, str(error), "`kage nodes` shows the state of each node") from None
 

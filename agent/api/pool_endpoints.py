@@ -13,8 +13,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from agent.api.answers import HttpError, decode, read_body, to_answer, to_json
-from agent.api.contract import AgentFacade
+from agent.api.commands import CoreCommands
+from agent.api.facade import Facade
 from agent.api.kit_asking import KitAsking
+from agent.api.operations import Operation, Within, console_get, console_post
 from agent.api.pools import BALANCERS, PoolDetails, PoolReport
 from agent.api.reports import AnswerReport, StatusReport
 from agent.core.ids import HierarchyId, NodeId, Tag
@@ -46,17 +48,25 @@ class _Others(msgspec.Struct):
 class PoolEndpoints:
     """One method for each route."""
 
-    def __init__(self, agent: AgentFacade) -> None:
-        self._agent = agent
+    def __init__(self, reports: Facade, core: CoreCommands) -> None:
+        self._reports, self._core = reports, core
+
+    def operations(self, within: Within) -> tuple[Operation, ...]:
+        """Return the operations of this module."""
+        return (
+            console_get("/v1/pools", within(self.all), "servers behind load balancers", list[PoolReport]),
+            console_post("/v1/pools/drain", within(self.drain), "drain a server", body=DrainBody),
+            console_post("/v1/rules/{name}", within(self.switch), "switch a rule on or off", body=RuleBody),
+        )
 
     async def all(self, _request: Request) -> Response:
         """Every pool."""
-        return to_json(await pools(self._agent, self._agent.status()))
+        return to_json(await pools(self._core, self._reports.status()))
 
     async def drain(self, request: Request) -> Response:
         """On every node whose balancer has that member, since each may be the next to serve."""
         wanted = decode(await read_body(request), DrainBody, 'send {"member": "10.0.3.21:8080"}')
-        found = await pools(self._agent, self._agent.status())
+        found = await pools(self._core, self._reports.status())
         member = _member(found, wanted.member)
         arguments = {"name": member, "now": "yes" if wanted.now else "no"}
         having = [pool for pool in found if member in _members(pool)]
@@ -69,7 +79,7 @@ class PoolEndpoints:
     async def switch(self, request: Request) -> Response:
         """Have a rule hold or not, on every node."""
         wanted = decode(await read_body(request), RuleBody, 'send {"on": true}')
-        found, name = await pools(self._agent, self._agent.status()), request.path_params["name"]
+        found, name = await pools(self._core, self._reports.status()), request.path_params["name"]
         having = [pool for pool in found if any(name in seen.rules for seen in pool.nodes.values())]
         if not having:
             there = sorted({rule for pool in found for seen in pool.nodes.values() for rule in seen.rules})
@@ -96,7 +106,7 @@ class PoolEndpoints:
             for pool in {each.tag: each for each in reversed(found)}.values()
             for node in (*pool.nodes, *pool.troubles)
         ]
-        answers = await asyncio.gather(*map(self._agent.command, asked))
+        answers = await asyncio.gather(*map(self._core.command, asked))
         told = zip(asked, answers, strict=True)
         if refused := [f"{each.node}: {answer.text}" for each, answer in told if not answer.accepted]:
             text = f"not done on every node; repeat the command later: {'; '.join(refused)}"
@@ -134,9 +144,9 @@ def _member(found: Sequence[PoolReport], named: str) -> str:
     raise HttpError(404, f'{what} the address "{named[:60]}"', f"there is {there}")
 
 
-async def pools(agent: AgentFacade, status: StatusReport, only_node: str | None = None) -> list[PoolReport]:
+async def pools(core: CoreCommands, status: StatusReport, only_node: str | None = None) -> list[PoolReport]:
     """Every pool, as all its nodes see it, or one of them alone."""
-    asking = KitAsking(agent)
+    asking = KitAsking(core)
     places = {
         (each.name, resource.tag): [node for node in each.nodes if only_node in {None, node}]
         for each in status.hierarchies

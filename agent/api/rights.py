@@ -14,8 +14,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from agent.api.answers import HttpError, decode, read_body, to_json
-from agent.api.contract import AgentFacade
-from agent.api.operations import Endpoint
+from agent.api.facade import Facade
+from agent.api.operations import Endpoint, Operation, Within, console_post
 from agent.api.reports import ConsoleUser
 from agent.console import passwords, tokens
 
@@ -38,8 +38,20 @@ class RightGiven(msgspec.Struct):
 class Rights:
     """Of one agent."""
 
-    def __init__(self, agent: AgentFacade) -> None:
-        self._agent, self._turn = agent, asyncio.Lock()
+    def __init__(self, reports: Facade) -> None:
+        self._reports, self._turn = reports, asyncio.Lock()
+
+    def operations(self, within: Within) -> tuple[Operation, ...]:
+        """Return the operations of this module."""
+        return (
+            console_post(
+                "/v1/console/right",
+                within(self.give),
+                "get an administrator's right",
+                answer=RightGiven,
+                body=RightWanted,
+            ),
+        )
 
     async def give(self, request: Request) -> Response:
         """For an administrator's password."""
@@ -72,8 +84,8 @@ class Rights:
             raise HttpError(403, f"{right.user} is no longer an administrator", "sign in again")
 
     def _administrators(self) -> list[ConsoleUser]:
-        web = self._agent.console().web
+        web = self._reports.console().web
         return [each for each in web.users if each.role == "administrator"] if web is not None else []
 
     def _secrets(self) -> list[bytes]:
-        return [bytes.fromhex(each) for each in self._agent.console().rights]
+        return [bytes.fromhex(each) for each in self._reports.console().rights]

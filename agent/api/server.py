@@ -20,16 +20,9 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from agent import version
-from agent.api.answers import (
-    HttpError,
-    on_defect,
-    on_http,
-    on_refused,
-    on_timeout,
-    to_json,
-)
+from agent.api.answers import HttpError, on_defect, on_http, on_refused, on_timeout, to_json
 from agent.api.asker import KnowsAsker
-from agent.api.contract import AgentFacade
+from agent.api.backend import Backend
 from agent.api.endpoints import Endpoints
 from agent.api.listening import serve_on
 from agent.api.offered import operations
@@ -44,8 +37,8 @@ _WHOLE = {STOP: "out-of-service", START: "in-service"}  # what does the same to 
 _log = logging.getLogger(__name__)
 
 
-def _application(agent: AgentFacade, api: Endpoints, *, console: bool) -> Starlette:
-    asked = [each for each in operations(agent, api) if each.console or not console]
+def _application(backend: Backend, api: Endpoints, *, console: bool) -> Starlette:
+    asked = [each for each in operations(backend, api) if each.console or not console]
 
     async def describe(_request: Request) -> Response:
         return to_json(openapi(asked, version()))
@@ -62,18 +55,20 @@ def _application(agent: AgentFacade, api: Endpoints, *, console: bool) -> Starle
     )
 
 
-async def serve(agent: AgentFacade, socket_path: Path) -> None:
+async def serve(backend: Backend, socket_path: Path) -> None:
     """Serve until cancelled, as `agent.api.listening` does."""
-    api = Endpoints(agent)
-    await serve_on(socket_path, _application(agent, api, console=False), api.end)
+    api = Endpoints(backend)
+    await serve_on(socket_path, _application(backend, api, console=False), api.end)
 
 
-async def serve_console(agent: AgentFacade, directory: Path) -> None:
+async def serve_console(backend: Backend, directory: Path) -> None:
     """The same for the console, on a socket that its group may open; the agent can do without."""
-    api = Endpoints(agent, believed=False)
+    api = Endpoints(backend, believed=False)
     try:
         group = _make_way(directory)
-        await serve_on(directory / "agent.sock", _application(agent, api, console=True), api.end, group=group)
+        await serve_on(
+            directory / "agent.sock", _application(backend, api, console=True), api.end, group=group
+        )
     except OSError as error:
         _log.warning("no console can reach this agent: %s: %s", error.filename, error.strerror)
 

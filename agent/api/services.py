@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from agent.api.drills import Drills
 from agent.runtime.announcements import Announcements
 from agent.runtime.applying import Applying
-from agent.runtime.drilling import Drilling
 from agent.runtime.explaining import Explaining
 from agent.runtime.health import HierarchyHealth
 from agent.runtime.onlycluster import OnlyCluster
@@ -31,5 +30,4 @@ class Services:
     tasks: Tasks
     explaining: Explaining
     planning: Planning
-    drilling: Drilling
     drills: Drills

@@ -20,7 +20,7 @@ from starlette.responses import StreamingResponse
 from starlette.types import Message, Send
 
 from agent.api.answers import LARGEST_ID, HttpError
-from agent.api.contract import AgentFacade
+from agent.api.facade import Facade
 from agent.api.reports import StatusReport
 from agent.api.verdict import judged
 
@@ -33,9 +33,9 @@ EVENTS_AT_ONCE = 100
 _log = logging.getLogger(__name__)
 
 
-def stream(agent: AgentFacade, request: Request, ending: asyncio.Event) -> StreamingResponse:
+def stream(reports: Facade, request: Request, ending: asyncio.Event) -> StreamingResponse:
     """The answer to one reader, until it goes away or `ending` is set."""
-    return _Stream(_told(agent, _last_id(request), ending), headers={"Cache-Control": "no-store"})
+    return _Stream(_told(reports, _last_id(request), ending), headers={"Cache-Control": "no-store"})
 
 
 class _Stream(StreamingResponse):
@@ -54,21 +54,21 @@ class _Stream(StreamingResponse):
             _log.warning("a reader of /v1/stream took nothing for %g s and was cut off", STALLED_S)
 
 
-async def _told(agent: AgentFacade, after: int | None, ending: asyncio.Event) -> AsyncIterator[bytes]:
+async def _told(reports: Facade, after: int | None, ending: asyncio.Event) -> AsyncIterator[bytes]:
     """Everything that one reader gets."""
     clock = asyncio.get_running_loop().time
     seen = known = object()
     beat_at = figures_at = clock()
     if after is None:
-        after = max((each.id for each in await agent.events(1, 0)), default=0)
+        after = max((each.id for each in await reports.events(1, 0)), default=0)
     while not ending.is_set():
         now = clock()
-        if (changes := agent.changes()) != seen or now >= figures_at:
-            seen, status = changes, judged(agent.status())
+        if (changes := reports.changes()) != seen or now >= figures_at:
+            seen, status = changes, judged(reports.status())
             if (essence := _essence(status)) != known or now >= figures_at:
                 known, figures_at = essence, now + FIGURES_EVERY_S
                 yield message("status", status)
-        for event in await agent.events(EVENTS_AT_ONCE, after):
+        for event in await reports.events(EVENTS_AT_ONCE, after):
             if event.id > after:
                 after = event.id
                 yield message("event", event, event.id)

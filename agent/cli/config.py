@@ -11,9 +11,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from agent.api.client import AgentClient
-from agent.api.contract import APPLIED_WITHIN_S
 from agent.api.lookup import find_hierarchy, unknown
 from agent.api.reports import VersionView
+from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
 from agent.cli.output import ProgressLine, complain, print_json, say, tell_answer
 from agent.text import plain

@@ -45,7 +45,7 @@ from agent.text import plain
 from recovery_kits.ports import holders
 
 if TYPE_CHECKING:
-    from agent.api.facade import Facade
+    from agent.api.backend import Backend
     from agent.api.services import Services
 
 LEAVE_WITHIN_S = 8.4  # once told to end; then the process ends anyway, showing where it stood
@@ -158,13 +158,14 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
         tasks=Tasks(context, announcements.open, pools.open, health.open),
         explaining=Explaining(context),
         planning=Planning(context, agent.history.known, agent.comm.incarnation),
-        drilling=Drilling(context, faults),
-        drills=Drills(context, DrillBook(context), agent.notices.add),
+        drills=Drills(context, Drilling(context, faults), DrillBook(context), agent.notices.add),
     )
 
 
-def build_facade(agent: Agent, services: Services) -> Facade:
-    """Construct the source of the API's reports."""
+def build_backend(agent: Agent, services: Services) -> Backend:
+    """Construct what the API's routes use."""
+    from agent.api.backend import Backend
+    from agent.api.commands import CoreCommands
     from agent.api.facade import Facade
     from agent.api.source import ReportSource
 
@@ -180,7 +181,8 @@ def build_facade(agent: Agent, services: Services) -> Facade:
         progress_of=agent.progress_of,
         missing_protections=lambda: agent.lifeline.troubles,
     )
-    return Facade(source, services, agent.command, agent.feed)
+    core = CoreCommands(agent.context, agent.feed)
+    return Backend(reports=Facade(source, services), core=core, services=services)
 
 
 class _Signals:
@@ -279,11 +281,11 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
     from agent.api.server import serve, serve_console
 
     services = build_services(agent, reloader)
-    facade, runtime = build_facade(agent, services), socket_path.parent
+    backend, runtime = build_backend(agent, services), socket_path.parent
     console = runtime.with_name(f"{runtime.name}-console")
     jobs = [
-        restartable("api", partial(serve, facade, socket_path)),
-        restartable("console api", partial(serve_console, facade, console)),
+        restartable("api", partial(serve, backend, socket_path)),
+        restartable("console api", partial(serve_console, backend, console)),
         restartable("configurations", services.applying.run),
         restartable("announcements", services.announcements.run),
         restartable("only cluster", services.only_cluster.run),

@@ -5,8 +5,8 @@ from __future__ import annotations
 from argparse import Namespace
 
 from agent.api.client import AgentClient
-from agent.api.contract import APPLIED_WITHIN_S
 from agent.api.reports import PlannedHierarchy, PlanReport, PlanWanted
+from agent.api.reports.configuration import APPLIED_WITHIN_S
 from agent.cli import exits
 from agent.cli.config import text_of
 from agent.cli.output import complain, print_json

@@ -6,45 +6,50 @@ import asyncio
 import contextlib
 import threading
 from collections import defaultdict
-from collections.abc import Coroutine, Generator, Mapping
+from collections.abc import Collection, Coroutine, Generator, Mapping
 from pathlib import Path
+from typing import Any
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from agent.api.asker import asker
-from agent.api.contract import Story
+from agent.api.facade import Story
 from agent.api.reports import (
     AnswerReport,
     ConfigReport,
-    ConfigText,
     ConsoleReport,
     DrillReport,
     DrillsReport,
     EventView,
-    ExplanationView,
     PlanReport,
     PlanWanted,
     ReadyView,
     SourceView,
     StatusReport,
-    TasksReport,
     TaskView,
     TimelineReport,
     TimelinesReport,
-    VersionView,
 )
 from agent.api.server import serve
+from agent.api.services import Services
 from agent.core.command_routing import DETAILS
 from agent.core.messages import AskKit, Command
 from agent.pools.shown import Order, PoolShown, Watched
 from agent.pools.together import Together
+from agent.runtime.explaining import Explanation
+from agent.runtime.result import Rejection, Result
+from agent.runtime.tasks import Task
+from agent.runtime.versions import Version, Versions
 from tests.api.example_reports import moved, status
 
 TEXT = '[cluster]\nname = "garoon"\n'
 
 
 class FakeAgent:
-    """Fulfils AgentFacade; `then` are statuses to show one after the other, the last one for good."""
+    """A fake `Backend` that is its own `reports` and `core`.
+
+    `then` are statuses to show one after the other, the last one for good.
+    """
 
     def __init__(self, *then: StatusReport) -> None:
         self.then = list(then) or [status()]
@@ -71,6 +76,16 @@ class FakeAgent:
         self.defect: Exception | None = None
         self.silent = False  # never answers a coroutine …
         self.thinking = threading.Event()  # … once this is set
+        self.reports = self.core = self
+        self.services = Services(
+            reloader=_Reloader(self),
+            applying=_Applying(self),
+            pools=_Pools(self),
+            tasks=_Tasks(self),
+            explaining=_Explaining(self),
+            drills=_Drills(self),
+            **dict.fromkeys(("announcements", "only_cluster", "health", "planning")),  # no route uses these
+        )
 
     def status(self) -> StatusReport:
         if self.defect:
@@ -124,26 +139,6 @@ class FakeAgent:
             cluster="garoon", node="db-01", nodes=nodes, secrets=["5a" * 32], rights=["6b" * 32]
         )
 
-    async def reload_config(self, *, dry_run: bool = False) -> AnswerReport:
-        await self._think()
-        self.reloads.append("dry run" if dry_run else "reload")
-        return self.answer
-
-    async def apply_config(
-        self, text: str, *, dry_run: bool, instead_of: str = "", name: str = ""
-    ) -> AnswerReport:
-        await self._think()
-        self.applied += [] if dry_run else [text]
-        return AnswerReport(accepted="refuse" not in text, text=f"{'would' if dry_run else 'did'}: {text}")
-
-    async def explain(self, name: str) -> list[ExplanationView]:
-        await self._think()
-        return [
-            ExplanationView(node="db-01", owns=True, reason="owner-runs-it", why="this node owns it"),
-            ExplanationView(node="db-02", reason="not-first", why="another node comes first", left_ms=1_500),
-            ExplanationView(node="db-03", reason="promised", why="its vote is promised", left_ms=900),
-        ]
-
     async def plan(self, wanted: PlanWanted) -> PlanReport:
         await self._think()
         if self.unknown:
@@ -157,52 +152,8 @@ class FakeAgent:
         report = moved(PlanWanted(event="in-service", name=name))
         return replace(report, event="config-apply", remarks=[f"would: {text}"])
 
-    async def tasks(self) -> TasksReport:
-        await self._think()
-        return TasksReport(tasks=self.tasks_kept, silent={})
-
-    async def answer_task(self, number: int, *, accept: bool) -> AnswerReport:
-        await self._think()
-        self.asked.append(("accept" if accept else "deny", number, 0))
-        return self.answer
-
-    async def drill(self, wanted: PlanWanted) -> AnswerReport:
-        await self._think()
-        self.drills.append(wanted)
-        return self.answer
-
-    async def keep_drill(self, report: DrillReport) -> DrillReport:
-        await self._think()
-        self.drilled.append(replace(report, node="db-01", picture="/var/lib/kagemusha/drills/1.svg"))
-        return self.drilled[-1]
-
-    async def kept_drills(self) -> DrillsReport:
-        await self._think()
-        return DrillsReport(drills=self.drilled[::-1], silent={})
-
-    async def run_pools(self) -> list[PoolShown]:
-        await self._think()
-        return self.pools_run.pop(0) if len(self.pools_run) > 1 else self.pools_run[0]
-
     def watched(self) -> Watched:
         return self.watches
-
-    async def order_pool(self, order: Order) -> AnswerReport:
-        await self._think()
-        self.orders.append(order)
-        return self.answer
-
-    async def together(self) -> list[Together]:
-        await self._think()
-        return self.together_kept
-
-    def versions(self) -> list[VersionView]:
-        return [VersionView(number=1, digest="d1", text=TEXT, time=1.0, node="db-01", applied=False)]
-
-    async def config_of(self, node: str) -> ConfigText:
-        if node != "db-02":
-            raise LookupError(f"no node is called {node}")
-        return ConfigText(node=node, text=TEXT.replace("a", "b"))
 
     def depart(self) -> AnswerReport:
         self.departed = True
@@ -227,6 +178,88 @@ class FakeAgent:
         self.thinking.set()
         if self.silent:
             await asyncio.Event().wait()
+
+
+class _Service:
+    """A service that answers from the attributes of a FakeAgent, and records its calls there."""
+
+    def __init__(self, agent: FakeAgent) -> None:
+        self._agent = agent
+
+    async def _record(self, calls: list[Any], call: object) -> Result:
+        await self._agent._think()
+        calls.append(call)
+        return Result.from_answer(self._agent.answer.accepted, self._agent.answer.text)
+
+
+class _Reloader(_Service):
+    async def reload(self) -> Result:
+        return await self._record(self._agent.reloads, "reload")
+
+    async def preview(self) -> Result:
+        return await self._record(self._agent.reloads, "dry run")
+
+
+class _Applying(_Service):
+    def __init__(self, agent: FakeAgent) -> None:
+        super().__init__(agent)
+        self.versions = Versions(Path("/nowhere"))
+        self.versions.add(Version(number=1, digest="d1", text=TEXT, time=1.0, node="db-01"))
+
+    async def apply(self, text: str, *, dry_run: bool, instead_of: str, name: str, user: str) -> Result:
+        await self._agent._think()
+        self._agent.applied += [] if dry_run else [text]
+        return Result.from_answer("refuse" not in text, f"{'would' if dry_run else 'did'}: {text}")
+
+    async def of(self, node: str) -> str | Rejection:
+        return TEXT.replace("a", "b") if node == "db-02" else Rejection(f"no node is called {node}")
+
+
+class _Explaining(_Service):
+    async def all(self, name: str) -> list[Explanation]:
+        await self._agent._think()
+        return [
+            Explanation(node="db-01", owns=True, reason="owner-runs-it", why="this node owns it"),
+            Explanation(node="db-02", reason="not-first", why="another node comes first", left_ms=1_500),
+            Explanation(node="db-03", reason="promised", why="its vote is promised", left_ms=900),
+        ]
+
+
+class _Tasks(_Service):
+    async def all(self) -> tuple[list[Task], dict[str, str]]:
+        await self._agent._think()
+        return [Task(**asdict(view)) for view in self._agent.tasks_kept], {}
+
+    async def answer(self, number: int, *, accept: bool, user: str) -> Result:
+        return await self._record(self._agent.asked, ("accept" if accept else "deny", number, 0))
+
+
+class _Drills(_Service):
+    async def start(self, wanted: PlanWanted, user: str) -> Result:
+        return await self._record(self._agent.drills, wanted)
+
+    async def keep(self, report: DrillReport, user: str) -> DrillReport:
+        kept = replace(report, node="db-01", picture="/var/lib/kagemusha/drills/1.svg")
+        await self._record(self._agent.drilled, kept)
+        return kept
+
+    async def all(self) -> DrillsReport:
+        await self._agent._think()
+        return DrillsReport(drills=self._agent.drilled[::-1], silent={})
+
+
+class _Pools(_Service):
+    async def show(self) -> list[PoolShown]:
+        await self._agent._think()
+        looks = self._agent.pools_run
+        return looks.pop(0) if len(looks) > 1 else looks[0]
+
+    async def order(self, order: Order) -> Result:
+        return await self._record(self._agent.orders, order)
+
+    async def together(self, balancers: Collection[str]) -> list[Together]:
+        await self._agent._think()
+        return self._agent.together_kept
 
 
 @contextlib.contextmanager

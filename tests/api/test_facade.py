@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from agent.api.reports import NodeView, PlanWanted, StatusReport, WaitView
-from agent.cli.daemon import build_facade
+from agent.cli.daemon import build_backend
 from agent.core.events import PersistFailed
 from agent.core.messages import TakeOutOfService
 from agent.runtime.clock import boottime_ms
-from tests.runtime.inside import NAME, make_agent, make_facade, running, told, write_config
+from tests.runtime.inside import NAME, make_agent, make_backend, running, told, write_config
 from tests.runtime.loopback import NOBODY_DIES, AgentProcess, Loopback, loopback
 from tests.runtime.members import DEAD_AFTER, both, until_b_stands_by
 from tests.runtime.waiting import on_loop, until, wait_until
@@ -255,7 +255,7 @@ def test_an_owner_whose_agent_was_stopped_is_told_from_one_that_is_lost(cluster:
 async def test_what_people_want_to_change_is_foreseen(tmp_path: Path) -> None:
     text = write_config(tmp_path, dead_after=DEAD_AFTER).read_text()
     async with both(tmp_path, text) as (a, _):
-        facade = build_facade(a.agent, a.services)
+        facade = build_backend(a.agent, a.services).reports
         await until_b_stands_by(a)
         upgrade = await facade.plan(PlanWanted(event="upgrade", name="kagemusha_0.2.0-1+py3.11_amd64.deb"))
         (app,) = upgrade.hierarchies
@@ -277,7 +277,8 @@ async def test_what_people_want_to_change_is_foreseen(tmp_path: Path) -> None:
 @on_loop
 async def test_what_the_agent_has_is_what_is_shown(tmp_path: Path) -> None:
     agent = await make_agent(tmp_path)
-    facade = make_facade(agent)
+    backend = make_backend(agent)
+    facade = backend.reports
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         config = facade.config()
@@ -289,8 +290,8 @@ async def test_what_the_agent_has_is_what_is_shown(tmp_path: Path) -> None:
         assert by_kind["in-service"].hierarchy == "app"
         sought = by_kind["ownership-sought"]
         assert (sought.node, sought.hierarchy, sought.reason) == ("a", "app", "first-start")
-        assert (await facade.reload_config()).accepted
-        answer = await facade.command(TakeOutOfService(hierarchy=NAME))
+        assert (await backend.services.reloader.reload()).accepted
+        answer = await backend.core.command(TakeOutOfService(hierarchy=NAME))
         assert answer.accepted
         await until(lambda: facade.status().hierarchies[0].held)
 

@@ -20,7 +20,7 @@ from recovery_kits.contract import Check
 from recovery_kits.generic import GenericKit
 from tests.api.exposition import read
 from tests.api.fake_agent import until_it_listens
-from tests.runtime.inside import PEER, make_agent, make_facade, read_config, running, told, write_config
+from tests.runtime.inside import PEER, make_agent, make_backend, read_config, running, told, write_config
 from tests.runtime.members import DEAD_AFTER
 from tests.runtime.waiting import on_loop, until
 
@@ -86,7 +86,7 @@ class Pretended:
 async def serving(agent: Agent, socket_path: Path) -> AsyncIterator[None]:
     """The agent and its API, until the end of the block."""
     async with running(agent):
-        task = asyncio.create_task(serve(make_facade(agent), socket_path))
+        task = asyncio.create_task(serve(make_backend(agent), socket_path))
         try:
             await until_it_listens(socket_path)
             yield

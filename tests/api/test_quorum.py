@@ -12,7 +12,7 @@ import pytest
 from agent.api.quorum import authority_view, missing_votes, wait_view
 from agent.api.reports import ArbiterView, AuthorityView, VoteView, WaitView
 from agent.arbiters.marks import ClusterMark, Namesake, mark_of
-from agent.cli.daemon import build_facade, build_reloader, build_services
+from agent.cli.daemon import build_backend, build_reloader, build_services
 from agent.core.authority.seat import ARBITER
 from agent.core.effects import Durable, Kind, Notice, Severity
 from agent.core.enums import Fencing, Quorum
@@ -25,7 +25,7 @@ from agent.runtime.agent import Agent
 from agent.runtime.clock import boottime_ms
 from agent.runtime.lifeline import Lifeline
 from agent.runtime.readiness import NO_ARBITER
-from tests.runtime.inside import ME, NAME, make_agent, make_facade, read_config, write_config
+from tests.runtime.inside import ME, NAME, make_agent, make_backend, read_config, write_config
 from tests.simulated.world import World
 from tests.spec.reference import GROUPWARE, A, B, C, cluster, groupware, running
 
@@ -169,7 +169,7 @@ def agent(tmp_path: Path) -> Agent:
 
 
 def test_an_arbiter_in_trouble_is_told_with_since_when(agent: Agent) -> None:
-    facade, seat = make_facade(agent), agent.node.state.quorum.seats[NAME]
+    facade, seat = make_backend(agent).reports, agent.node.state.quorum.seats[NAME]
     assert facade.status().arbiter == ArbiterView(kind="dynamodb", needed=True)
     assert not any("arbiter" in each for each in facade.status().warnings)
 
@@ -201,7 +201,7 @@ def test_an_arbiter_that_knows_newer_voters_is_not_counted_among_the_available_v
     newer = VoterList(number=2, mark="0123456789ab")
     record = ArbiterRecord(register=Register(hierarchy=NAME), term=4, candidate=ME, voter_list=newer)
     agent.node.state.quorum.seats[NAME].arbiter.record = record
-    warnings = make_facade(agent).status().warnings
+    warnings = make_backend(agent).reports.status().warnings
     assert f"the arbiter is unavailable: {OUTDATED}" in warnings
     assert any(each.startswith("1 of 3 votes are available (missing: the arbiter, b)") for each in warnings)
 
@@ -216,13 +216,13 @@ def test_the_arbiters_vote_is_told_like_a_nodes(agent: Agent) -> None:
 
 def test_what_does_not_guard_this_node_is_a_warning(agent: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Lifeline, "troubles", ["watchdog: no such device"])
-    warnings = make_facade(agent).status().warnings
+    warnings = make_backend(agent).reports.status().warnings
     assert "a protection of this node is missing: watchdog: no such device" in warnings
 
 
 def test_another_cluster_of_the_same_name_is_the_first_warning(agent: Agent) -> None:
     services = build_services(agent, build_reloader(agent))
-    facade, mine = build_facade(agent, services), mark_of(agent.config, agent.keyring.ids)
+    facade, mine = build_backend(agent, services).reports, mark_of(agent.config, agent.keyring.ids)
     its = ClusterMark(("0badc0de",), {"app-1": ("10.9.0.1",)})
     services.only_cluster.namesake = Namesake("shop", mine, its, runs=True)
     assert facade.status().warnings[0].startswith("another cluster called shop runs with the same arbiter")

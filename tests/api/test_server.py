@@ -16,7 +16,7 @@ import msgspec
 import pytest
 from msgspec import structs
 
-from agent.api import contract, endpoints, listening, server
+from agent.api import endpoints, listening, server
 from agent.api.reports import AnswerReport, AuthorityView, StatusReport
 from agent.api.verdict import judged
 from agent.core.ids import HierarchyId, NodeId, Tag
@@ -209,11 +209,11 @@ def test_a_defect_is_a_500_in_json_and_the_agent_goes_on(agent: FakeAgent, socke
 def test_an_agent_that_never_answers_is_a_504(
     agent: FakeAgent, socket_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    assert endpoints.ANSWER_WITHIN_S > listening.END_WITHIN_S
     monkeypatch.setattr(endpoints, "ANSWER_WITHIN_S", 0.05)
     agent.silent = True
     status, report = ask(socket_path, "POST", "/v1/hierarchies/groupware/out-of-service")
     assert (status, report["hint"]) == (504, "`kage status` shows the result")
-    assert contract.ANSWER_WITHIN_S > listening.END_WITHIN_S
 
 
 def test_a_body_that_never_ends_is_cut(agent: FakeAgent, socket_path: Path) -> None:

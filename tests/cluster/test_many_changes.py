@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.api.contract import APPLIED_WITHIN_S
+from agent.api.reports.configuration import APPLIED_WITHIN_S
 from tests.cluster.cluster import STANDSTILL_S, TOUCHING, WITHIN_S, Cluster, now_ms
 from tests.machines.client import now_s
 from tests.machines.lab import CONFIG, HIERARCHY, NODES

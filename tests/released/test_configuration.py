@@ -77,7 +77,7 @@ def test_pool_state_loads(state: Path) -> None:
 def test_drill_reports_load(state: Path) -> None:
     async def load() -> object:
         context = single_node(state)
-        (report,) = (await Drills(context, DrillBook(context), Unavailable()).all()).drills
+        (report,) = (await Drills(context, Unavailable(), DrillBook(context), Unavailable()).all()).drills
         return report
 
     (path,) = (state / "drills").glob("*.json")

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from agent.api.facade import Facade
-from agent.cli.daemon import build_facade, build_reloader, build_services
+from agent.api.backend import Backend
+from agent.cli.daemon import build_backend, build_reloader, build_services
 from agent.comm.keys import KEY_BYTES, Keyring
 from agent.config.load import load
 from agent.config.model import Config
@@ -83,9 +83,9 @@ async def make_agent(home: Path, config: Config | None = None, node: NodeId = ME
     )
 
 
-def make_facade(agent: Agent) -> Facade:
-    """Return the agent's facade, wired as in the daemon. No service runs."""
-    return build_facade(agent, build_services(agent, build_reloader(agent)))
+def make_backend(agent: Agent) -> Backend:
+    """Return the agent's API backend, wired as in the daemon. No service runs."""
+    return build_backend(agent, build_services(agent, build_reloader(agent)))
 
 
 def told(agent: Agent, kind: str) -> list[LoggedNotice]:

@@ -6,6 +6,8 @@ from typing import Literal
 
 import msgspec
 
+APPLIED_WITHIN_S = 65.0  # a configuration, by every node; what takes longer goes on
+
 
 class ConfigReport(msgspec.Struct, frozen=True, kw_only=True):
     """`kage config show`."""
