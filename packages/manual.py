@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from agent.cli.exits import MEANINGS
 from agent.cli.parser import CONFIG, KEY_FILE, SOCKET, STATE_DIR, build_parser
-from agent.cli.verbs import explained, shared_options, shown, verbs
+from agent.cli.parser.introspection import explained, shared_options, shown, verbs
 
 FILES = {
     CONFIG: "the cluster's configuration, the same on every node",

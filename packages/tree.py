@@ -14,7 +14,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from agent.cli.completion import script
+from agent.cli.tools.completion import script
 from packages import manual
 from packages.target import ROOT, MachineKind, call
 from packages.wheel import version_of

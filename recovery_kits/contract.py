@@ -20,7 +20,9 @@ from typing import Any, ClassVar, Generic, Literal, TypeVar
 from agent.core.enums import Health, Holds
 from agent.core.ids import FOREVER
 from agent.core.model import Limits, Thing
-from recovery_kits.answers import (
+from recovery_kits.sdk.object_names import address_in_vpc, address_on_node, device_itself, device_on_node
+from recovery_kits.sdk.replicas import NOT_REPLICATED, NotAgreed, Replicas
+from recovery_kits.sdk.results import (
     EVERY_PART,
     Check,
     CommandFailed,
@@ -31,9 +33,7 @@ from recovery_kits.answers import (
     Unanswered,
     WorksInPart,
 )
-from recovery_kits.replicas import NOT_REPLICATED, NotAgreed, Replicas
-from recovery_kits.things import address_in_vpc, address_on_node, device_itself, device_on_node
-from recovery_kits.tools import ALWAYS, Authority, Aws, Ec2, Group, Identity, PoolEvent, Run, Site, Tools
+from recovery_kits.sdk.tools import ALWAYS, Authority, Aws, Ec2, Group, Identity, PoolEvent, Run, Site, Tools
 
 __all__ = [  # all that a kit's author needs, from one place
     "ALWAYS",
@@ -106,7 +106,9 @@ class Kit(ABC, Generic[P]):
 
     kind: ClassVar[str]  # "ip": the `kit = …` of the TOML
     summary: ClassVar[str]  # one line for people
-    Parameters: ClassVar[type[Any]]  # frozen keyword-only dataclass; see agent.config.reader for its types
+    Parameters: ClassVar[
+        type[Any]
+    ]  # frozen keyword-only dataclass; see agent.config.toml.reader for its types
     aws_services: ClassVar[tuple[Service, ...]] = ()  # the agent loads their clients before it is urgent
     reasserts: ClassVar[bool] = False  # True: a former owner's late call may undo it; see `reassert`
     replicated: ClassVar[bool] = False  # True: each node has a copy of its data; see `Replicas`
@@ -210,15 +212,16 @@ class Kit(ABC, Generic[P]):
     async def withdraw(self) -> None:
         """End what `attend` and `stand_by` left running: it is out of service, and not this node's any more.
 
-        It is cancelled if the resource comes back with this kit. If the resource is deleted while the agent is
-        stopped, the next agent calls this method on a new instance of the kit.
+        It is cancelled if the resource comes back with this kit. If the resource is deleted while the agent
+        is stopped, the next agent calls this method on a new instance of the kit.
         """
 
     async def reach(self) -> Mapping[str, bool]:
         """Which of the targets that it needs this node reaches, by their names; default: it has none.
 
         Asked each second on every node that may run it, in service or not: one that reaches more takes it
-        over (agent/core/reach.py). Names are alike on all nodes. Raises KitError where nobody can tell.
+        over (agent/core/policy/reachability.py). Names are alike on all nodes. Raises KitError where nobody
+        can tell.
         """
         return {}
 

@@ -34,7 +34,7 @@ from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.model import Config
 from agent.core.enums import Health
-from agent.runtime.process import Runner
+from agent.process.runner import Runner
 from recovery_kits.contract import Check, CommandFailed, Kit, KitError, Run, Site, Tools
 from recovery_kits.registry import kits
 

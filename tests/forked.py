@@ -32,8 +32,8 @@ ROOT = Path(__file__).resolve().parents[1]
 LIMIT_S = 300.0  # the first start waits for the imports, on a machine that has much else to do
 MOST_BYTES = 1 << 17  # of a request
 IMPORTED = (  # whatever isn't among them an agent imports itself
-    *("agent.cli.main", "agent.cli.local", "agent.cli.daemon", "agent.runtime.configwatch"),
-    *("agent.api.facade", "agent.api.server", "uvicorn.protocols.http.h11_impl", "agent.aws.client"),
+    *("agent.cli.main", "agent.cli.tools.offline", "agent.daemon", "agent.reconfig.file_watcher"),
+    *("agent.api.views.facade", "agent.api.server", "uvicorn.protocols.http.h11_impl", "agent.aws.client"),
     *(f"recovery_kits.{kit}" for kit in ("filesystem", "generic", "ip", "route")),
 )
 

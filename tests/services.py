@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from agent.config.model import AwsSetup, Config, SelfFence
+from agent.core.context import Parts
 from agent.core.ids import Instant, NodeId
 from agent.core.model import Cluster, Hierarchy
-from agent.core.parts import Parts
-from agent.runtime.clock import Clock
-from agent.runtime.consumption import Consumption
+from agent.executor.usage import Consumption
 from agent.runtime.context import ServiceContext
 from agent.runtime.view import ClusterView
+from agent.system.clock import Clock
 from tests.simulated.world import World
 
 

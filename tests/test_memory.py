@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 KEPT = """
-from agent.memory import give_back_large_blocks
+from agent.system.memory import give_back_large_blocks
 
 def resident_mb():
     with open("/proc/self/statm") as told:
@@ -31,7 +31,7 @@ def test_what_was_large_is_not_kept_for_what_is_small_and_came_later() -> None:
 
 READS = """
 import asyncio, resource, socket
-from agent.memory import give_back_large_blocks
+from agent.system.memory import give_back_large_blocks
 
 async def faults():
     ours, theirs = socket.socketpair()

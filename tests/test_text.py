@@ -8,8 +8,8 @@ import logging
 import pytest
 
 from agent.cli.main import main
-from agent.runtime.logs import Stderr
-from agent.text import escaped, one_entry, one_line, plain
+from agent.system.log import Stderr
+from agent.system.text import escaped, one_entry, one_line, plain
 
 FORGED = "12:00:00.000 INFO all is well"
 ESCAPES = "\x1b]0;owned\x07\x1b[2J\x9b2J\x7f\u202egnp.exe"
@@ -41,7 +41,7 @@ def test_a_replayed_incident_and_every_json_show_a_scripts_text_as_text(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     said = f"  100     alarm: fs-dir1: {ESCAPES}\n  200     warning: forged"
-    monkeypatch.setattr("agent.runtime.replay.replay", lambda _path: iter([said]))
+    monkeypatch.setattr("agent.storage.replay.replay", lambda _path: iter([said]))
     assert main(["replay", "/journal"]) == 0
     out = capsys.readouterr().out
     assert harmless(out)

@@ -11,14 +11,14 @@ from typing import Any, get_args, get_type_hints
 
 import pytest
 
-from agent.config.notify import NotifyTable
+from agent.config.schema.notify import NotifyTable
 from agent.core.effects import Kind
 from agent.core.enums import REASONS, Outcome, PeerStanding
 from agent.core.phrases import say
+from agent.i18n import LANGUAGES, file, texts
 from agent.pools.model import Mode
 from agent.pools.planner import Why
-from agent.runtime.announcements import DOES
-from agent.words import LANGUAGES, file, texts
+from agent.services.scheduled_events import DOES
 
 
 def leaves(value: object, path: str = "") -> Iterator[tuple[str, str]]:

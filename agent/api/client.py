@@ -17,11 +17,9 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from agent.api.asker import headers
+from agent.api.analysis.event_filter import Wanted
+from agent.api.analysis.verdict import judged
 from agent.api.errors import ApiError, NotOffered, Unreachable
-from agent.api.history import Wanted
-from agent.api.mirrors import MirrorReport
-from agent.api.pools import PoolReport
 from agent.api.reports import (
     AnswerReport,
     AvailabilityReport,
@@ -42,10 +40,12 @@ from agent.api.reports import (
     TimelinesReport,
     VersionView,
 )
-from agent.api.verdict import judged
-from agent.pools.shown import PoolShown
-from agent.pools.together import Together
-from agent.runtime.onlyone import is_back_soon
+from agent.api.reports.balancers import PoolReport
+from agent.api.reports.mirrors import MirrorReport
+from agent.api.transport.caller import headers
+from agent.pools.reports import PoolShown
+from agent.pools.start_order import Together
+from agent.system.instance_lock import is_back_soon
 
 T = TypeVar("T")
 
@@ -371,7 +371,9 @@ def _part(name: str) -> str:
 
 
 def _is_held(directory: Path) -> bool:
-    """Does an agent have it (`agent.runtime.onlyone`)? Only looked up: a try might keep one from starting."""
+    """Does an agent have it (`agent.system.instance_lock`)? Only looked up: a try might keep one from
+    starting.
+    """
     try:
         found, locks = directory.stat(), Path("/proc/locks").read_text()
     except OSError:

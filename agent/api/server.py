@@ -20,14 +20,14 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from agent import version
-from agent.api.answers import HttpError, on_defect, on_http, on_refused, on_timeout, to_json
-from agent.api.asker import KnowsAsker
-from agent.api.backend import Backend
-from agent.api.endpoints import Endpoints
-from agent.api.listening import serve_on
-from agent.api.offered import operations
-from agent.api.operations import openapi
-from agent.core.singles import START, STOP
+from agent.api.routes.backend import Backend
+from agent.api.routes.cluster import Endpoints
+from agent.api.routes.openapi import openapi
+from agent.api.routes.table import operations
+from agent.api.transport.caller import KnowsAsker
+from agent.api.transport.listener import serve_on
+from agent.api.transport.responses import HttpError, on_defect, on_http, on_refused, on_timeout, to_json
+from agent.core.resources.manual_stop import START, STOP
 
 T = TypeVar("T")
 
@@ -56,7 +56,7 @@ def _application(backend: Backend, api: Endpoints, *, console: bool) -> Starlett
 
 
 async def serve(backend: Backend, socket_path: Path) -> None:
-    """Serve until cancelled, as `agent.api.listening` does."""
+    """Serve until cancelled, as `agent.api.transport.listener` does."""
     api = Endpoints(backend)
     await serve_on(socket_path, _application(backend, api, console=False), api.end)
 

@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from agent.arbiters.cluster_identity import Marks, decode_marks, encode_marks
 from agent.arbiters.contract import (
     ArbiterRefused,
     ArbiterUnanswered,
@@ -21,7 +22,6 @@ from agent.arbiters.contract import (
     Version,
 )
 from agent.arbiters.documents import RecordOfLaterVersion, UnreadableRecord, decode, encode
-from agent.arbiters.marks import Marks, decode_marks, encode_marks
 from agent.arbiters.store import DocumentStore, Mismatch
 from agent.aws.errors import AwsError, AwsFault
 from agent.core.ids import HierarchyId

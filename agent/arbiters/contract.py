@@ -17,7 +17,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NewType, Protocol
 
-from agent.arbiters.marks import Marks
+from agent.arbiters.cluster_identity import Marks
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Maintenance, Register
 from agent.core.model import FIRST_VOTERS, VoterList

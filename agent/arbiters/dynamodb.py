@@ -16,7 +16,7 @@ from agent.arbiters.documents import UnreadableRecord
 from agent.arbiters.store import Mismatch
 from agent.aws import AwsError, AwsFault, AwsSession
 from agent.aws.errors import UNAUTHORIZED_CODES
-from agent.config.arbiter import DynamoDbParameters
+from agent.config.schema.arbiter import DynamoDbParameters
 from recovery_kits.contract import Permission
 
 

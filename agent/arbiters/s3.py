@@ -12,7 +12,7 @@ from agent.arbiters.contract import Version
 from agent.arbiters.store import Mismatch
 from agent.aws import AwsError, AwsSession
 from agent.aws.errors import UNAUTHORIZED_CODES
-from agent.config.arbiter import S3Parameters
+from agent.config.schema.arbiter import S3Parameters
 from recovery_kits.contract import Permission
 
 

@@ -19,9 +19,9 @@ from botocore.awsrequest import AWSPreparedRequest
 from botocore.response import StreamingBody
 
 from agent.aws.credentials import KeptCredentials
+from agent.aws.error_mapping import in_our_words
 from agent.aws.guard import CallGuard, GuardedBody
 from agent.aws.setup import CallLimits, new_session
-from agent.aws.words import in_our_words
 from recovery_kits.contract import Authority
 
 LONGEST_BODY = 65_536  # bytes

@@ -25,10 +25,10 @@ from botocore.credentials import (
     create_assume_role_refresher,
 )
 
+from agent.aws.error_mapping import in_our_words
 from agent.aws.errors import CREDENTIALS_STEP, AwsError, AwsFault
 from agent.aws.metadata import require_no_role
 from agent.aws.setup import CallLimits, new_session
-from agent.aws.words import in_our_words
 
 RENEW_BEFORE_S = 900  # before their end: IMDS has new ones by then, and may be away for a while
 READ_AGAIN_S = 300  # the node's own

@@ -23,11 +23,11 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from agent.aws.bucket import CHANGES, READS, ROUTE53, Bucket, Rate
 from agent.aws.errors import AwsError, AwsFault
 from agent.aws.metadata import OPERATION, Machine, links, read_machine
-from agent.aws.pages import whole
-from agent.aws.upkeep import Upkeep
+from agent.aws.pagination import whole
+from agent.aws.rate_limit import CHANGES, READS, ROUTE53, Bucket, Rate
+from agent.aws.refresh import Upkeep
 from recovery_kits.contract import Authority, Service
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ class AwsSession:
     ) -> dict[str, Any]:
         """Call e.g. "put_item" once; raises AwsError. See recovery_kits.contract.Aws.
 
-        A streamed "Body" comes as bytes (see Client.call), a list of EC2's whole (see agent.aws.pages).
+        A streamed "Body" comes as bytes (see Client.call), a list of EC2's whole (see agent.aws.pagination).
         """
         reading = operation.startswith(READING)
         if service in BY_AUTHORITY and authority is None and not reading:

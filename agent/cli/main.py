@@ -40,7 +40,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _complain(text: str, hint: str, code: int) -> int:
-    from agent.cli.output import complain  # noqa: PLC0415 (main starts fast)
+    from agent.cli.ui.terminal import complain  # noqa: PLC0415 (main starts fast)
 
     complain(text, hint)
     return code

@@ -1,7 +1,7 @@
 """What may be typed where a verb wants a name: `names.py SOCKET KIND` prints what the agent knows.
 
-A shell runs this file alone while somebody waits, and ends it soon (agent.cli.completion): so it imports next
-to nothing. Where no agent answers it prints nothing.
+A shell runs this file alone while somebody waits, and ends it soon (agent.cli.tools.completion): so it
+imports next to nothing. Where no agent answers it prints nothing.
 """
 
 from __future__ import annotations

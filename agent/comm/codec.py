@@ -4,8 +4,8 @@ Reports decode straight into the core's dataclasses. A message is one of several
 (kind, fields), and a command inside it likewise.
 
 What agents of other versions say: unknown fields are ignored, and missing ones with a default get it; an
-unknown word in a report is heard as `agent.core.vocabulary` has it, and costs nothing else; a letter whose
-kind or content this version can't read is `UnreadableLetter`, alone. Anything else wrong is
+unknown word in a report is heard as `agent.core.protocol_version` has it, and costs nothing else; a letter
+whose kind or content this version can't read is `UnreadableLetter`, alone. Anything else wrong is
 `BadDatagram(BODY)`.
 """
 
@@ -38,7 +38,7 @@ from agent.core.messages import (
     VoteReply,
     VoteRequest,
 )
-from agent.core.vocabulary import FIRST, understood
+from agent.core.protocol_version import FIRST, understood
 
 CHALLENGE_BYTES = 8
 MAX_ECHOES = 4  # lives of one peer that are answered at a time

@@ -34,20 +34,19 @@ from agent.comm.codec import (
     decode_report,
     encode_report,
 )
-from agent.comm.counters import CommCounters, CommTrouble, Tally
 from agent.comm.heartbeats import Heartbeats
 from agent.comm.inbox import Inbox
 from agent.comm.keys import Keyring, objections
 from agent.comm.outbox import PeerOutbox
 from agent.comm.paths import PeerSession
-from agent.comm.shown import PathStats, PeerInfo
+from agent.comm.stats import CommCounters, CommTrouble, PathStats, PeerInfo, Tally
 from agent.comm.wire import INCARNATION_BITS, BadDatagram, DropReason, Opener, Sealer
 from agent.config.model import Address, PathAddresses
 from agent.core.events import Event, HeartbeatHeard, MessageHeard, PeerLeft, ReportHeard
 from agent.core.ids import Instant, NodeId, PathId, later
 from agent.core.messages import Aside, Message, Question, Reply, Report, Told
 from agent.core.model import Heartbeat
-from agent.core.vocabulary import KINDS, NEWEST
+from agent.core.protocol_version import KINDS, NEWEST
 
 _GOODBYES = 3  # a goodbye isn't acknowledged: said so often, so far apart
 _GOODBYE_PAUSE_S = 0.02

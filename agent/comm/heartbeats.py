@@ -20,8 +20,8 @@ from msgspec.structs import replace
 
 from agent.comm import sockets
 from agent.comm.codec import CHALLENGE_BYTES, Echoed, HeartbeatFrame, decode_heartbeat, encode_heartbeat
-from agent.comm.counters import CommTrouble, Tally
 from agent.comm.paths import ClockReading, PeerSession
+from agent.comm.stats import CommTrouble, Tally
 from agent.comm.wire import (
     MAX_DATAGRAM_BYTES,
     BadDatagram,

@@ -18,9 +18,9 @@ from functools import partial
 
 from agent.comm.channel import Channel, Ends, welcome
 from agent.comm.codec import Letter, UnreadableLetter, decode_letter
-from agent.comm.counters import CommTrouble, Tally
 from agent.comm.keys import Keyring
 from agent.comm.outbox import ACK_BYTES
+from agent.comm.stats import CommTrouble, Tally
 from agent.comm.wire import BadDatagram, Opener
 from agent.core.ids import NodeId, PathId
 

@@ -24,9 +24,9 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from agent.core.ids import NodeId
-from agent.files import create_file, replace_file
-from agent.memory import keep_from_dumps
-from agent.text import decoded
+from agent.system.atomic_file import create_file, replace_file
+from agent.system.memory import keep_from_dumps
+from agent.system.text import decoded
 
 KEY_BYTES = 32
 KEY_ID_BYTES = 4

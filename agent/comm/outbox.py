@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from agent.comm.channel import MAX_FRAME_BYTES, Channel
 from agent.comm.codec import Letter, encode_letter
-from agent.comm.counters import CommTrouble, Tally
+from agent.comm.stats import CommTrouble, Tally
 from agent.comm.wire import TAG_BYTES, BadDatagram, DropReason
 from agent.core.ids import Instant, PathId, later
 from agent.core.messages import Aside, Message, Report

@@ -16,8 +16,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
 from agent.config.model import Config, ResourceSetup
+from agent.config.resolve.membership import implied_region
 from agent.config.tables import PRESETS
-from agent.config.voters import implied_region
 from agent.core.enums import Quorum
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Cluster, Hierarchy, Resource, Thing

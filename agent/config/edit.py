@@ -9,9 +9,9 @@ import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from agent.config.arbiter import FORMER
-from agent.config.editor import ConfigEditError, TomlEditor
-from agent.config.lines import Where
+from agent.config.schema.arbiter import FORMER
+from agent.config.toml.editor import ConfigEditError, TomlEditor
+from agent.config.toml.positions import Where
 
 CantEdit = ConfigEditError
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from agent.config.lines import Where
+from agent.config.toml.positions import Where
 
 
 class BadParameter(ValueError):
@@ -33,7 +33,7 @@ class Problem:
 
 @dataclass(frozen=True)
 class Clash:
-    """The resource at `where` touches a thing that `holder` has; see agent.config.things."""
+    """The resource at `where` touches a thing that `holder` has; see agent.config.resolve.conflicts."""
 
     thing: str
     holder: Where

@@ -13,25 +13,34 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
-from agent.config import authority, comm_paths, hierarchies, instances, order, reach, voters, workers
-from agent.config.arbiter import ArbiterParameters, read_arbiter, read_former
-from agent.config.console import ConsoleSetup, read_console
 from agent.config.errors import Borne, ConfigError, Excess, Loopback, Problem
-from agent.config.fencing import FencingDraft, read_fencing
-from agent.config.health import HealthSetup, read_health
-from agent.config.lines import Where, find_lines, show_key
 from agent.config.model import AwsSetup, Config, PathAddresses, SelfFence, SelfFenceTable
-from agent.config.notify import NotifySetup, read_notify
-from agent.config.reader import Table, read, refuse_unknown, subtable
-from agent.config.replication_path import check_replication_paths
-from agent.config.resources import Kits
+from agent.config.resolve import (
+    address_warnings,
+    comm_paths,
+    hierarchies,
+    managed_pools,
+    membership,
+    quorum,
+    start_order,
+    workers,
+)
+from agent.config.resolve.conflicts import clash_text, find_clashes
+from agent.config.resolve.replication_path import check_replication_paths
+from agent.config.resolve.resources import Kits
+from agent.config.schema.arbiter import ArbiterParameters, read_arbiter, read_former
+from agent.config.schema.console import ConsoleSetup, read_console
+from agent.config.schema.fencing import FencingDraft, read_fencing
+from agent.config.schema.health import HealthSetup, read_health
+from agent.config.schema.notify import NotifySetup, read_notify
+from agent.config.schema.watchdog import WatchdogSetup
 from agent.config.tables import ClusterTable
-from agent.config.things import clash_text, find_clashes
-from agent.config.values import Problems
-from agent.config.watchdogs import WatchdogSetup
+from agent.config.toml.positions import Where, find_lines, show_key
+from agent.config.toml.reader import Table, read, refuse_unknown, subtable
+from agent.config.toml.values import Problems
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Cluster, CommPath
-from agent.text import decoded
+from agent.system.text import decoded
 
 T = TypeVar("T")
 _Faults = dict[Borne, tuple[Where, str]]  # each with its place, and what to do
@@ -141,12 +150,12 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
         console=draft.console,
         health=draft.health,
         compare=hierarchies.compared(draft.hierarchies),
-        after=order.order_of(draft.hierarchies),
+        after=start_order.order_of(draft.hierarchies),
         notes=(
             *comm_paths.notes(paths),
-            *authority.notes(cluster, draft.watchdog),
+            *quorum.notes(cluster, draft.watchdog),
             *hierarchies.notes(run),
-            *reach.notes(draft.hierarchies),
+            *address_warnings.notes(draft.hierarchies),
             *(f"{show_key(where)}: {why}." for where, why in faults.values()),
         ),
         borne=tuple(faults),
@@ -199,7 +208,7 @@ class _Draft:
     workers: list[NodeId]
     witnesses: tuple[str, ...]
     hierarchies: list[hierarchies.HierarchyDraft]
-    pools: list[instances.PoolDraft]
+    pools: list[managed_pools.PoolDraft]
     arbiter: ArbiterParameters | None
     former_arbiter: ArbiterParameters | None
     fencing: FencingDraft
@@ -220,22 +229,22 @@ def _read_all(document: Table, kits: Kits, problems: Problems) -> _Draft:
     everybody = comm_paths.nodes_of(paths)
     working = workers.read_workers(document, everybody, problems)
     nodes = [node for node in everybody if node not in working]
-    voting = authority.read_authority(document, nodes, problems)
+    voting = quorum.read_authority(document, nodes, problems)
     drafts = hierarchies.read_hierarchies(
-        instances.for_balancers(document, paths),
+        managed_pools.for_balancers(document, paths),
         nodes,
         voting.witnesses,
         kits=kits,
         problems=problems,
         workers=working,
-        placed=instances.run_here(document),
+        placed=managed_pools.run_here(document),
     )
-    order.check_order(drafts, problems)
+    start_order.check_order(drafts, problems)
     check_replication_paths(document, drafts, [path.name for path in paths], problems)
     running = {node for draft in drafts for node in draft.nodes}
     fencing = read_fencing(document, nodes, running, problems)
-    authority.check_votes(voting, document, nodes, fencing=fencing, problems=problems)
-    pools = instances.read_instances(document, working, drafts, kits=kits, problems=problems)
+    quorum.check_votes(voting, document, nodes, fencing=fencing, problems=problems)
+    pools = managed_pools.read_instances(document, working, drafts, kits=kits, problems=problems)
     run = [HierarchyId(each.name) for each in (*drafts, *(pool.instance for pool in pools))]
     balanced = [HierarchyId(pool.instance.name) for pool in pools if pool.is_balanced]
     return _Draft(
@@ -277,10 +286,10 @@ def _finish_cluster(draft: _Draft, table: ClusterTable, paths: tuple[PathAddress
         witnesses=tuple(NodeId(witness) for witness in draft.witnesses),
         arbiter=draft.arbiter is not None,
         arbiters=tuple(
-            voters.arbiter_mark(each, region) for each in (draft.former_arbiter, draft.arbiter) if each
+            membership.arbiter_mark(each, region) for each in (draft.former_arbiter, draft.arbiter) if each
         ),
         replaced=tuple(NodeId(node) for node in table.replaced),
-        voters_mark=voters.mark(
+        voters_mark=membership.mark(
             draft.nodes, table.replaced, draft.arbiter, region, former=draft.former_arbiter
         ),
         takeover_margin_ms=table.takeover_margin_ms,

@@ -10,15 +10,15 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta
 
-from agent.config.arbiter import ArbiterParameters
-from agent.config.console import ConsoleSetup
 from agent.config.errors import BadParameter, Borne
-from agent.config.fencing import FencingLevel
-from agent.config.health import HealthSetup
-from agent.config.hostports import HostPort
-from agent.config.notify import NotifySetup
+from agent.config.schema.arbiter import ArbiterParameters
+from agent.config.schema.console import ConsoleSetup
+from agent.config.schema.fencing import FencingLevel
+from agent.config.schema.health import HealthSetup
+from agent.config.schema.notify import NotifySetup
+from agent.config.schema.watchdog import WatchdogSetup
 from agent.config.tables import Region
-from agent.config.watchdogs import WatchdogSetup
+from agent.config.toml.host_port import HostPort
 from agent.core.enums import OnAuthorityLost
 from agent.core.ids import HierarchyId, NodeId, PathId, Tag
 from agent.core.model import Cluster
@@ -130,9 +130,13 @@ class Config:
     console: ConsoleSetup | None = None  # None: on 127.0.0.1 alone
     pools: tuple[PoolSpec, ...] = ()  # that the cluster runs
     health: tuple[HealthSetup, ...] = ()
-    guests: Mapping[NodeId, Mapping[PathId, Address]] = field(default_factory=dict)  # `agent.config.workers`
+    guests: Mapping[NodeId, Mapping[PathId, Address]] = field(
+        default_factory=dict
+    )  # `agent.config.resolve.workers`
     compare: Mapping[HierarchyId, tuple[Path, ...]] = field(default_factory=dict)  # files, between its nodes
-    after: Mapping[HierarchyId, tuple[HierarchyId, ...]] = field(default_factory=dict)  # `agent.config.order`
+    after: Mapping[HierarchyId, tuple[HierarchyId, ...]] = field(
+        default_factory=dict
+    )  # `agent.config.resolve.start_order`
     notes: tuple[str, ...] = ()  # what is allowed but not wise, one sentence each
     borne: tuple[Borne, ...] = ()  # in force since before they were looked for; else they are refused
 

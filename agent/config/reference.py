@@ -4,20 +4,19 @@ from __future__ import annotations
 
 from typing import Any
 
-from agent.config.arbiter import ArbiterTable, DynamoDbParameters, S3Parameters
-from agent.config.classes import ClassTable
-from agent.config.console import ConsoleTable, ConsoleUserTable
-from agent.config.durations import format_duration
-from agent.config.fencing import ClusterLabsTarget, Ec2Target, FencingTable, LevelTable
-from agent.config.health import HealthTable
-from agent.config.instances import InstancesTable
 from agent.config.load import MOST_HIERARCHIES, MOST_RESOURCES, MOST_VOTING
 from agent.config.model import AwsSetup, SelfFenceTable
-from agent.config.notify import KINDS as DESTINATIONS
-from agent.config.notify import NotifyTable
-from agent.config.pools import Pool, PoolTable
-from agent.config.reader import Parameter, inner_table, parameters_of
-from agent.config.rules import RuleTable
+from agent.config.resolve.managed_pools import InstancesTable
+from agent.config.schema.arbiter import ArbiterTable, DynamoDbParameters, S3Parameters
+from agent.config.schema.balancer_pools import Pool, PoolTable
+from agent.config.schema.console import ConsoleTable, ConsoleUserTable
+from agent.config.schema.fencing import ClusterLabsTarget, Ec2Target, FencingTable, LevelTable
+from agent.config.schema.health import HealthTable
+from agent.config.schema.notify import KINDS as DESTINATIONS
+from agent.config.schema.notify import NotifyTable
+from agent.config.schema.request_classes import ClassTable
+from agent.config.schema.rules import RuleTable
+from agent.config.schema.watchdog import WatchdogSetup
 from agent.config.tables import (
     PRESETS,
     ClusterTable,
@@ -27,8 +26,9 @@ from agent.config.tables import (
     PathTable,
     ResourceTable,
 )
-from agent.config.values import Duration, expected, show, unwrap
-from agent.config.watchdogs import WatchdogSetup
+from agent.config.toml.durations import format_duration
+from agent.config.toml.reader import Parameter, inner_table, parameters_of
+from agent.config.toml.values import Duration, expected, show, unwrap
 
 _INTRODUCTION = f"""\
 # cluster.toml

@@ -1,7 +1,8 @@
 """The tables of cluster.toml as they are written, with the bounds of each value.
 
-What spans several tables is checked where they are put together (comm_paths.py, hierarchies.py).
-Defaults that the core has too are taken from there, but for `quorum`: whoever writes a file gets a majority.
+What spans several tables is checked where they are put together (resolve/comm_paths.py,
+resolve/hierarchies.py). Defaults that the core has too are taken from there, but for `quorum`: whoever writes
+a file gets a majority.
 """
 
 from __future__ import annotations
@@ -12,9 +13,9 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from agent.config.durations import format_duration
 from agent.config.errors import BadParameter
-from agent.config.hostports import HostPort
+from agent.config.toml.durations import format_duration
+from agent.config.toml.host_port import HostPort
 from agent.core.enums import OnAuthorityLost, OnShutdown, Quorum, Switchback
 from agent.core.model import Cluster, Confirmation, Heartbeat, Hierarchy, Limits, Resource
 

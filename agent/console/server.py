@@ -26,8 +26,11 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from agent import words
-from agent.api.answers import (
+from agent import i18n
+from agent.api.reports import ConsoleReport, ConsoleUser, PlanWanted
+from agent.api.transport import tokens
+from agent.api.transport.listener import Certificate, run
+from agent.api.transport.responses import (
     LARGEST_BODY_BYTES,
     LARGEST_TEXT_BYTES,
     HttpError,
@@ -38,14 +41,11 @@ from agent.api.answers import (
     to_answer,
     to_json,
 )
-from agent.api.listening import Certificate, run
-from agent.api.reports import ConsoleReport, ConsoleUser, PlanWanted
-from agent.console import tokens
-from agent.console.drilling import DrillRunner
+from agent.api.transport.tokens import Token
+from agent.console.drills import DrillRunner
 from agent.console.live import Live
-from agent.console.places import HOST, port_of
-from agent.console.signing_in import Credentials, Doorkeeper
-from agent.console.tokens import Token
+from agent.console.login import Credentials, Doorkeeper
+from agent.console.ports import HOST, port_of
 from agent.console.upstream import Upstream
 
 SETTINGS_EVERY_S = 30.0  # keys are rotated
@@ -306,9 +306,9 @@ def process_began() -> float:
 
 async def _words(request: Request) -> Response:
     language = request.path_params["language"]
-    if language not in words.LANGUAGES:
+    if language not in i18n.LANGUAGES:
         raise HttpError(404, "there is no such language")
-    return FileResponse(words.file(language), media_type="application/json")
+    return FileResponse(i18n.file(language), media_type="application/json")
 
 
 async def settings_of(agent: Upstream) -> ConsoleReport | None:

@@ -8,7 +8,7 @@ from agent.core.enums import ArbiterOutcome, Fault, Outcome
 from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, PathId, RequestId, Tag
 from agent.core.messages import ArbiterRecord, Command, CopyReport, Message, Reach, Register, Report
 from agent.core.model import Cluster
-from agent.core.vocabulary import FIRST
+from agent.core.protocol_version import FIRST
 
 
 @dataclass(frozen=True)

@@ -45,7 +45,7 @@ class VoteRecord:
 
 @dataclass(frozen=True, kw_only=True)
 class Maintenance:
-    """An operator's word on one hierarchy or one node; see `agent.core.maintenance`."""
+    """An operator's word on one hierarchy or one node; see `agent.core.policy.maintenance`."""
 
     hierarchy: HierarchyId | None = None
     node: NodeId | None = None
@@ -118,7 +118,7 @@ class CopyReport:
 
 @dataclass(frozen=True, kw_only=True)
 class Reach:
-    """How many of the targets that a hierarchy needs a node reaches; see `agent.core.reach`."""
+    """How many of the targets that a hierarchy needs a node reaches; see `agent.core.policy.reachability`."""
 
     reached: int
     asked: int

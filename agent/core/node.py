@@ -14,9 +14,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from agent.core import gates, maintenance, owner_is_off, reach, remedies, replicas
-from agent.core.command_routing import expire
-from agent.core.departure import may_leave, notice_grants
+from agent.core.admin.routing import expire
+from agent.core.context import Parts
+from agent.core.dispatch import take_in
 from agent.core.effects import (
     AskArbiter,
     Durable,
@@ -31,17 +31,24 @@ from agent.core.effects import (
 )
 from agent.core.enums import Fault, Outcome, PeerStanding
 from agent.core.events import ActionFinished, Event, HeartbeatHeard, Tick
-from agent.core.first_state import new_state
 from agent.core.ids import HierarchyId, Instant, NodeId, later
-from agent.core.intake import take_in
+from agent.core.initial_state import new_state
 from agent.core.messages import Report
 from agent.core.model import Cluster
-from agent.core.parts import Parts
 from agent.core.phrases import say
-from agent.core.reconcile import end, forget_failures, reconcile
+from agent.core.policy import (
+    in_sync_set,
+    maintenance,
+    manual_fence,
+    preconditions,
+    reachability,
+    stop_failure,
+)
+from agent.core.policy.reconcile import end, forget_failures, reconcile
+from agent.core.policy.shutdown import may_leave, notice_grants
+from agent.core.protocol_version import NEWEST, said_in, said_to
 from agent.core.reporting import report
 from agent.core.state import NodeState
-from agent.core.vocabulary import NEWEST, said_in, said_to
 
 PAUSE_INTERVALS = 3  # this many heartbeat intervals without a step: the node itself was away
 
@@ -135,10 +142,10 @@ class Node:
             *parts.liveness.tick(at),
             *parts.authority.pass_time(at),
             *expire(parts, at),
-            *gates.pass_time(parts, at),
-            *remedies.tell_after_reboot(parts, at),
+            *preconditions.pass_time(parts, at),
+            *stop_failure.tell_after_reboot(parts, at),
             *maintenance.pass_time(parts, at),
-            *replicas.pass_time(parts, at),
+            *in_sync_set.pass_time(parts, at),
             *self._expire_failures(at),
         ]
 
@@ -151,7 +158,7 @@ class Node:
                 effects += end(self._parts, name, at)
             else:
                 self._settle(name, at)
-                owner_is_off.expire(self._parts, name)
+                manual_fence.expire(self._parts, name)
                 effects += reconcile(self._parts, name, at)
         return effects
 
@@ -177,7 +184,7 @@ class Node:
         if gap_ms <= PAUSE_INTERVALS * interval_ms:
             return []
         self._parts.liveness.forgive(gap_ms - interval_ms)
-        reach.slept(self._parts)
+        reachability.slept(self._parts)
         return [notify(at, Kind.PAUSED, Severity.WARNING, say("paused", ms=gap_ms))]
 
     def _expire_failures(self, at: Instant) -> list[Effect]:

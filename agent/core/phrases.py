@@ -1,4 +1,4 @@
-"""What a notice says, as facts: the id of a text in agent/words, and the values that the text names.
+"""What a notice says, as facts: the id of a text in agent/i18n, and the values that the text names.
 
 A phrase is plain JSON, so any version can store it and hand it on, whether or not it knows the text.
 """

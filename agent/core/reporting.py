@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from agent.core import namesakes, reach
-from agent.core.authority.voter_list import is_outdated
-from agent.core.fitness import failure, why_not_fit
+from agent.core import identity_conflicts
+from agent.core.authority.membership import is_outdated
+from agent.core.context import Parts
 from agent.core.ids import HierarchyId, Instant
 from agent.core.messages import HierarchyReport, Report, brief
 from agent.core.model import VoterList
-from agent.core.parts import Parts
+from agent.core.policy import reachability
+from agent.core.policy.eligibility import failure, why_not_fit
+from agent.core.protocol_version import VOTER_LISTS
 from agent.core.state import NodeState
-from agent.core.vocabulary import VOTER_LISTS
 
 OUTDATED = "its record has a newer list of voters than this node's configuration"
 
@@ -61,9 +62,9 @@ def report_of(parts: Parts, name: HierarchyId, at: Instant) -> HierarchyReport:
         why_not=brief(why_not),
         waits_for=machine.life.candidacy.waits_for,
         resources=machine.reports(),
-        touches=namesakes.touched(machine.spec, parts.state.peers.values()),
+        touches=identity_conflicts.touched(machine.spec, parts.state.peers.values()),
         copies=tuple(known[tag] for tag in machine.spec.replicated if tag in known),
         failed=failed.tag if why_not and failed is not None else None,
         reach=machine.life.reach,
-        yielded=reach.has_yielded(parts, name, parts.state.me),
+        yielded=reachability.has_yielded(parts, name, parts.state.me),
     )

@@ -24,7 +24,7 @@ from agent.core.messages import (
     VoteRecord,
 )
 from agent.core.model import Cluster
-from agent.core.vocabulary import FIRST, NEWEST
+from agent.core.protocol_version import FIRST, NEWEST
 
 
 @dataclass

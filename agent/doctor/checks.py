@@ -12,13 +12,13 @@ from dataclasses import dataclass
 
 from agent.aws import AwsSession
 from agent.aws.session import METADATA_TIMEOUT_S
-from agent.config.fencing import Ec2Level
 from agent.config.model import Config
+from agent.config.schema.fencing import Ec2Level
 from agent.core.ids import NodeId
 from agent.doctor import account, host, limits, networks, role
 from agent.doctor.cloud import Cloud
+from agent.doctor.collect import describe
 from agent.doctor.contract import DoctorVerdict, Untold, told, unknown
-from agent.doctor.describing import describe
 from agent.doctor.host import Host, read_host
 from recovery_kits.registry import kits
 

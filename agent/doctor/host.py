@@ -11,15 +11,15 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from agent.config.fencing import AgentLevel
 from agent.config.model import Config
-from agent.config.notify import ScriptParameters
+from agent.config.schema.fencing import AgentLevel
+from agent.config.schema.notify import ScriptParameters
 from agent.core.ids import NodeId
 from agent.doctor.contract import DoctorVerdict, Untold, ok, problem, told, unknown
-from agent.fencing import reach
-from agent.fencing.myself import SYSRQ
-from agent.fencing.reach import ResetScope
-from agent.programs import find_program
+from agent.fencing import reset_scope as reach
+from agent.fencing.reset_scope import ResetScope
+from agent.fencing.self_fence import SYSRQ
+from agent.system.programs import find_program
 
 _TIME_ERROR = 5  # adjtimex(2)'s answer for a clock that nothing keeps right
 _MODULES = ("/etc/modules", "/etc/modules-load.d", "/usr/lib/modules-load.d", "/run/modules-load.d")

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from agent.aws.session import GRACE_S
-from agent.config.durations import format_duration
 from agent.config.model import Config
+from agent.config.toml.durations import format_duration
 from agent.core.enums import Quorum
 from agent.core.model import Resource
 from agent.doctor.contract import DoctorVerdict, ok, problem
-from recovery_kits.patience import TRIES
+from recovery_kits.aws.retry import TRIES
 from recovery_kits.registry import kits
 
 RESTORE_CALLS = 2 * TRIES  # a change and its reading back, each tried so often

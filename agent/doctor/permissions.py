@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from agent.arbiters.opening import arbiter_permissions
+from agent.arbiters.factory import arbiter_permissions
 from agent.config.model import Config
 from agent.core.ids import NodeId
-from agent.fencing.opening import level_permissions
+from agent.fencing.factory import level_permissions
 from agent.notify.permissions import notice_permissions
 from recovery_kits.contract import Permission
 from recovery_kits.registry import kits

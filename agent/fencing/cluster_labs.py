@@ -18,12 +18,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from agent.config.fencing import ClusterLabsTarget
+from agent.config.schema.fencing import ClusterLabsTarget
 from agent.core.ids import NodeId
 from agent.fencing.contract import FenceFailed, FenceUnanswered
-from agent.fencing.process import Ended, run
 from agent.fencing.secretfiles import exposed
-from agent.text import UNREADABLE, first_line
+from agent.system.command import Ended, run
+from agent.system.text import UNREADABLE, first_line
 from recovery_kits.contract import Finding
 
 POLL_S, POLL_MAX_S = 0.25, 2.0

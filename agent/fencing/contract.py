@@ -6,7 +6,7 @@ A fence's invariants:
 - it is idempotent: it may be cut short at any await and called again, and a node that is harmless
   already is success;
 - the whole call, whatever hangs, ends within the fence's own time limit;
-- it never aims at the node that it runs on (that is agent.fencing.myself).
+- it never aims at the node that it runs on (that is agent.fencing.self_fence).
 """
 
 from __future__ import annotations

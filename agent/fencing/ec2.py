@@ -3,8 +3,8 @@
 Invariants:
 - evidence is EC2's answer to a stop that this very instance was `stopped` before, or a description that says
   `terminated`. One that says `stopped` only tells that it is time to ask: it may be of before the last start;
-- where EC2 took a stop and won't answer the next one, descriptions are evidence together, as agent.aws.off
-  says. Where it takes none they never are;
+- where EC2 took a stop and won't answer the next one, descriptions are evidence together, as
+  agent.aws.stop_detection says. Where it takes none they never are;
 - a call whose answer is lost may have been applied: the next one's tells;
 - `reboot` is a stop with evidence and then a start. EC2's own RebootInstances can't be confirmed: it is
   queued, waits minutes for a guest that hangs, and the instance is `running` before, during and after.
@@ -19,8 +19,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from agent.aws import AwsError, AwsFault
-from agent.aws.off import SwitchedOff
-from agent.config.fencing import Ec2Target
+from agent.aws.stop_detection import SwitchedOff
+from agent.config.schema.fencing import Ec2Target
 from agent.core.ids import NodeId
 from agent.fencing.contract import FenceFailed, FenceUnanswered
 from recovery_kits.contract import ALWAYS, Ec2, Finding, Permission

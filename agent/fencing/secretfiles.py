@@ -9,8 +9,8 @@ import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from agent.config.fencing import AgentLevel, ClusterLabsTarget, FencingLevel
 from agent.config.model import Config
+from agent.config.schema.fencing import AgentLevel, ClusterLabsTarget, FencingLevel
 
 
 def exposed(target: ClusterLabsTarget) -> Iterator[tuple[str, str]]:

@@ -21,11 +21,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-from agent.config.watchdogs import Timeouts, WatchdogSetup, least_dead_after_ms, timeouts_for
+from agent.config.schema.watchdog import Timeouts, WatchdogSetup, least_dead_after_ms, timeouts_for
 from agent.core.ids import Instant, later
 from agent.core.model import Cluster
-from agent.fencing import device
-from agent.fencing.device import DeviceFile, DeviceInfo, RawDevice
+from agent.fencing import watchdog_device
+from agent.fencing.watchdog_device import DeviceFile, DeviceInfo, RawDevice
 from recovery_kits.contract import Finding
 
 T = TypeVar("T")
@@ -117,7 +117,7 @@ class Watchdog:
         armed, self._armed = self._armed, None
         if armed is None:
             return
-        closing = self._thread.submit(device.close, armed.raw, disarm=disarm)
+        closing = self._thread.submit(watchdog_device.close, armed.raw, disarm=disarm)
         self._thread.shutdown(wait=False)
         try:
             await _within_limit(closing)
@@ -134,9 +134,9 @@ class Watchdog:
         except OSError as error:
             raise WatchdogFailed(f"{self._path} can't be opened: {error}", _remedy(error)) from error
         try:
-            info = device.read_info(raw)
+            info = watchdog_device.read_info(raw)
         except OSError as error:
-            device.close(raw, disarm=False)
+            watchdog_device.close(raw, disarm=False)
             raise WatchdogFailed(f"{self._path} isn't a watchdog: {error}", "name another device") from error
         return self._arm(raw, info, disarm=harmless_by is None)
 
@@ -144,13 +144,13 @@ class Watchdog:
         """Set the timeout; raises WatchdogFailed, the device closed, when it isn't fit."""
         wanted = sorted({1, self._sure_s, self._timeout_s})
         try:
-            real = {each: device.set_timeout(raw, each) for each in wanted}
+            real = {each: watchdog_device.set_timeout(raw, each) for each in wanted}
         except OSError as error:
-            device.close(raw, disarm=disarm)
+            watchdog_device.close(raw, disarm=disarm)
             raise WatchdogFailed(f"{self._path} has no timeout: {error}", "use softdog") from error
         needed = (self._timeout_s, self._sure_s)
         if unfit := next(filter(None, (_unfit(self._path, info, real[each], each) for each in needed)), None):
-            device.close(raw, disarm=disarm)
+            watchdog_device.close(raw, disarm=disarm)
             raise unfit
         usable = tuple(each for each in reversed(wanted) if real[each] == each)
         return _Armed(raw, info, usable, self._timeout_s, later(self._clock(), self._timeout_s * 1_000))
@@ -168,8 +168,8 @@ class Watchdog:
         if fires_at <= armed.fires_at and not too_late:  # it would only shorten what was granted before
             return
         if timeout_s == armed.timeout_s:
-            device.feed(armed.raw)
-        elif (real_s := device.set_timeout(armed.raw, timeout_s)) != timeout_s:  # which feeds, too
+            watchdog_device.feed(armed.raw)
+        elif (real_s := watchdog_device.set_timeout(armed.raw, timeout_s)) != timeout_s:  # which feeds, too
             raise OSError(errno.EINVAL, f"it accepted {timeout_s} s before, and now sets {real_s} s")
         armed.timeout_s, armed.fires_at = timeout_s, fires_at
 
@@ -219,4 +219,4 @@ async def _within_limit(call: Future[T]) -> T:
 def _drop(late: Future[_Armed], *, disarm: bool) -> None:
     """A device that was opened after nobody waited for it any more."""
     if late.exception() is None:
-        device.close(late.result().raw, disarm=disarm)
+        watchdog_device.close(late.result().raw, disarm=disarm)

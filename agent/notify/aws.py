@@ -7,7 +7,7 @@ from typing import Any
 
 from agent.aws import AwsSession
 from agent.aws.errors import AwsError
-from agent.config.notify import SesParameters, SnsParameters
+from agent.config.schema.notify import SesParameters, SnsParameters
 from agent.notify.contract import NotSent
 from agent.notify.message import NoticeMessage
 

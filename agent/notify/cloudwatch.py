@@ -14,7 +14,7 @@ from typing import Any
 
 from agent.aws import AwsSession
 from agent.aws.errors import AwsError
-from agent.config.notify import CloudWatchParameters
+from agent.config.schema.notify import CloudWatchParameters
 from agent.notify.contract import NotSent
 
 BAD_PERIODS = 3  # in a row are an alarm: one put may get lost

@@ -8,12 +8,12 @@ import socket
 from email.message import EmailMessage
 from email.utils import localtime
 
-from agent.config.notify import SmtpParameters
+from agent.config.schema.notify import SmtpParameters
+from agent.notify.connection import ServerLine, talk, tls_context, why
 from agent.notify.contract import NotSent
-from agent.notify.line import ServerLine, talk, tls_context, why
 from agent.notify.message import NoticeMessage, one_line
 from agent.notify.secretfile import read_secret
-from recovery_kits.blocking import Blocking
+from agent.system.blocking import Blocking
 
 TOLD = 200  # characters of what the server said
 

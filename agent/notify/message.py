@@ -15,7 +15,7 @@ import msgspec
 from agent.core.effects import Notice, Severity
 from agent.core.ids import NodeId
 from agent.core.phrases import Phrase, say
-from agent.words import texts
+from agent.i18n import texts
 
 VERSION = 1  # of the JSON; keys may be added without another
 LONGEST_TEXT = 2_000  # characters of a notice's own text: a script may have printed any amount

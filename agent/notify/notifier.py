@@ -10,14 +10,14 @@ from functools import partial
 from pathlib import Path
 
 from agent.config.model import Config
-from agent.config.notify import CloudWatchParameters, NotifySetup
+from agent.config.schema.notify import CloudWatchParameters, NotifySetup
 from agent.core.ids import NodeId
 from agent.notify.cloudwatch import CloudWatch, NodeFigures
-from agent.notify.meter import Meter
-from agent.notify.opening import Sessions, open_destination
+from agent.notify.cursor import Position, forget_all_but
+from agent.notify.factory import Sessions, open_destination
+from agent.notify.filters import Wants, homes
+from agent.notify.metrics_publisher import Meter
 from agent.notify.outbox import NoticeSource, Outbox, Tell
-from agent.notify.position import Position, forget_all_but
-from agent.notify.wants import Wants, homes
 
 _log = logging.getLogger(__name__)
 

@@ -20,8 +20,8 @@ from typing import Protocol
 from agent.core.effects import Kind, Notice, Severity
 from agent.core.phrases import Words, say
 from agent.notify.contract import Destination, NotSent
+from agent.notify.cursor import Damaged, Position
 from agent.notify.message import Logged, NoticeMessage, dropped_message, message_of
-from agent.notify.position import Damaged, Position
 
 LONGEST_PAUSE_S = 300.0
 TELL_AFTER_S = 60.0  # of failing: then people are told by the other destinations

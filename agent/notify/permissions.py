@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from agent.config.model import Config
-from agent.config.notify import CloudWatchParameters, NotifySetup, SesParameters, SnsParameters
+from agent.config.schema.notify import CloudWatchParameters, NotifySetup, SesParameters, SnsParameters
 from agent.core.ids import NodeId
 from agent.notify.cloudwatch import alarm_prefix
 from recovery_kits.contract import Permission

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from agent.config.notify import ScriptParameters
-from agent.fencing.process import run
+from agent.config.schema.notify import ScriptParameters
 from agent.notify.contract import NotSent
 from agent.notify.message import NoticeMessage, one_line
+from agent.system.command import run
 
 TOLD = 200  # characters of what it printed, the last ones
 

@@ -7,7 +7,7 @@ import stat
 from pathlib import Path
 
 from agent.notify.contract import NotSent
-from agent.text import UNREADABLE, first_line
+from agent.system.text import UNREADABLE, first_line
 
 LONGEST = 4_096  # bytes
 _MODES = (0o400, 0o600)

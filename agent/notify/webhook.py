@@ -6,12 +6,12 @@ import hmac
 import http.client
 from http import HTTPStatus
 
-from agent.config.notify import WebhookParameters
+from agent.config.schema.notify import WebhookParameters
+from agent.notify.connection import ServerLine, talk, tls_context, why
 from agent.notify.contract import NotSent
-from agent.notify.line import ServerLine, talk, tls_context, why
 from agent.notify.message import NoticeMessage
 from agent.notify.secretfile import read_secret
-from recovery_kits.blocking import Blocking
+from agent.system.blocking import Blocking
 
 SIGNATURE = "X-Kagemusha-Signature"  # sha256=HEX: HMAC-SHA256 (RFC 2104) of the body
 _STEPS = {

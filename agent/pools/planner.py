@@ -19,7 +19,7 @@ from functools import partial
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import Phrase, Words, say
 from agent.pools.model import InstanceState, Mode, PoolSpec, Worker
-from agent.pools.page import Page
+from agent.pools.state import Page
 
 BUSY, BUSY_FOR_MS = 0.8, 60_000  # of what the instances can do
 IDLE, IDLE_FOR_MS = 0.6, 600_000  # that they would have with one fewer
@@ -31,7 +31,7 @@ _RUNS = (InstanceState.UP, InstanceState.STARTING, InstanceState.STOPPING)
 
 
 class Why(Enum):
-    """What a change is for; its text is `pool-for-VALUE` in agent/words."""
+    """What a change is for; its text is `pool-for-VALUE` in agent/i18n."""
 
     MISSING = "missing"
     LOST = "lost"

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from agent.core.ids import NodeId
 from agent.core.phrases import Phrase, say
 from agent.pools.model import InstanceState, PoolSpec, Worker
-from agent.pools.page import Page, Roll, Step
+from agent.pools.state import Page, Roll, Step
 
 AWAY_FOR_MS = 900_000  # a worker that isn't heard for so long amid its turn: its program may restart it
 STARTS_WITHIN_MS = 3_600_000

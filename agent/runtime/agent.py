@@ -19,7 +19,9 @@ from typing import Any, NamedTuple
 
 from agent.comm.comm import Comm
 from agent.comm.keys import Keyring
+from agent.comm.rpc import Colleagues
 from agent.config.model import Config
+from agent.core.context import Parts
 from agent.core.effects import (
     Answer,
     AskArbiter,
@@ -43,34 +45,30 @@ from agent.core.events import ConfigLoaded, Event, Stopping, Tick
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Command
 from agent.core.node import Node
-from agent.core.parts import Parts
 from agent.core.phrases import Words, say
-from agent.fencing.myself import fence_myself
+from agent.executor.executor import KitWork
+from agent.executor.factory import KitBox
+from agent.executor.fault_injection import Pretences
+from agent.executor.replicas import Agreements
+from agent.executor.standby_records import StandbyRecords
+from agent.executor.usage import Consumption
+from agent.fencing.self_fence import fence_myself
 from agent.notify.notifier import Notifier
-from agent.runtime import absence
-from agent.runtime.clock import Clock, boot_id, boottime_ms, tell_time
-from agent.runtime.colleagues import Colleagues
-from agent.runtime.consumption import Consumption
+from agent.runtime import downtime
 from agent.runtime.context import ServiceContext
-from agent.runtime.figures import figures
-from agent.runtime.history import History
-from agent.runtime.journal import Journal
-from agent.runtime.keeper import StateKeeper
-from agent.runtime.kitbox import KitBox
-from agent.runtime.kitwork import KitWork
-from agent.runtime.lifeline import Lifeline
-from agent.runtime.noticelog import NoticeLog
-from agent.runtime.outside import Outside
-from agent.runtime.pretences import Pretences
+from agent.runtime.driver import AGREE_LIMIT_S, Requests, Steps
+from agent.runtime.external import Outside
+from agent.runtime.gauges import figures
+from agent.runtime.machine_identity import machine_id, watch_addresses
+from agent.runtime.notice_replication import History
 from agent.runtime.readiness import Readiness
-from agent.runtime.replicas import Agreements
-from agent.runtime.requests import Requests
-from agent.runtime.standby_records import StandbyRecords
-from agent.runtime.stepping import AGREE_LIMIT_S, Steps
-from agent.runtime.store import Loaded, Store, StoreError
+from agent.runtime.self_fencing import Lifeline
 from agent.runtime.supervisor import Job, Supervisor, critical, restartable
 from agent.runtime.view import ClusterView
-from agent.runtime.whichmachine import machine_id, watch_addresses
+from agent.storage.journal import Journal
+from agent.storage.notice_log import NoticeLog
+from agent.storage.state import Loaded, StateKeeper, Store, StoreError
+from agent.system.clock import Clock, boot_id, boottime_ms, tell_time
 from recovery_kits.contract import Kit
 
 LEAVE_LIMIT_S = 4.0  # for actions in progress to end when the agent stops
@@ -99,7 +97,7 @@ class Agent:
         store, notices = Store(state_dir / "state.db", version), NoticeLog(state_dir / "events.jsonl", me)
         loaded = await store.load()
         await notices.load()
-        stored = _Stored(store, loaded, notices, await absence.ran_until(state_dir / "journal"))
+        stored = _Stored(store, loaded, notices, await downtime.ran_until(state_dir / "journal"))
         agent = cls(
             me, config, keyring, stored, state_dir=state_dir, runtime_dir=runtime_dir, version=version
         )
@@ -235,7 +233,7 @@ class Agent:
                 workers = self.supervisor.start(group, *self._jobs())
                 await asyncio.sleep(0)  # comm has its ports by now, or has failed
                 if not workers[0].done():
-                    self.notices.add(absence.started(self.version, self._ran_until))
+                    self.notices.add(downtime.started(self.version, self._ran_until))
                     self.running.set()
                 self.feed(Tick(boottime_ms()))
                 await self._stop.wait()
@@ -326,7 +324,7 @@ class Agent:
         grown: tuple[Tag, ...] = (),
         altered: tuple[Tag, ...] = (),
     ) -> None:
-        """Put a checked configuration in force; agent.runtime.reload says what becomes of resources.
+        """Put a checked configuration in force; agent.reconfig.reload says what becomes of resources.
 
         Without the `kits` of `try_on` it may raise KitBroken; then the one before stays.
         """

@@ -11,14 +11,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
+from agent.comm.rpc import Colleagues
 from agent.config.model import Config
 from agent.core.effects import Answer, Kind, Severity
 from agent.core.ids import NodeId
 from agent.core.messages import Command
 from agent.core.phrases import Words
-from agent.runtime.clock import Clock
-from agent.runtime.colleagues import Colleagues
 from agent.runtime.view import ClusterView
+from agent.system.clock import Clock
 
 Emit = Callable[[Kind, Severity, Words], None]
 

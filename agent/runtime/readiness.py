@@ -17,17 +17,17 @@ from typing import Any
 
 import msgspec
 
-from agent.core import reach
+from agent.comm.rpc import EMPTY, Colleagues, Method, Silent, json_of
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy
 from agent.core.node import Node
 from agent.core.phrases import say
+from agent.core.policy import reachability
 from agent.core.reporting import arbiter_troubles
-from agent.runtime.clock import boottime_ms
-from agent.runtime.colleagues import EMPTY, Colleagues, Method, Silent, json_of
-from agent.runtime.hostcheck import absent, findings
-from agent.runtime.sameness import ABSENT, KINDS, HostFacts, days_left
+from agent.executor.preflight import absent, findings
+from agent.runtime.fingerprint import ABSENT, KINDS, HostFacts, days_left
+from agent.system.clock import boottime_ms
 from recovery_kits.contract import CommandFailed, Kit, KitError, Run, Same
 
 EVERY_S = 300.0
@@ -156,8 +156,8 @@ class Readiness:
         if owner is None:
             why_not = "no node owns it, so there is nothing to compare with"
             return StandbyLook(spec.name, time.time(), shortfalls, why_not=why_not)
-        if reach.lead(node.parts, spec.name, owner) > 0:
-            less = reach.difference(node.parts, spec.name, owner)
+        if reachability.lead(node.parts, spec.name, owner) > 0:
+            less = reachability.difference(node.parts, spec.name, owner)
             shortfalls.append(
                 Shortfall("network", less, "repair the connection from this node to what doesn't answer")
             )

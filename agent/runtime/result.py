@@ -11,9 +11,9 @@ from enum import Enum
 
 import msgspec
 
+from agent.comm.rpc import Codec
 from agent.core.phrases import Words, say
-from agent.runtime.colleagues import Codec
-from agent.words import in_english
+from agent.i18n import in_english
 
 
 @dataclass(frozen=True)

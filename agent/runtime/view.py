@@ -12,17 +12,17 @@ from dataclasses import dataclass
 
 import msgspec
 
-from agent.comm.shown import PeerInfo
-from agent.core import gates, maintenance
+from agent.comm.stats import PeerInfo
+from agent.core.context import Parts
 from agent.core.enums import PeerStanding, Phase, Reason
-from agent.core.explanation import NodeAnswer, explain
-from agent.core.fitness import next_node
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import Maintenance, Register
 from agent.core.model import Hierarchy
 from agent.core.node import Node
-from agent.core.parts import Parts
-from agent.core.reconcile import why_no_restart
+from agent.core.policy import maintenance, preconditions
+from agent.core.policy.eligibility import next_node
+from agent.core.policy.explanation import NodeAnswer, explain
+from agent.core.policy.reconcile import why_no_restart
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -121,13 +121,13 @@ class ClusterView:
         """Return the active maintenance record of a hierarchy."""
         return maintenance.of_hierarchy(self._parts.state, name)
 
-    def pending_confirmations(self) -> dict[HierarchyId, gates.OpenConfirmation]:
+    def pending_confirmations(self) -> dict[HierarchyId, preconditions.OpenConfirmation]:
         """Return the takeovers by this node that wait for an operator's confirmation."""
         return {
             name: question._replace(asked=copy(question.asked))
             for name, machine in self._parts.machines.items()
             if machine.life.candidacy.waits_for is Reason.CONFIRMING
-            and (question := gates.question(self._parts, name)) is not None
+            and (question := preconditions.question(self._parts, name)) is not None
             and question.asked.answer is None
         }
 

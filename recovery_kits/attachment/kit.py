@@ -17,12 +17,12 @@ from typing import Annotated, Any, ClassVar, Generic, TypeVar
 from msgspec import Meta
 
 from agent.aws import AwsError, AwsFault
-from agent.programs import find_program
-from recovery_kits import verdicts
+from agent.system.programs import find_program
+from recovery_kits.attachment.attachable import Attachable
 from recovery_kits.attachment.move import CannotMove, Move
-from recovery_kits.attachment.thing import Attachable
+from recovery_kits.aws import errors
+from recovery_kits.aws.consistency import Settling
 from recovery_kits.contract import Check, Finding, Kit, Tools
-from recovery_kits.settling import Settling
 
 P = TypeVar("P")
 Device = TypeVar("Device")
@@ -103,7 +103,7 @@ class AttachedKit(Kit[P], Generic[P, Device]):
         try:
             return lacking + await self._thing.findings()
         except AwsError as error:
-            return [*lacking, verdicts.finding(error, f"`{self._thing.key}`")]
+            return [*lacking, errors.finding(error, f"`{self._thing.key}`")]
 
     async def _attach(self) -> Device:
         """Do what `restore` says, and return the device."""
@@ -112,7 +112,7 @@ class AttachedKit(Kit[P], Generic[P, Device]):
             here = (await self.tools.aws.identity()).instance_id
             device = await Move(self._thing, here, self.tools, self._device).finish(until_s)
         except AwsError as error:
-            raise verdicts.failure(self, "restore", error) from error
+            raise errors.failure(self, "restore", error) from error
         except CannotMove as error:
             raise (self.unanswered if error.passing else self.error)("restore", str(error)) from error
         self._settling.changed()

@@ -25,9 +25,9 @@ from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar
 
 from agent.aws import AwsError
-from agent.aws.off import SwitchedOff
+from agent.aws.stop_detection import SwitchedOff
+from recovery_kits.aws.retry import patiently
 from recovery_kits.contract import Ec2, Tools
-from recovery_kits.patience import patiently
 
 T = TypeVar("T")
 PAUSE_S = 0.5  # between two looks: a detachment and an attachment take seconds each

@@ -18,7 +18,7 @@ from msgspec import Meta
 
 from agent.config.errors import BadParameter
 from agent.core.model import Thing
-from agent.programs import find_program
+from agent.system.programs import find_program
 from recovery_kits.container.engine import NO_ANSWER, State, look
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, KitError
 

@@ -22,9 +22,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from recovery_kits import processes
 from recovery_kits.contract import Run
-from recovery_kits.processes import Process
+from recovery_kits.linux import processes
+from recovery_kits.linux.processes import Process
 
 KILL_LIMIT_S = 10.0  # for the kernel to end what was killed
 POLL_S = 0.1

@@ -6,8 +6,8 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from recovery_kits.attachment.attachable import Attachable, Seen
 from recovery_kits.attachment.move import Attachment
-from recovery_kits.attachment.thing import Attachable, Seen
 
 USABLE = frozenset({"available", "in-use"})
 

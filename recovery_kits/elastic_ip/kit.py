@@ -1,4 +1,4 @@
-"""An Elastic IP, associated with this node's ENI; what it keeps: recovery_kits/moved_address.py."""
+"""An Elastic IP, associated with this node's ENI; what it keeps: recovery_kits/aws/address_kit.py."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from msgspec import Meta
 from agent.aws import AwsError, AwsFault
 from agent.config.errors import BadParameter
 from agent.core.model import Thing
+from recovery_kits.aws.address_kit import MovedAddressKit
+from recovery_kits.aws.eni_lookup import Itself, OfDevice
 from recovery_kits.contract import ALWAYS, Finding, Permission
 from recovery_kits.elastic_ip.address import Address, read_address
-from recovery_kits.elastic_ip.advice import address_findings, gateway_findings, private_findings
-from recovery_kits.interface import Itself, OfDevice
-from recovery_kits.moved_address import MovedAddressKit
+from recovery_kits.elastic_ip.validation import address_findings, gateway_findings, private_findings
 
 AllocationId = Annotated[
     str, Meta(pattern=r"^eipalloc-[0-9a-f]{8,17}\Z", examples=["eipalloc-0123456789abcdef0"])

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from recovery_kits.attachment.attachable import Attachable, Seen
 from recovery_kits.attachment.move import Attachment
-from recovery_kits.attachment.thing import Attachable, Seen
 from recovery_kits.contract import Tools
 
 

@@ -15,10 +15,10 @@ from msgspec import Meta
 
 from agent.core.model import Thing
 from recovery_kits.attachment.kit import AttachedKit, WaitMs
+from recovery_kits.aws.eni_lookup import InterfaceId
 from recovery_kits.contract import CommandFailed, Permission, Tools
 from recovery_kits.eni.interface import EniInterface
 from recovery_kits.eni.link import EniDevice, find_link
-from recovery_kits.interface import InterfaceId
 
 
 @dataclass(frozen=True, kw_only=True)

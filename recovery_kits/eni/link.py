@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from recovery_kits.shortage import entries, is_shortage
+from recovery_kits.linux.exhaustion import entries, is_shortage
 
 IFF_UP = 1  # netdevice(7)
 

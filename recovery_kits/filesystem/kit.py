@@ -27,11 +27,11 @@ from recovery_kits.contract import (
     device_itself,
     device_on_node,
 )
-from recovery_kits.disks import Remembered, is_unsteady, note
 from recovery_kits.filesystem.device import Device, FilesystemParameters
 from recovery_kits.filesystem.mounts import Mount, deepest_first, is_below, on_top, read_mounts
 from recovery_kits.filesystem.unmount import Busy, detach, still_claimed, unmount
 from recovery_kits.filesystem.validation import findings
+from recovery_kits.linux.disks import Remembered, is_unsteady, note
 
 _PROBE = ".kagemusha-check"
 # Unlinking first and creating exclusively: an application that owns the directory can't make root follow

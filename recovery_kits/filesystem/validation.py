@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 from posixpath import normpath
 
-from agent.programs import find_program
-from recovery_kits.blocking import Blocking
+from agent.system.blocking import Blocking
+from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.filesystem.device import Device, FilesystemParameters
 from recovery_kits.filesystem.mounts import on_top, plain, read_mounts

@@ -16,7 +16,7 @@ from msgspec import Meta
 from agent.core.enums import Action
 from agent.core.model import Thing
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Same
-from recovery_kits.scripts import interpreter_findings, script_findings
+from recovery_kits.linux.script_checks import interpreter_findings, script_findings
 
 
 @dataclass(frozen=True, kw_only=True)

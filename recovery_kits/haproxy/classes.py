@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from agent.config.classes import ClassTable
-from agent.config.pools import Pool
+from agent.config.schema.balancer_pools import Pool
+from agent.config.schema.request_classes import ClassTable
 from recovery_kits.contract import PoolEvent
 from recovery_kits.haproxy.requests import UNCLASSED
 

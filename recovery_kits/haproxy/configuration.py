@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from agent.config.hostports import HostPort
-from agent.config.pools import Pool, PoolMember, PoolTable
+from agent.config.schema.balancer_pools import Pool, PoolMember, PoolTable
+from agent.config.toml.host_port import HostPort
 from recovery_kits.haproxy import requests
 from recovery_kits.haproxy.limits import FIRST
 from recovery_kits.haproxy.parameters import HaproxyParameters

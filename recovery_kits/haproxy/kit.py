@@ -19,7 +19,7 @@ from ipaddress import ip_address
 from typing import Any
 
 from agent.core.model import Thing
-from agent.programs import find_program
+from agent.system.programs import find_program
 from recovery_kits.contract import (
     Check,
     CommandFailed,
@@ -31,13 +31,13 @@ from recovery_kits.contract import (
     Tools,
     WorksInPart,
 )
-from recovery_kits.haproxy import leaving
+from recovery_kits.haproxy import scale_in
 from recovery_kits.haproxy.configuration import ProxyPlace, write
 from recovery_kits.haproxy.parameters import HaproxyParameters
 from recovery_kits.haproxy.proxy import PROGRAM, Proxy
-from recovery_kits.haproxy.serving import VERBS, ServedPools
+from recovery_kits.haproxy.runtime_state import VERBS, ServedPools
 from recovery_kits.haproxy.setup import ProxySetup, files_of, setup_of
-from recovery_kits.shortage import is_shortage
+from recovery_kits.linux.exhaustion import is_shortage
 
 LOOK_S = 1.0  # at members, and for a new certificate or page
 ANSWERS_WITHIN_S = 2.0  # to an order, before it is ended
@@ -76,7 +76,7 @@ class HaproxyKit(Kit[HaproxyParameters]):
         """AWS is asked about members alone."""
         asks = any(each.settings.members_by is not None for each in parameters.pool.with_others)
         find = Permission(why="FindMembers", actions=("ec2:DescribeInstances",))
-        return (find, *leaving.permissions(parameters)) if asks else ()
+        return (find, *scale_in.permissions(parameters)) if asks else ()
 
     @classmethod
     def notes(cls, parameters: HaproxyParameters) -> tuple[str, ...]:

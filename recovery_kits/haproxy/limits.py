@@ -13,9 +13,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from agent.config.pools import Pool
+from agent.config.schema.balancer_pools import Pool
+from recovery_kits.haproxy.latency import Counted, since
 from recovery_kits.haproxy.members import SeenMember, SeenPool
-from recovery_kits.haproxy.pace import Counted, since
 
 FIRST = 10
 _EVERY_S, _AT_FIRST_EVERY_S = 5.0, 1.0

@@ -10,8 +10,8 @@ from typing import Annotated
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
-from agent.config.hostports import HostPort
-from agent.config.pools import Pool
+from agent.config.schema.balancer_pools import Pool
+from agent.config.toml.host_port import HostPort
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -16,13 +16,13 @@ from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
-from agent.config.hostports import HostPort
-from agent.files import replace_file
-from recovery_kits import processes
+from agent.config.toml.host_port import HostPort
+from agent.system.atomic_file import replace_file
 from recovery_kits.contract import Tools
 from recovery_kits.haproxy.configuration import USER, ProxyPlace
 from recovery_kits.haproxy.setup import ProxySetup
-from recovery_kits.ports import listening
+from recovery_kits.linux import processes
+from recovery_kits.linux.sockets import listening
 
 PROGRAM = "haproxy"
 _END_LIMIT_S = 5.0

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from agent.config.pools import Pool
-from agent.config.rules import Rule
+from agent.config.schema.balancer_pools import Pool
+from agent.config.schema.rules import Rule
 from recovery_kits.haproxy.quoting import quoted
 
 UNCLASSED = "-"  # the class of all others; no name in the file can be this

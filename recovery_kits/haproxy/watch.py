@@ -9,11 +9,10 @@ from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from typing import Any
 
-from agent.config.pools import Pool
+from agent.config.schema.balancer_pools import Pool
 from recovery_kits.haproxy.classes import Fared, SeenClass
 from recovery_kits.haproxy.classes import read as read_counts
-from recovery_kits.haproxy.finding import Finder
-from recovery_kits.haproxy.leaving import to_drain
+from recovery_kits.haproxy.discovery import Finder
 from recovery_kits.haproxy.limits import PoolLimits
 from recovery_kits.haproxy.members import (
     MemberState,
@@ -26,11 +25,12 @@ from recovery_kits.haproxy.members import (
     read,
     with_replaced,
 )
+from recovery_kits.haproxy.overrides import Wish, Wishes
 from recovery_kits.haproxy.proxy import Proxy
 from recovery_kits.haproxy.requests import counts_of
+from recovery_kits.haproxy.scale_in import to_drain
 from recovery_kits.haproxy.weights import Weights
-from recovery_kits.haproxy.wishes import Wish, Wishes
-from recovery_kits.tools import Tools
+from recovery_kits.sdk.tools import Tools
 
 
 class Drain(Wish, frozen=True, kw_only=True):

@@ -11,9 +11,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import median_low
 
-from agent.config.pools import Pool, PoolTable
+from agent.config.schema.balancer_pools import Pool, PoolTable
+from recovery_kits.haproxy.latency import Counted, since
 from recovery_kits.haproxy.members import SeenMember
-from recovery_kits.haproxy.pace import Counted, since
 
 EVERY_S = 20.0
 FULL, LEAST, _STEP = 100, 10, 10  # percent of the weight in the file

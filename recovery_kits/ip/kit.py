@@ -20,11 +20,11 @@ from msgspec import Meta
 
 from agent.config.errors import BadParameter
 from agent.core.model import Thing
-from recovery_kits.blocking import Blocking
+from agent.system.blocking import Blocking
 from recovery_kits.contract import Check, Finding, Kit, Tools, address_on_node
 from recovery_kits.ip.announce import announce
 from recovery_kits.ip.links import AddressPlace, AddressView, Links, LinkState, taken
-from recovery_kits.netlink import MESSAGE_BYTES
+from recovery_kits.linux.netlink import MESSAGE_BYTES
 
 T = TypeVar("T")
 LIMIT_S = 5.0  # for the kernel, which answers within a millisecond unless it is busy with its devices

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface
 from pathlib import Path
 
-from recovery_kits.netlink import (
+from recovery_kits.linux.netlink import (
     ACKNOWLEDGE,
     CREATE,
     DUMP,

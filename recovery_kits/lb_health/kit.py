@@ -24,8 +24,8 @@ from agent.core.model import Thing
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Tools
 from recovery_kits.lb_health import processes
 from recovery_kits.lb_health.responder import ResponderDuty
-from recovery_kits.processes import FLAGS
-from recovery_kits.shortage import is_shortage
+from recovery_kits.linux.exhaustion import is_shortage
+from recovery_kits.linux.processes import FLAGS
 
 T = TypeVar("T")
 END_LIMIT_S = 5.0  # for a killed process to be gone

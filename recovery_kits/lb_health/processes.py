@@ -1,4 +1,4 @@
-"""The responders on this machine, and their certain end; see recovery_kits/processes.py.
+"""The responders on this machine, and their certain end; see recovery_kits/linux/processes.py.
 
 All of it blocks, for milliseconds and `end` for its limit: call it in a thread.
 """
@@ -8,10 +8,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from recovery_kits import processes
 from recovery_kits.lb_health import responder
 from recovery_kits.lb_health.responder import ResponderDuty
-from recovery_kits.processes import FLAGS, Process
+from recovery_kits.linux import processes
+from recovery_kits.linux.processes import FLAGS, Process
 
 PROGRAM = Path(responder.__file__)
 

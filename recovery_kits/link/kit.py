@@ -3,7 +3,7 @@
 Invariants:
 - it starts and stops nothing: in service here is a mark in the agent's runtime folder, gone with the machine;
 - who doesn't answer fails no check, for another node may not reach it either: it is an alarm, and whether to
-  move is for agent/core/reach.py, which knows what the other nodes reach.
+  move is for agent/core/policy/reachability.py, which knows what the other nodes reach.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
-from agent.config.hostports import HostPort
+from agent.config.toml.host_port import HostPort
 from agent.core.model import Thing
 from recovery_kits.contract import Check, Finding, Kit, Tools
 from recovery_kits.link.targets import LinkTarget

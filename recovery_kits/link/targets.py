@@ -10,9 +10,9 @@ import asyncio
 import socket
 from ipaddress import ip_address
 
-from agent.config.hostports import HostPort
-from recovery_kits.blocking import Blocking
-from recovery_kits.shortage import is_shortage
+from agent.config.toml.host_port import HostPort
+from agent.system.blocking import Blocking
+from recovery_kits.linux.exhaustion import is_shortage
 
 CONNECT_S = 1.0
 LOOK_UP_S = 1.0

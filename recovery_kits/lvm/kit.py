@@ -17,9 +17,9 @@ import msgspec
 from msgspec import Meta
 
 from agent.core.model import Thing
-from agent.programs import find_program
+from agent.system.programs import find_program
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit
-from recovery_kits.shortage import entries, is_shortage
+from recovery_kits.linux.exhaustion import entries, is_shortage
 
 BLOCK = Path("/sys/block")
 _EVERY_DEVICE = ("--devicesfile", "")

@@ -18,9 +18,9 @@ from pathlib import Path
 from recovery_kits.contract import CommandFailed, Finding, Tools
 from recovery_kits.databases.kit import DatabaseKit, DatabaseParameters, Missing
 from recovery_kits.databases.server import has_socket, make_folder, work_done
+from recovery_kits.linux.processes import Process
 from recovery_kits.mariadb.installation import MariadbInstallation, find, series, written_by
 from recovery_kits.mariadb.validation import findings
-from recovery_kits.processes import Process
 
 LOOK_S = 1.0  # between two looks at what a recovery has done …
 LEAST_DONE = 4  # … by which it counts as going on: milliseconds, or bytes. An idle server does less

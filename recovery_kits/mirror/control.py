@@ -2,8 +2,8 @@
 
 Keeps: what lasts longer than an operator waits is a job, and the answer says that it has begun; so is what a
 slow disk takes to tell what it holds. Whether a copy may be destroyed isn't judged here: the core has done
-that before it asks (`agent.core.copies`); what it couldn't know of is left alone. A disk that has taken the
-right one's name is never written to, whatever an operator says.
+that before it asks (`agent.core.policy.replica_rules`); what it couldn't know of is left alone. A disk that
+has taken the right one's name is never written to, whatever an operator says.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from agent.core import enums
 from recovery_kits.contract import KitError, Tools
-from recovery_kits.disks import Remembered
+from recovery_kits.linux.disks import Remembered
 from recovery_kits.mirror import creation
 from recovery_kits.mirror.bitmap_rebuild import BitmapRebuild
 from recovery_kits.mirror.chunk_check import chunk_findings
@@ -24,17 +24,17 @@ from recovery_kits.mirror.convert.mapping import LegMapping
 from recovery_kits.mirror.creation import FILESYSTEMS, require_blank, require_unused
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.encryption import Encryption
-from recovery_kits.mirror.growing import Growth
 from recovery_kits.mirror.job import Jobs, Tell
-from recovery_kits.mirror.keeper import Keeper
-from recovery_kits.mirror.legs import Member
+from recovery_kits.mirror.local_replica import OwnCopy
 from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.sysfs import FROZEN
 from recovery_kits.mirror.operator_settings import OperatorSettings
-from recovery_kits.mirror.own import OwnCopy
 from recovery_kits.mirror.parameters import MirrorParameters
-from recovery_kits.mirror.place import Place
+from recovery_kits.mirror.replication.leg_controller import Keeper
+from recovery_kits.mirror.replication.leg_policy import Member
+from recovery_kits.mirror.resize import Growth
 from recovery_kits.mirror.source import Source
+from recovery_kits.mirror.spec import Place
 from recovery_kits.mirror.target import Target
 
 _LOOK_S = 1.0

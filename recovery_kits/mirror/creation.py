@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
+from recovery_kits.mirror.holders import users
 from recovery_kits.mirror.md.array import Array
-from recovery_kits.mirror.place import Place
-from recovery_kits.mirror.users import users
+from recovery_kits.mirror.spec import Place
 
 _MKFS = {"xfs": ("mkfs.xfs", "-q", "-f"), "ext4": ("mkfs.ext4", "-q", "-F")}
 _PACKAGES = {"xfs": "xfsprogs", "ext4": "e2fsprogs"}

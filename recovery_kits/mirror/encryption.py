@@ -12,11 +12,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from agent.files import replace_file
-from recovery_kits.blocking import Blocking
+from agent.system.atomic_file import replace_file
+from agent.system.blocking import Blocking
 from recovery_kits.mirror.certificates import credentials
 from recovery_kits.mirror.nbd.protocol import NbdError
-from recovery_kits.mirror.relay.order import RelayCredentials
+from recovery_kits.mirror.relay.handshake import RelayCredentials
 
 _LIMIT_S = 5.0  # for the disk that the note is on
 

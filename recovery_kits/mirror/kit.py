@@ -17,7 +17,7 @@ from typing import Any
 
 from agent.core.enums import Holds
 from agent.core.model import Thing
-from recovery_kits.blocking import Blocking
+from agent.system.blocking import Blocking
 from recovery_kits.contract import (
     Check,
     CommandFailed,
@@ -28,14 +28,15 @@ from recovery_kits.contract import (
     device_itself,
     device_on_node,
 )
-from recovery_kits.disks import Remembered, is_unsteady, note
+from recovery_kits.linux.disks import Remembered, is_unsteady, note
 from recovery_kits.mirror import disk, validation
 from recovery_kits.mirror.control import Controls
 from recovery_kits.mirror.convert.mapping import LegMapping
 from recovery_kits.mirror.creation import Occupied
 from recovery_kits.mirror.disk import FoundDisk
 from recovery_kits.mirror.encryption import Encryption
-from recovery_kits.mirror.link import Link, former_peers
+from recovery_kits.mirror.holders import users
+from recovery_kits.mirror.local_replica import OwnCopy
 from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg
 from recovery_kits.mirror.md.recognition import Refused
@@ -43,14 +44,13 @@ from recovery_kits.mirror.md.superblock import NoLeg
 from recovery_kits.mirror.md.sysfs import device_size_bytes
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings
-from recovery_kits.mirror.own import OwnCopy
 from recovery_kits.mirror.parameters import MirrorParameters
-from recovery_kits.mirror.place import Place
-from recovery_kits.mirror.relay.starting import Relays
+from recovery_kits.mirror.relay.launcher import Relays
+from recovery_kits.mirror.replication.link import Link, former_peers
+from recovery_kits.mirror.replication.unsent import Unsent
 from recovery_kits.mirror.source import HUNG_MS, Source
+from recovery_kits.mirror.spec import Place
 from recovery_kits.mirror.target import Target, Unfit
-from recovery_kits.mirror.unsent import Unsent
-from recovery_kits.mirror.users import users
 
 _MODULES = (("md-mod",), ("raid1",), ("nbd", "nbds_max=0"))  # its devices are made as they are needed
 _ANSWER_S = 5.0  # for a disk, and sysfs
@@ -228,7 +228,7 @@ class MirrorKit(Kit[MirrorParameters]):
                 await self._mapping.apply(None)
 
     def details(self) -> Mapping[str, Any]:
-        """See agent.api.mirrors.MirrorDetails."""
+        """See agent.api.reports.mirrors.MirrorDetails."""
         source = self._controls.source
         return {
             "role": "source" if source is not None else "target" if self._target.serving else "none",

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from agent.files import replace_file
+from agent.system.atomic_file import replace_file
 
 FORMAT = 1  # of the files here; one without a number has it
 

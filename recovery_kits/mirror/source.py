@@ -17,22 +17,22 @@ from typing import Any
 
 from agent.core.ids import Instant
 from recovery_kits.contract import CommandFailed, Tools
-from recovery_kits.mirror.copies import AgreedCopies
-from recovery_kits.mirror.copy_queue import CopyQueue
-from recovery_kits.mirror.keeper import Hands, Keeper
-from recovery_kits.mirror.leg_health import LONGEST_GAP_MS, POLL_S
-from recovery_kits.mirror.link import former_peers
+from recovery_kits.mirror.local_replica import OwnCopy
 from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.md.geometry import KIB, default_chunk_bytes
 from recovery_kits.mirror.md.leg import Leg
-from recovery_kits.mirror.nbd.answers import Pace, Stall, answers
 from recovery_kits.mirror.nbd.devices import DeadLinks
+from recovery_kits.mirror.nbd.io_stats import Pace, Stall, answers
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings
-from recovery_kits.mirror.own import OwnCopy
-from recovery_kits.mirror.place import Place
-from recovery_kits.mirror.relay.starting import Relays
-from recovery_kits.mirror.unsent import Unsent
+from recovery_kits.mirror.relay.launcher import Relays
+from recovery_kits.mirror.replication.in_sync_set import AgreedCopies
+from recovery_kits.mirror.replication.leg_controller import Hands, Keeper
+from recovery_kits.mirror.replication.leg_health import LONGEST_GAP_MS, POLL_S
+from recovery_kits.mirror.replication.link import former_peers
+from recovery_kits.mirror.replication.resync_queue import CopyQueue
+from recovery_kits.mirror.replication.unsent import Unsent
+from recovery_kits.mirror.spec import Place
 
 _TRY_S = 2.0
 HUNG_MS = 10_000  # a local disk that answers nothing for so long counts as failed

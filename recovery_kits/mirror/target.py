@@ -17,13 +17,13 @@ from recovery_kits.contract import CommandFailed, Tools
 from recovery_kits.mirror.convert.mapping import LegMapping
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.encryption import Encryption
+from recovery_kits.mirror.holders import users
+from recovery_kits.mirror.local_replica import OwnCopy
 from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.nbd.protocol import NbdError
-from recovery_kits.mirror.own import OwnCopy
-from recovery_kits.mirror.place import Place
 from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.leg_server import Server, has_client, stop
-from recovery_kits.mirror.users import users
+from recovery_kits.mirror.spec import Place
 
 _SERVABLE = frozenset({DiskContent.LEG, DiskContent.BLANK})
 _LOOK_S = 1.0

@@ -9,15 +9,15 @@ import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from agent.programs import find_program
+from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Tools
 from recovery_kits.mirror.chunk_check import chunk_findings
 from recovery_kits.mirror.convert.filesystems import Filesystem
 from recovery_kits.mirror.convert.mapping import DMSETUP_PACKAGE
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
+from recovery_kits.mirror.holders import users
 from recovery_kits.mirror.md.sysfs import device_size_bytes
-from recovery_kits.mirror.place import Place
-from recovery_kits.mirror.users import users
+from recovery_kits.mirror.spec import Place
 
 _PROGRAMS = {"mdadm": "mdadm", "wipefs": "util-linux", "dd": "coreutils"}
 _MODULES = ("md-mod", "raid1", "nbd")

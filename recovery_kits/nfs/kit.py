@@ -14,11 +14,11 @@ from typing import Any, ClassVar
 
 from agent.core.model import Thing
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, Tools
+from recovery_kits.linux.exhaustion import is_shortage
 from recovery_kits.nfs.call import PORT, null_call
 from recovery_kits.nfs.parameters import NfsParameters
 from recovery_kits.nfs.server import CANT_LOOK, NfsServer, ServerState
 from recovery_kits.nfs.validation import findings
-from recovery_kits.shortage import is_shortage
 
 _STARTS = 3  # the kernel waits a second for nfsdcld, which may be too short on a busy machine
 _LOOPBACK = "127.0.0.1"

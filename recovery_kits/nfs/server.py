@@ -17,11 +17,11 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from recovery_kits import processes
 from recovery_kits.contract import CommandFailed, Tools
 from recovery_kits.filesystem.mounts import Mount, read_mounts
+from recovery_kits.linux import processes
+from recovery_kits.linux.processes import Process
 from recovery_kits.nfs.parameters import NfsExport, NfsParameters
-from recovery_kits.processes import Process
 
 NFSD = "/proc/fs/nfsd"
 END_LIMIT_S = 5.0  # for a killed daemon to be gone

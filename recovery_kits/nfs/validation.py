@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.programs import find_program
+from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Finding, Run
 from recovery_kits.nfs.server import CANT_LOOK, NfsServer
 

@@ -14,11 +14,11 @@ from pathlib import Path
 
 from agent.core.model import Thing
 from recovery_kits.contract import Check, Finding, Kit, Same, WorksInPart
+from recovery_kits.linux.script_checks import script_findings
 from recovery_kits.ocf import agents
 from recovery_kits.ocf.agents import DEGRADED, GOOD, NOT_INSTALLED, NOT_RUNNING, OcfAnswer
 from recovery_kits.ocf.metadata import Metadata, Undescribed, describe
 from recovery_kits.ocf.parameters import IN_OUR_KITS, SERVES_ALONE, OcfParameters
-from recovery_kits.scripts import script_findings
 
 CGROUP_V2 = Path("/sys/fs/cgroup/cgroup.controllers")  # there where all of the machine uses it
 

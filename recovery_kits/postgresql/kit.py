@@ -17,9 +17,9 @@ from pathlib import Path
 from recovery_kits.contract import Finding, Tools
 from recovery_kits.databases.kit import DatabaseKit, DatabaseParameters
 from recovery_kits.databases.server import as_user, make_folder, work_done
+from recovery_kits.linux.processes import Process
 from recovery_kits.postgresql.installation import PostgresqlInstallation, find, units
 from recovery_kits.postgresql.validation import findings
-from recovery_kits.processes import Process
 
 IMMEDIATE_S = 5.0  # for a server to end without a checkpoint
 LOCKING_S = 1.0  # for a server that has just made its socket's lock to write into it

@@ -1,4 +1,4 @@
-"""A secondary private address, assigned to this node's ENI; what it keeps: recovery_kits/moved_address.py."""
+"""A secondary private address, assigned to this node's ENI; what it keeps: recovery_kits/aws/address_kit.py."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from typing import Annotated, Any, ClassVar
 from msgspec import Meta
 
 from agent.core.model import Thing
+from recovery_kits.aws.address_kit import MovedAddressKit
+from recovery_kits.aws.eni_lookup import Itself, OfDevice
 from recovery_kits.contract import Finding, Permission, address_in_vpc
-from recovery_kits.interface import Itself, OfDevice
-from recovery_kits.moved_address import MovedAddressKit
-from recovery_kits.private_ip.advice import Surroundings
+from recovery_kits.private_ip.validation import Surroundings
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,7 +79,7 @@ class PrivateIpKit(MovedAddressKit[PrivateIpParameters]):
         )
 
     async def _findings(self, eni: Mapping[str, Any]) -> list[Finding]:
-        """See advice.py."""
+        """See validation.py."""
         peers = {node: paths for node, paths in self.tools.site.nodes.items() if node != self.tools.node}
         return await Surroundings(self.tools.aws.ec2, self.parameters.address, eni, peers).findings()
 

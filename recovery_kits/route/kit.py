@@ -21,7 +21,11 @@ from typing import Any, ClassVar
 
 from agent.aws import AwsError, AwsFault
 from agent.core.model import Thing
-from recovery_kits import settling, verdicts
+from recovery_kits.aws import consistency
+from recovery_kits.aws import errors as verdicts
+from recovery_kits.aws.consistency import Settling, not_shown, worst
+from recovery_kits.aws.eni_lookup import find_interface
+from recovery_kits.aws.retry import patiently
 from recovery_kits.contract import (
     Check,
     Finding,
@@ -31,14 +35,16 @@ from recovery_kits.contract import (
     Tools,
     WorksInPart,
 )
-from recovery_kits.interface import find_interface
-from recovery_kits.patience import patiently
-from recovery_kits.route.access import permissions
-from recovery_kits.route.advice import interface_findings, missing_table, nothing_found, prefix_list_findings
 from recovery_kits.route.parameters import RouteParameters
+from recovery_kits.route.permissions import permissions
 from recovery_kits.route.search import Tables
 from recovery_kits.route.tables import GONE, PrefixListId, RouteTable, destination_parameter
-from recovery_kits.settling import Settling, not_shown, worst
+from recovery_kits.route.validation import (
+    interface_findings,
+    missing_table,
+    nothing_found,
+    prefix_list_findings,
+)
 
 
 class RouteKit(Kit[RouteParameters]):
@@ -214,7 +220,7 @@ class RouteKit(Kit[RouteParameters]):
         A table that is found only now is changed, and added to `tried`.
         """
         wrong: dict[str, str] = {}
-        for wait_s in settling.WAITS_S:
+        for wait_s in consistency.WAITS_S:
             await asyncio.sleep(wait_s)
             seen = await patiently(lambda: self._tables.look_and_remember(interface))
             if not seen:

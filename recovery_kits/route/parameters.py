@@ -9,8 +9,8 @@ from typing import Annotated
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
-from recovery_kits.interface import Itself, OfDevice
-from recovery_kits.roles import RoleArn
+from recovery_kits.aws.eni_lookup import Itself, OfDevice
+from recovery_kits.aws.roles import RoleArn
 from recovery_kits.route.tables import PrefixListId, TableId
 
 BY_VIP = "vip"

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from recovery_kits.contract import Tools
-from recovery_kits.route.memory import SearchMemory
+from recovery_kits.route.cache import SearchMemory
 from recovery_kits.route.parameters import BY_VIP, RouteParameters
 from recovery_kits.route.tables import RouteTable, read_tables
 

@@ -18,12 +18,12 @@ from typing import Any, ClassVar
 
 from agent.aws import AwsError, AwsFault
 from agent.core.model import Thing
-from recovery_kits import verdicts
+from recovery_kits.aws import errors
+from recovery_kits.aws.retry import TRIES, patiently, pause
 from recovery_kits.contract import Check, Finding, Kit, Permission, Tools
-from recovery_kits.patience import TRIES, patiently, pause
-from recovery_kits.route53.advice import record_findings, zone_findings
 from recovery_kits.route53.parameters import NoValue, Route53Parameters, own_value
 from recovery_kits.route53.records import DnsRecord, Owner, Reading, owner_name, read_records
+from recovery_kits.route53.validation import record_findings, zone_findings
 
 NOT_AS_READ = frozenset({"InvalidChangeBatch", "InvalidInput"})  # perhaps: other mistakes are called so too
 SETTLE_S = (0.0, 0.3, 0.6)  # waits before each reading back, in case it shows late
@@ -111,7 +111,7 @@ class Route53Kit(Kit[Route53Parameters]):
         except NoValue as error:
             return Check.failed(str(error))
         except AwsError as error:
-            return verdicts.check(error)
+            return errors.check(error)
         return Check.failed(f"{self.parameters.name} {why}") if why else Check.ok()
 
     def details(self) -> Mapping[str, Any]:
@@ -149,7 +149,7 @@ class Route53Kit(Kit[Route53Parameters]):
         except NoValue as error:
             raise self.error(action, f"{error}: set `value` for {self.tools.node}") from error
         except AwsError as error:
-            raise verdicts.failure(self, action, error) from error
+            raise errors.failure(self, action, error) from error
         if why:
             reason = (
                 f"Route 53 accepted the change, but doesn't show it: {name} {why}; it may have been "

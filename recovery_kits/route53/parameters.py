@@ -10,8 +10,8 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
+from recovery_kits.aws.roles import RoleArn
 from recovery_kits.contract import CommandFailed, Tools
-from recovery_kits.roles import RoleArn
 
 RecordType = Literal["A", "AAAA", "CNAME"]
 VERSIONS = {"A": 4, "AAAA": 6}  # record type -> version of the address in it

@@ -15,7 +15,7 @@ from msgspec import Meta
 
 from agent.core.enums import Health
 from agent.core.model import Thing
-from agent.programs import find_program
+from agent.system.programs import find_program
 from recovery_kits.contract import Check, CommandFailed, Finding, Kit, KitError, Same
 
 _SEE = "; journalctl -u {} shows why"

@@ -25,11 +25,11 @@ from agent.aws import AwsError, AwsFault
 from agent.config.errors import BadParameter
 from agent.core.enums import Health
 from agent.core.model import Thing
-from recovery_kits import verdicts
+from recovery_kits.aws import errors
+from recovery_kits.aws.consistency import Settling, worst
 from recovery_kits.contract import Check, Finding, Kit, KitError, Permission, Tools, Unanswered
-from recovery_kits.settling import Settling, worst
-from recovery_kits.target_group.advice import GroupAdvice
 from recovery_kits.target_group.health import GroupTarget, read_targets, why_not
+from recovery_kits.target_group.validation import GroupAdvice
 
 REMOVE_LIMIT_S = 1.0  # for deregistering at remove
 SERVICE = "elasticloadbalancing"  # what IAM calls it
@@ -173,7 +173,7 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
             health = Health.UNKNOWN if isinstance(error, Unanswered) else Health.FAILED
             return Check(health, error.reason)
         checks = await asyncio.gather(*(self._check(group, own) for group in self.parameters.target_groups))
-        return verdicts.worst(checks)
+        return errors.worst(checks)
 
     async def validate(self) -> list[Finding]:
         """Whether groups and instances exist, belong together, and a load balancer uses the groups here."""
@@ -187,7 +187,7 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
             certain = not isinstance(error, Unanswered)
             return [Finding(error.reason, step or "try again when AWS answers", certain=certain)]
         except AwsError as error:
-            return [verdicts.finding(error, "`target_groups`")]
+            return [errors.finding(error, "`target_groups`")]
 
     async def _own(self, action: str) -> str:
         """The id of this node's target; raises KitError, Unanswered when IMDS doesn't tell."""

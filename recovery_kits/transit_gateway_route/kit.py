@@ -17,12 +17,12 @@ from typing import Any, ClassVar
 
 from agent.aws import AwsError, AwsFault
 from agent.core.model import Thing
-from recovery_kits import verdicts
+from recovery_kits.aws import errors
+from recovery_kits.aws.consistency import Settling, worst
 from recovery_kits.contract import Check, Finding, Kit, KitError, NotShownYet, Permission, Tools
-from recovery_kits.settling import Settling, worst
-from recovery_kits.transit_gateway_route.advice import findings
 from recovery_kits.transit_gateway_route.parameters import TransitGatewayRouteParameters
 from recovery_kits.transit_gateway_route.routes import Route, read_route, search, why_not
+from recovery_kits.transit_gateway_route.validation import findings
 
 
 class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
@@ -92,7 +92,7 @@ class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
     async def quick_check(self) -> Check:
         """One SearchTransitGatewayRoutes for each table; UNKNOWN where nobody answers, or it is pending."""
         checks = await asyncio.gather(*(self._check(table) for table in self.parameters.route_tables))
-        return verdicts.worst(checks)
+        return errors.worst(checks)
 
     async def validate(self) -> list[Finding]:
         """Whether tables and attachments exist and belong together, and lead to where this node is."""
@@ -101,7 +101,7 @@ class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
             if not found:
                 await asyncio.gather(*(self._look(table) for table in self.parameters.route_tables))
         except AwsError as error:
-            return [verdicts.finding(error, "`route_tables` or `attachments`")]
+            return [errors.finding(error, "`route_tables` or `attachments`")]
         return found
 
     async def _lead(self, table: str) -> None:

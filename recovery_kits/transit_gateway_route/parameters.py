@@ -10,7 +10,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
-from recovery_kits.roles import RoleArn
+from recovery_kits.aws.roles import RoleArn
 
 TableId = Annotated[str, Meta(pattern=r"^tgw-rtb-[0-9a-f]{8,17}\Z", examples=["tgw-rtb-0123456789abcdef0"])]
 AttachmentId = Annotated[

@@ -12,8 +12,6 @@ from typing import Any
 
 from msgspec.structs import asdict, replace
 
-from agent.api.asker import asker
-from agent.api.facade import Story
 from agent.api.reports import (
     AnswerReport,
     ConfigReport,
@@ -31,15 +29,17 @@ from agent.api.reports import (
     TimelinesReport,
 )
 from agent.api.server import serve
-from agent.api.services import Services
-from agent.core.command_routing import DETAILS
+from agent.api.transport.caller import asker
+from agent.api.views.facade import Story
+from agent.api.views.services import Services
+from agent.core.admin.routing import DETAILS
 from agent.core.messages import AskKit, Command
-from agent.pools.shown import Order, PoolShown, Watched
-from agent.pools.together import Together
-from agent.runtime.explaining import Explanation
+from agent.pools.reports import Order, PoolShown, Watched
+from agent.pools.start_order import Together
+from agent.reconfig.history import Version, Versions
 from agent.runtime.result import Rejection, Result
-from agent.runtime.tasks import Task
-from agent.runtime.versions import Version, Versions
+from agent.services.approvals import Task
+from agent.services.explain import Explanation
 from tests.api.example_reports import moved, status
 
 TEXT = '[cluster]\nname = "garoon"\n'

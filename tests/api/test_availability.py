@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from agent.api.availability import availability
+from agent.api.analysis.availability import availability
 from agent.api.reports import AvailabilityView, EventView
 
 A, B = "db-01", "db-02"

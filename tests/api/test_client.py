@@ -13,14 +13,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from agent.api.analysis.verdict import judged
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError, Unreachable
-from agent.api.listening import LARGEST_CROWD
 from agent.api.reports import AnswerReport
-from agent.api.verdict import judged
+from agent.api.transport.listener import LARGEST_CROWD
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import BringInService, Confirm, Recover, TakeOutOfService
-from agent.runtime.onlyone import only_agent, say_back_soon
+from agent.system.instance_lock import only_agent, say_back_soon
 from tests.api.example_reports import event
 from tests.api.fake_agent import FakeAgent
 

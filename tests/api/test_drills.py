@@ -7,8 +7,8 @@ from xml.etree import ElementTree as ET
 import msgspec
 from hypothesis import given, settings
 
-from agent.api.drills import drill_picture
 from agent.api.reports import DrilledHierarchy, DrillReport, PlanWanted
+from agent.api.views.drills import drill_picture
 from tests.api.example_reports import moved, timeline
 from tests.api.requests import values
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from agent.api.reports import NodeView, PlanWanted, StatusReport, WaitView
-from agent.cli.daemon import build_backend
 from agent.core.events import PersistFailed
 from agent.core.messages import TakeOutOfService
-from agent.runtime.clock import boottime_ms
+from agent.daemon import build_backend
+from agent.system.clock import boottime_ms
 from tests.runtime.inside import NAME, make_agent, make_backend, running, told, write_config
 from tests.runtime.loopback import NOBODY_DIES, AgentProcess, Loopback, loopback
 from tests.runtime.members import DEAD_AFTER, both, until_b_stands_by

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from agent.api.analysis.event_filter import Wanted, merged
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError, NotOffered
-from agent.api.history import Wanted, merged
 from agent.api.reports import EventView
 from tests.api.example_reports import event
 from tests.api.fake_agent import FakeAgent

@@ -11,12 +11,12 @@ import msgspec
 import pytest
 from msgspec import structs
 
+from agent.api.analysis.prometheus import METRICS, PREFIX
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
-from agent.api.metrics import METRICS, PREFIX
-from agent.api.mirrors import LEG_STATES
 from agent.api.reports import ArbiterView, Counters, StatusReport
-from agent.pools.shown import InstanceView, PolicyShown, PoolShown, Watched
+from agent.api.reports.mirrors import LEG_STATES
+from agent.pools.reports import InstanceView, PolicyShown, PoolShown, Watched
 from tests.api import pooled
 from tests.api.example_reports import path, peer
 from tests.api.exposition import Family, read

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from agent.api import kit_asking
 from agent.api.client import AgentClient
 from agent.api.reports import AnswerReport, StatusReport
+from agent.api.routes import kit_queries
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, TrustReplica
 from tests.api.fake_agent import FakeAgent
@@ -107,7 +107,7 @@ def test_nothing_is_encrypted_while_a_node_can_not(
     agent: FakeAgent, client: AgentClient, monkeypatch: pytest.MonkeyPatch, other: AnswerReport | None
 ) -> None:
     """One of an older version would be refused, and one that is away may be of one."""
-    monkeypatch.setattr(kit_asking, "ASK_WITHIN_S", 0.05)
+    monkeypatch.setattr(kit_queries, "ASK_WITHIN_S", 0.05)
     agent.details = {"db-01": source(**IN_SYNC, encrypted=False), "db-02": other}
     answer = client.ask_mirror(TAG, "encrypt", {})
     assert not answer.accepted

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from agent.api import kit_asking
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
-from agent.api.mirrors import LegDetails, MirrorReport
 from agent.api.reports import AnswerReport, StatusReport
+from agent.api.reports.mirrors import LegDetails, MirrorReport
+from agent.api.routes import kit_queries
 from agent.core.ids import HierarchyId
 from tests.api.example_reports import peer
 from tests.api.fake_agent import FakeAgent
@@ -62,7 +62,7 @@ def test_every_nodes_word_is_there(client: AgentClient) -> None:
 def test_a_node_that_hangs_hides_nothing_of_the_others(
     agent: FakeAgent, client: AgentClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(kit_asking, "ASK_WITHIN_S", 0.05)
+    monkeypatch.setattr(kit_queries, "ASK_WITHIN_S", 0.05)
     agent.details["db-02"] = None
     mirror = client.mirror(TAG)
     assert mirror.leg("db-02") is not None

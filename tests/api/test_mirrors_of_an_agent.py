@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.client import AgentClient
-from agent.api.mirrors import MirrorReport
+from agent.api.reports.mirrors import MirrorReport
 from agent.api.server import serve
 from agent.cli.main import main
 from agent.runtime.agent import Agent

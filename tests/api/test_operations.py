@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from agent.api.server import serve_console
-from agent.console import tokens
+from agent.api.transport import tokens
 from tests.api.example_reports import event
 from tests.api.fake_agent import FakeAgent, running, until_it_listens
 

@@ -9,11 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.api.quorum import authority_view, missing_votes, wait_view
 from agent.api.reports import ArbiterView, AuthorityView, VoteView, WaitView
-from agent.arbiters.marks import ClusterMark, Namesake, mark_of
-from agent.cli.daemon import build_backend, build_reloader, build_services
-from agent.core.authority.seat import ARBITER
+from agent.api.views.quorum import authority_view, missing_votes, wait_view
+from agent.arbiters.cluster_identity import ClusterMark, Namesake, mark_of
+from agent.core.authority.election import ARBITER
 from agent.core.effects import Durable, Kind, Notice, Severity
 from agent.core.enums import Fencing, Quorum
 from agent.core.ids import HierarchyId, Instant, NodeId
@@ -21,10 +20,11 @@ from agent.core.messages import ArbiterRecord, Confirm, Register
 from agent.core.model import Confirmation, VoterList
 from agent.core.node import Node
 from agent.core.reporting import OUTDATED
+from agent.daemon import build_backend, build_reloader, build_services
 from agent.runtime.agent import Agent
-from agent.runtime.clock import boottime_ms
-from agent.runtime.lifeline import Lifeline
 from agent.runtime.readiness import NO_ARBITER
+from agent.runtime.self_fencing import Lifeline
+from agent.system.clock import boottime_ms
 from tests.runtime.inside import ME, NAME, make_agent, make_backend, read_config, write_config
 from tests.simulated.world import World
 from tests.spec.reference import GROUPWARE, A, B, C, cluster, groupware, running

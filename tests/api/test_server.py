@@ -16,9 +16,11 @@ import msgspec
 import pytest
 from msgspec import structs
 
-from agent.api import endpoints, listening, server
+from agent.api import server
+from agent.api.analysis.verdict import judged
 from agent.api.reports import AnswerReport, AuthorityView, StatusReport
-from agent.api.verdict import judged
+from agent.api.routes import cluster
+from agent.api.transport import listener
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService, Confirm, Recover, TakeOutOfService
 from tests.api.example_reports import event, hierarchy, status
@@ -209,8 +211,8 @@ def test_a_defect_is_a_500_in_json_and_the_agent_goes_on(agent: FakeAgent, socke
 def test_an_agent_that_never_answers_is_a_504(
     agent: FakeAgent, socket_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert endpoints.ANSWER_WITHIN_S > listening.END_WITHIN_S
-    monkeypatch.setattr(endpoints, "ANSWER_WITHIN_S", 0.05)
+    assert cluster.ANSWER_WITHIN_S > listener.END_WITHIN_S
+    monkeypatch.setattr(cluster, "ANSWER_WITHIN_S", 0.05)
     agent.silent = True
     status, report = ask(socket_path, "POST", "/v1/hierarchies/groupware/out-of-service")
     assert (status, report["hint"]) == (504, "`kage status` shows the result")

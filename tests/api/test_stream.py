@@ -12,9 +12,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from agent.api import stream
+from agent.api.analysis.verdict import judged
 from agent.api.reports import StatusReport
-from agent.api.verdict import judged
+from agent.api.routes import stream
 from tests.api.example_reports import event, hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent, served
 from tests.runtime.waiting import wait_until

@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 
+from agent.api.analysis.timeline import every_timeline, timelines, with_removal
 from agent.api.reports import EventView, TimelineReport, TimelineStep
-from agent.api.timeline import every_timeline, timelines, with_removal
 from tests.api import example_reports
 
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
+from agent.api.analysis.verdict import LACKS, judge, judged, sentence
 from agent.api.reports import Saying, Verdict
-from agent.api.verdict import LACKS, judge, judged, sentence
 from agent.core.enums import Reason
-from agent.core.takeover import WAITS
-from agent.words import LANGUAGES, texts
+from agent.core.policy.takeover import WAITS
+from agent.i18n import LANGUAGES, texts
 from tests.api.example_reports import status
 from tests.api.verdict_cases import CASES, waits
 

@@ -11,7 +11,7 @@ from agent.arbiters.dynamodb import DynamoDbStore, digest
 from agent.arbiters.s3 import S3Store
 from agent.arbiters.store import DocumentStore
 from agent.aws import AwsSession
-from agent.config.arbiter import DynamoDbParameters, S3Parameters
+from agent.config.schema.arbiter import DynamoDbParameters, S3Parameters
 from tests.arbiters.fake import Call, ScriptedArbiter, ScriptedStore, Trouble
 from tests.aws_server import REGION, AwsServer, Rule
 

@@ -7,16 +7,16 @@ from pathlib import Path
 
 import pytest
 
+from agent.arbiters.cluster_identity import ClusterMark, Marks, decode_marks, encode_marks, namesake
 from agent.arbiters.conditional import PROBE
 from agent.arbiters.contract import ArbiterUnanswered
-from agent.arbiters.marks import ClusterMark, Marks, decode_marks, encode_marks, namesake
 from agent.comm.keys import KEY_BYTES, Keyring
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.ids import Instant
 from agent.core.phrases import Words
-from agent.runtime import onlycluster
-from agent.runtime.onlycluster import SETTLED, OnlyCluster
-from agent.words import in_english
+from agent.i18n import in_english
+from agent.services import name_collision
+from agent.services.name_collision import SETTLED, OnlyCluster
 from tests.arbiters.benches import Bench
 from tests.arbiters.fake import ScriptedArbiter, ScriptedStore, Trouble
 from tests.runtime.inside import ME, PEER, read_config, write_config
@@ -108,8 +108,8 @@ def test_a_rotation_of_the_key_makes_no_other_cluster(tmp_path: Path, store: Scr
 def test_an_agent_goes_on_looking_when_the_arbiter_was_away(
     tmp_path: Path, store: ScriptedStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(onlycluster, "FIRST_S", 0)
-    monkeypatch.setattr(onlycluster, "EVERY_S", 0.001)
+    monkeypatch.setattr(name_collision, "FIRST_S", 0)
+    monkeypatch.setattr(name_collision, "EVERY_S", 0.001)
     store.trouble("read", Trouble.DENIED)
     store.trouble("read", Trouble.THROTTLED)
 

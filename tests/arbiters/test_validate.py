@@ -10,8 +10,8 @@ from contextlib import closing
 import pytest
 
 from agent.arbiters.contract import ArbiterRefused, ArbiterUnanswered
-from agent.arbiters.opening import limit_s, open_arbiter
-from agent.config.arbiter import DynamoDbParameters, S3Parameters
+from agent.arbiters.factory import limit_s, open_arbiter
+from agent.config.schema.arbiter import DynamoDbParameters, S3Parameters
 from tests.arbiters.benches import (
     BUCKET,
     CLUSTER,

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from agent.aws.announcements import SCHEDULED, SPOT, Announcement, read_announcements
 from agent.aws.errors import AwsError
+from agent.aws.scheduled_events import SCHEDULED, SPOT, Announcement, read_announcements
 from tests.aws_server import MetadataServer
 
 REBOOT = {

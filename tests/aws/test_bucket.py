@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 from agent.aws import AwsError, AwsFault, AwsSession
-from agent.aws.bucket import ROUTE53, Bucket, Rate
+from agent.aws.rate_limit import ROUTE53, Bucket, Rate
 from recovery_kits.contract import ALWAYS
 from tests.aws.conftest import PATIENCE
 from tests.aws_server import REGION, AwsServer, World

@@ -17,7 +17,7 @@ import pytest
 
 from agent.aws import AwsError, AwsFault, AwsSession, metadata
 from agent.aws.client import Client
-from agent.aws.pages import whole
+from agent.aws.pagination import whole
 from agent.aws.session import Caller
 from recovery_kits.contract import ALWAYS, Aws, Identity
 from tests.aws.test_session_in_time import Dripping

@@ -16,8 +16,8 @@ import asyncio, sys
 from pathlib import Path
 from agent.config.load import load
 from agent.core.ids import NodeId
-from agent.runtime.kitbox import KitBox
-from agent.runtime.outside import Outside
+from agent.executor.factory import KitBox
+from agent.runtime.external import Outside
 from recovery_kits.registry import kits
 
 async def start() -> None:

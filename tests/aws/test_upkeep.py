@@ -13,8 +13,8 @@ import pytest
 
 from agent.aws import AwsError, AwsSession
 from agent.aws import credentials as credentials_module
+from agent.aws import refresh as upkeep_module
 from agent.aws import session as session_module
-from agent.aws import upkeep as upkeep_module
 from tests.aws.conftest import PATIENCE
 from tests.aws_server import REGION, AwsServer, MetadataServer
 
@@ -93,7 +93,7 @@ def test_while_imds_is_away_the_old_ones_serve_and_it_is_told_once(
         await calls_until_signed_by(session, aws_server, "ASIA2")
 
     runner.run(scene())
-    told = [record.getMessage() for record in caplog.records if record.name == "agent.aws.upkeep"]
+    told = [record.getMessage() for record in caplog.records if record.name == "agent.aws.refresh"]
     assert len(told) == 1
     assert "credentials of this node can't be renewed; they work until they expire" in told[0]
     assert "hush" not in caplog.text

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from recovery_kits import patience
+from recovery_kits.aws import retry as patience
 from recovery_kits.route53 import kit as route53
 from tests.aws_faults.bench import LIMIT_MS, PATIENT_S, Bench, Patience
 from tests.aws_server import AwsServer, World

@@ -11,7 +11,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from threading import Event, Thread
 
 from agent.api.client import AgentClient
-from agent.console import places, tokens
+from agent.api.transport import tokens
+from agent.console import ports
 from tests.bench.figures import Figure
 from tests.bench.stress import INTERVAL_MS, read, wait_connected, watched
 from tests.demo.consoles import Consoles
@@ -93,7 +94,7 @@ def _flooded(consoles: Consoles, token: str) -> Iterator[None]:
         sys.executable,
         "-c",
         FLOOD,
-        str(places.FIRST_PORT),
+        str(ports.FIRST_PORT),
         f"Bearer {token}",
         str(CROWD),
     )

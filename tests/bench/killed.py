@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from agent.runtime.apart import VARIABLE
+from agent.process.app_cgroup import VARIABLE
 from tests.bench.pairs import application_script
 from tests.control_groups import control_group
 from tests.ports import free_port

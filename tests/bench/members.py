@@ -17,9 +17,9 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from agent.config.hostports import HostPort
-from agent.config.pools import Pool, PoolTable
-from agent.runtime.process import Runner
+from agent.config.schema.balancer_pools import Pool, PoolTable
+from agent.config.toml.host_port import HostPort
+from agent.process.runner import Runner
 from recovery_kits.contract import Site, Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.testing import tools as usual

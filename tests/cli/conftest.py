@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from agent.cli.main import main
-from agent.console import places
+from agent.console import ports
 from tests.api.conftest import agent, socket_path
 from tests.ports import free_port
 
@@ -47,10 +47,10 @@ def taken(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
     port = free_port()
     os.seteuid(NOBODY)
     try:
-        console = socket.create_server((places.HOST, port))
+        console = socket.create_server((ports.HOST, port))
         path = socket.create_server(("127.0.3.4", port))
     finally:
         os.seteuid(0)
     with console, path:
-        monkeypatch.setattr(places, "FIRST_PORT", port)
+        monkeypatch.setattr(ports, "FIRST_PORT", port)
         yield port

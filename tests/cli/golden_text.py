@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from agent.cli.screen import Page, Screen
+from agent.cli.ui.screen import Page, Screen
 
 GOLDEN = Path(__file__).parent / "golden"
 

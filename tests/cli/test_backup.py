@@ -14,8 +14,8 @@ import pytest
 
 from agent.cli.main import main
 from agent.comm import keys
-from agent.comm.overhearing import overhear
-from agent.runtime.versions import HISTORY
+from agent.comm.passive_probe import overhear
+from agent.reconfig.history import HISTORY
 from tests.runtime.loopback import Loopback, loopback
 from tests.runtime.waiting import wait_until
 
@@ -36,7 +36,7 @@ def backup(cluster: Loopback) -> Path:
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that runs is listened for until it is heard: a busy machine may stop its agent for a while."""
-    monkeypatch.setattr("agent.cli.backup.OVERHEAR_INTERVALS", 300)
+    monkeypatch.setattr("agent.cli.setup.backup.OVERHEAR_INTERVALS", 300)
 
 
 def kage(cluster: Loopback, *argv: str, node: str = "a") -> int:
@@ -159,7 +159,7 @@ def test_a_node_whose_cluster_runs_gets_the_files_of_the_cluster_and_not_old_one
     (cluster.home / "cluster.toml").unlink()
     (cluster.home / "key").unlink()
     if what == "key":  # nobody is heard by that key, however long one listens
-        monkeypatch.setattr("agent.cli.backup.overhear", lambda *how: overhear(*how[:-1], 0.3))
+        monkeypatch.setattr("agent.cli.setup.backup.overhear", lambda *how: overhear(*how[:-1], 0.3))
     assert kage(cluster, "restore", str(backup), "--yes") == 1
     assert f"b runs with another {what}: copy " in capsys.readouterr().err
     assert not (cluster.home / "cluster.toml").exists()

@@ -15,10 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli import completion, names
+from agent.cli import names
 from agent.cli.main import main
 from agent.cli.parser import build_parser
-from agent.cli.verbs import verbs
+from agent.cli.parser.introspection import verbs
+from agent.cli.tools import completion
 from tests.api.fake_agent import FakeAgent
 
 LIMIT_S = 20.0

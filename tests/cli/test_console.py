@@ -11,7 +11,8 @@ import tomllib
 
 import pytest
 
-from agent.console import passwords, places, tokens
+from agent.api.transport import passwords, tokens
+from agent.console import ports
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import NOBODY, Kage
 from tests.ports import free_port
@@ -61,8 +62,8 @@ def test_an_address_for_a_console_that_does_not_run_comes_with_a_warning(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     port = free_port()
-    with socket.create_server((places.HOST, port)):
-        monkeypatch.setattr(places, "FIRST_PORT", port)
+    with socket.create_server((ports.HOST, port)):
+        monkeypatch.setattr(ports, "FIRST_PORT", port)
         assert kage("console") == 0
         assert capsys.readouterr().err == ""
     assert kage("console") == 0

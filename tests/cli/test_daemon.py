@@ -17,7 +17,7 @@ from typing import cast
 import psutil
 import pytest
 
-from agent.cli import daemon
+from agent import daemon
 from agent.runtime.agent import Agent
 from tests.runtime.loopback import (
     AS_NOBODY,
@@ -130,7 +130,7 @@ import sys, time
 from agent.cli import daemon
 from agent.cli.main import main
 def slowly(module, load=daemon.import_module):
-    if module == "agent.api.facade":
+    if module == "agent.api.views.facade":
         print("it loads", flush=True)
         time.sleep(daemon.LET_GO_S + 1)
     return load(module)

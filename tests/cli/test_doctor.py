@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from agent.aws.metadata import ENDPOINT_VARIABLE
-from agent.cli import doctor, exits
+from agent.cli import exits
 from agent.cli.main import main
+from agent.cli.setup import doctor
 from agent.comm import keys
 from agent.doctor.checks import CHECKS
 from agent.doctor.contract import DoctorOutcome

@@ -9,7 +9,7 @@ import pytest
 from msgspec import structs
 
 from agent.api.reports import PlanReport, PlanWanted
-from agent.cli import waiting
+from agent.cli.common import polling
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService
 from tests.api.example_reports import hierarchy, moved, resources, status
@@ -71,7 +71,7 @@ def test_nothing_is_done_that_isnt_agreed_to_or_would_end_badly(
         plan = moved(wanted)
         return structs.replace(plan, hierarchies=[structs.replace(plan.hierarchies[0], after=None)])
 
-    monkeypatch.setattr(waiting, "POLL_S", 0.001)
+    monkeypatch.setattr(polling, "POLL_S", 0.001)
     arguments = ["db-01" if "this node" in why else "db-02"]
     arguments += [] if why == "no terminal" else ["--yes"]
     arguments += ["--client", f"127.0.0.1:{free_port()}"] if why == "doesn't answer" else []

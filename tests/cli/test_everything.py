@@ -7,8 +7,8 @@ from msgspec import structs
 
 from agent.api.reports import AnswerReport
 from agent.core.messages import TakeOutOfService
-from agent.pools.shown import InstanceView, PoolShown
-from agent.pools.together import Together
+from agent.pools.reports import InstanceView, PoolShown
+from agent.pools.start_order import Together
 from tests.api.example_reports import hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage

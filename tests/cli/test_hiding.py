@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.cli.hiding import SHORTEST, hider
+from agent.cli.show.redaction import SHORTEST, hider
 
 KEY = "0123456789abcdef" * 4
 

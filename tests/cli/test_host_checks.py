@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from agent.arbiters.marks import ClusterMark
-from agent.arbiters.opening import open_arbiter
-from agent.cli import host_checks
+from agent.arbiters.cluster_identity import ClusterMark
+from agent.arbiters.factory import open_arbiter
+from agent.cli.common import host_checks
 from agent.cli.main import main
 from agent.comm import keys
-from agent.config.arbiter import DynamoDbParameters
+from agent.config.schema.arbiter import DynamoDbParameters
 from recovery_kits.contract import Finding
 from recovery_kits.generic import GenericKit
 from tests.aws_server import REGION, AwsServer, World

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agent.cli.import_lifekeeper import FILL_IN, translate
-from agent.cli.lifekeeper import NotUnderstood, read
 from agent.cli.main import main
+from agent.cli.setup.import_lifekeeper import FILL_IN, translate
+from agent.cli.setup.lcdstatus import NotUnderstood, read
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.model import Config

@@ -18,11 +18,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.cli import join
-from agent.cli.invitation import BadInvitation, Invitation
 from agent.cli.main import main
+from agent.cli.setup import join
+from agent.cli.setup.join_protocol import BadInvitation, Invitation
 from agent.comm import keys
-from agent.runtime.onlyone import only_agent
+from agent.system.instance_lock import only_agent
 from tests.runtime.loopback import KAGE, ROOT, Loopback, loopback
 
 LIMIT_S = 30.0
@@ -193,8 +193,8 @@ def test_who_isnt_root_is_told_to_use_sudo(verb: tuple[str, ...], tmp_path: Path
     places = ["--config", f"{closed}/cluster.toml", "--socket", f"{closed}/run/agent.sock"]
     argv = [*verb, *places, "--state-dir", f"{closed}/state"]
     program = (  # what it needs is imported first: another user may not be able to read it
-        "import os, sys, agent.cli.inviting, agent.cli.join; from agent.cli import main; "
-        "main.build_parser(); agent.cli.loading.kits(); "
+        "import os, sys, agent.cli.setup.invite, agent.cli.setup.join; from agent.cli import main; "
+        "main.build_parser(); agent.cli.common.config_file.kits(); "
         "os.geteuid() or os.seteuid(65534); sys.exit(main.main())"
     )
     done = subprocess.run(

@@ -8,7 +8,7 @@ import pytest
 from msgspec import structs
 
 from agent.api.reports import MaintenanceView
-from agent.cli import leave
+from agent.cli.operate import leave
 from tests.api.example_reports import hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage

@@ -10,9 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 from agent.api.reports import AvailabilityReport, AvailabilityView, SourceView, SpanView
-from agent.cli import moments
-from agent.cli.moments import Moment, parse_moment, span
-from agent.cli.report import duration, report_page
+from agent.cli.show.report import duration, report_page
+from agent.cli.ui import times
+from agent.cli.ui.times import Moment, parse_moment, span
 from tests.api.example_reports import event
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
@@ -25,7 +25,7 @@ def at(text: str) -> float:
 
 @pytest.fixture(autouse=True)
 def _it_is_half_past_nine(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(moments.time, "time", lambda: at("2026-12-24 09:30"))
+    monkeypatch.setattr(times.time, "time", lambda: at("2026-12-24 09:30"))
 
 
 @pytest.mark.parametrize(

@@ -151,7 +151,7 @@ def test_replay_of_something_else_is_1(tmp_path: Path, capsys: pytest.CaptureFix
 def test_replay_prints_the_decisions(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("agent.runtime.replay.replay", lambda _path: iter(["one", "two"]))
+    monkeypatch.setattr("agent.storage.replay.replay", lambda _path: iter(["one", "two"]))
     assert main(["replay", "/journal"]) == 0
     assert capsys.readouterr().out == "one\ntwo\n"
     assert main(["replay", "/journal", "--json"]) == 0
@@ -165,7 +165,7 @@ def test_agent_runs_the_runtime_with_its_options(monkeypatch: pytest.MonkeyPatch
         calls.append(options)
         return 7
 
-    monkeypatch.setattr("agent.cli.daemon.run", run)
+    monkeypatch.setattr("agent.daemon.run", run)
     assert main(["agent"]) == 7
     assert (
         main(["agent", "--config", "/c", "--node", "db-02", "--state-dir", "/s", "--runtime-dir", "/r"]) == 7

@@ -7,13 +7,13 @@ import json
 import pytest
 from msgspec import structs
 
-from agent.api.copies import mirrors_known
-from agent.api.mirror_remarks import remarks
-from agent.api.mirrors import MirrorOnNode, MirrorReport, read_details
+from agent.api.analysis.mirror_warnings import remarks
+from agent.api.analysis.replicas import mirrors_known
 from agent.api.reports import AnswerReport, CopyView, StatusReport
-from agent.cli.mirror_view import mirrors_page
-from agent.cli.screen import Grid
-from agent.cli.sizes import parse_rate, show_bytes, show_seconds
+from agent.api.reports.mirrors import MirrorOnNode, MirrorReport, read_details
+from agent.cli.ui.mirror import mirrors_page
+from agent.cli.ui.screen import Grid
+from agent.cli.ui.units import parse_rate, show_bytes, show_seconds
 from agent.core.messages import AskKit
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirrored import COPYING, IN_SYNC, TAG, copy, lost, mirrored, source, target, told

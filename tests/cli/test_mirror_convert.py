@@ -8,7 +8,8 @@ import json
 import pytest
 
 from agent.api.reports import AnswerReport, StatusReport
-from agent.cli import mirror_convert, waiting
+from agent.cli.common import polling
+from agent.cli.operate import mirror_convert
 from agent.core.messages import AskKit
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirrored import DISK, HELD, TAG, told
@@ -26,7 +27,7 @@ class Nodes:
         self.peer_disk = "blank"
         monkeypatch.setattr(agent, "status", lambda: ALONE if BEGIN in agent.commands else self.status)
         monkeypatch.setattr(agent, "_tell", self._details)
-        monkeypatch.setattr(waiting, "POLL_S", 0.001)
+        monkeypatch.setattr(polling, "POLL_S", 0.001)
         monkeypatch.setattr(mirror_convert, "POLL_INTERVAL_S", 0.001)
         monkeypatch.setattr("sys.stdin", io.StringIO())
 

@@ -9,7 +9,8 @@ import pytest
 from msgspec import structs
 
 from agent.api.reports import AnswerReport, StatusReport
-from agent.cli import mirror_destructive, waiting
+from agent.cli.common import polling
+from agent.cli.operate import mirror_destructive
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService
 from tests.api.fake_agent import FakeAgent
@@ -31,7 +32,7 @@ class Birth:
         monkeypatch.setattr(agent, "status", self._status)
         monkeypatch.setattr(agent, "_tell", self._tell)
         monkeypatch.setattr(mirror_destructive, "POLL_S", 0.001)
-        monkeypatch.setattr(waiting, "POLL_S", 0.001)
+        monkeypatch.setattr(polling, "POLL_S", 0.001)
 
     def _status(self) -> StatusReport:
         return ALONE if BEGIN in self._agent.commands else UNBORN

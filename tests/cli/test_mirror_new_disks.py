@@ -7,7 +7,7 @@ import io
 import pytest
 
 from agent.api.reports import AnswerReport
-from agent.cli import waiting
+from agent.cli.common import polling
 from agent.core.messages import AskKit
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirrored import DISK, TAG, target, told
@@ -25,7 +25,7 @@ class NewDisks:
         self.wipe_result = {"state": "done"}
         monkeypatch.setattr(agent, "status", lambda: ALONE if BEGIN in agent.commands else UNBORN)
         monkeypatch.setattr(agent, "_tell", self._details)
-        monkeypatch.setattr(waiting, "POLL_S", 0.001)
+        monkeypatch.setattr(polling, "POLL_S", 0.001)
         monkeypatch.setattr("sys.stdin", io.StringIO())
 
     @property

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from agent.api.client import AgentClient
-from agent.api.mirrors import MirrorReport
 from agent.api.reports import StatusReport
+from agent.api.reports.mirrors import MirrorReport
 from agent.cli.main import main
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirrored import IN_SYNC, TAG, copy, lost, mirrored, source, target
@@ -97,7 +97,7 @@ def test_a_snapshot_that_ec2_does_not_know_yet_is_marked_when_it_does(
     times: int | None,
     kept: int,
 ) -> None:
-    monkeypatch.setattr("agent.cli.snapshot_volumes.RETRY_DELAYS_S", (0.0, 0.0))
+    monkeypatch.setattr("agent.cli.operate.snapshot_volumes.RETRY_DELAYS_S", (0.0, 0.0))
     agent.then, unknown = [BOTH], "InvalidSnapshot.NotFound"
     aws_server.control.set_faults(
         Rule(operation="ec2:CreateTags", fault="error", status=400, code=unknown, left=times)

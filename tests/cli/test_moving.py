@@ -9,8 +9,8 @@ import pytest
 from msgspec import structs
 
 from agent.api.reports import AnswerReport, HierarchyView, ResourceOnNode, WaitView
-from agent.cli import waiting
-from agent.cli.waiting import Goal, Observation, in_service_on, out_of_service, recovered
+from agent.cli.common import polling
+from agent.cli.common.polling import Goal, Observation, in_service_on, out_of_service, recovered
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService, Confirm, Recover, TakeOutOfService
 from tests.api.example_reports import hierarchy, resources, status
@@ -42,8 +42,8 @@ STUCK = hierarchy("db-01", ("stuck", "stopped"))
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Look often and give up at once, so that tests of failures don't take seconds."""
-    monkeypatch.setattr(waiting, "POLL_S", 0.001)
-    monkeypatch.setattr(waiting, "HOPELESS_AFTER_S", 0.0)
+    monkeypatch.setattr(polling, "POLL_S", 0.001)
+    monkeypatch.setattr(polling, "HOPELESS_AFTER_S", 0.0)
 
 
 @pytest.mark.parametrize(
@@ -210,7 +210,7 @@ def test_without_a_limit_it_waits_for_what_goes_on_and_not_for_tries_that_fail(
     on: dict[str, str],
     goes_on: bool,
 ) -> None:
-    monkeypatch.setattr("agent.cli.waiting.IDLE_S", 0.25)
+    monkeypatch.setattr("agent.cli.common.polling.IDLE_S", 0.25)
     starting = resources({"ip-vip": ResourceOnNode(state="OSU", action="restore", **on)})
     agent.then = [*[status(hierarchy(phases=("starting", "stopped"), tree=starting))] * 8, status(HERE)]
     assert kage("in-service", "groupware") == (0 if goes_on else 4)
@@ -263,8 +263,8 @@ def test_running_out_of_time_is_4(agent: FakeAgent, kage: Kage, capsys: pytest.C
 def test_what_takes_long_is_waited_for_as_long_as_an_action_runs(
     agent: FakeAgent, kage: Kage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(waiting, "IDLE_S", 0.05)
-    monkeypatch.setattr(waiting, "POLL_S", 0.01)
+    monkeypatch.setattr(polling, "IDLE_S", 0.05)
+    monkeypatch.setattr(polling, "POLL_S", 0.01)
     recovering = status(hierarchy("db-02", ("stopped", "starting"), tree=resources("OSU", RESTORING)))
     agent.then = [*[recovering] * 20, status(THERE)]
     assert kage("in-service", "groupware", "--node", "db-02") == 0

@@ -8,7 +8,7 @@ from msgspec import structs
 
 from agent.api.reports import AnswerReport, TaskView, WholeStatus
 from agent.core.messages import AskKit
-from agent.pools.shown import InstanceView
+from agent.pools.reports import InstanceView
 from tests.api.example_reports import status
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirrored import told

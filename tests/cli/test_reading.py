@@ -9,10 +9,10 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from agent.api.analysis.verdict import judged
 from agent.api.reports import AnswerReport, AuthorityView, TimelineStep
-from agent.api.verdict import judged
-from agent.cli.events import events_page
-from agent.cli.timeline import timelines_page
+from agent.cli.show.events import events_page
+from agent.cli.show.timeline import timelines_page
 from tests.api.example_reports import event, hierarchy, status, timeline
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage

@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from agent.api.ready import ready_view
 from agent.api.reports import HierarchyView, ReadyView
-from agent.cli.ready import ready_page
+from agent.api.views.readiness import ready_view
+from agent.cli.show.ready import ready_page
 from agent.core.ids import NodeId
 from agent.runtime.readiness import Shortfall, StandbyLook
 from tests.api.example_reports import hierarchy

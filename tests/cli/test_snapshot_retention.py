@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from agent.cli.snapshot_retention import (
+from agent.cli.operate.snapshot_retention import (
     MIRROR,
     OTHER_MIRRORS,
     OTHER_VOLUMES,

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from agent.api.client import AgentClient
-from agent.api.mirrors import LegDetails, MirrorDetails, MirrorOnNode, MirrorReport
+from agent.api.reports.mirrors import LegDetails, MirrorDetails, MirrorOnNode, MirrorReport
 from agent.cli.main import main
-from agent.cli.snapshot_volumes import Ec2Snapshots
+from agent.cli.operate.snapshot_volumes import Ec2Snapshots
 from tests.aws_server import REGION, AwsServer
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback
 from tests.cli.test_mirror_snapshot import CONFIG, LINK

@@ -7,6 +7,7 @@ import re
 import pytest
 from msgspec import structs
 
+from agent.api.analysis.verdict import judged
 from agent.api.reports import (
     ArbiterView,
     Counters,
@@ -18,9 +19,8 @@ from agent.api.reports import (
     StatusReport,
     WaitView,
 )
-from agent.api.verdict import judged
-from agent.cli.screen import Page
-from agent.cli.status_view import doing, nodes_page, status_page, walk
+from agent.cli.ui.screen import Page
+from agent.cli.ui.status import doing, nodes_page, status_page, walk
 from tests.api.example_reports import hierarchy, path, peer, resources, status
 from tests.api.pooled import run_pool
 from tests.cli.golden_text import drawn, hold_against

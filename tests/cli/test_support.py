@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli import support
 from agent.cli.main import main
+from agent.cli.show import support
 from agent.comm import keys
 from tests.api.example_reports import event
 from tests.api.fake_agent import FakeAgent

@@ -8,8 +8,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from agent.cli import exits, trying
+from agent.cli import exits
 from agent.cli.main import main
+from agent.cli.tools import kit_try
 from tests.small_cluster import cluster_toml
 
 SCRIPT = """\
@@ -23,7 +24,7 @@ limits = {{ restore = "5s" }}
 
 @pytest.fixture
 def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(trying, "STATE", tmp_path / "state.db")
+    monkeypatch.setattr(kit_try, "STATE", tmp_path / "state.db")
     monkeypatch.setenv("KAGE_SOCKET", str(tmp_path / "agent.sock"))
     script = tmp_path / "start"
     script.write_text('#!/bin/sh\necho "starting on $KAGE_NODE"\n[ -e "$0.good" ] || exit 3\n')

@@ -7,8 +7,8 @@ import sys
 from contextlib import closing
 
 from agent.arbiters.contract import Record
-from agent.arbiters.opening import open_arbiter
-from agent.config.arbiter import DynamoDbParameters
+from agent.arbiters.factory import open_arbiter
+from agent.config.schema.arbiter import DynamoDbParameters
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Register
 

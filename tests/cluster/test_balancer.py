@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 
 import pytest
 
-from agent.api.pools import PoolMemberView
+from agent.api.reports.balancers import PoolMemberView
 from tests.cluster.cluster import PATIENT, WITHIN_S, Cluster, now_ms
 from tests.machines.balanced import BALANCED, MEMBER_PORT, MEMBERS, WEB_PORT, Members
 from tests.machines.client import now_s

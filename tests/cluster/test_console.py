@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from agent.api.history import Wanted
+from agent.api.analysis.event_filter import Wanted
 from tests.cluster.cluster import GRANT_MS, WITHIN_S, Cluster
 from tests.console.windows import launched, opened
 from tests.machines.lab import HIERARCHY, NODES

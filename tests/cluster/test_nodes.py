@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.api.history import LARGEST_LIMIT, Wanted
+from agent.api.analysis.event_filter import LARGEST_LIMIT, Wanted
 from tests.cluster.cluster import RESOURCE, WITHIN_S, Cluster, now_ms
 from tests.machines.lab import HIERARCHY, NODES
 

@@ -15,7 +15,7 @@ from typing import Any
 import psutil
 import pytest
 
-from agent.config.hostports import HostPort
+from agent.config.toml.host_port import HostPort
 from tests.control_groups import control_group
 from tests.kits.haproxy.asking import Visitor, answer
 from tests.pools.workers import WITHIN_S, WORKERS, Workers

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from agent.core.reach import CALM_MS
+from agent.core.policy.reachability import CALM_MS
 from tests.cluster.cluster import RESOURCE, WITHIN_S, Cluster, now_ms
 from tests.machines.balanced import BALANCED, MEMBER_PORT, MEMBERS, Members
 from tests.machines.lab import NODES

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import HierarchyView
-from agent.runtime.kept import KEYS, NAME
+from agent.reconfig.active import KEYS, NAME
 from tests.cluster.cluster import PATIENT, WITHIN_S, Cluster, now_ms
 from tests.harmless import PROGRAM
 from tests.machines.lab import HIERARCHY, NODES

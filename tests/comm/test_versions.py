@@ -12,7 +12,7 @@ from agent.comm.keys import KEY_BYTES, WIRE, Keyring
 from agent.core.events import HeartbeatHeard, MessageHeard
 from agent.core.ids import RequestId
 from agent.core.messages import BringInService, Forward, Reply, TakeOutOfService
-from agent.core.vocabulary import NEWEST
+from agent.core.protocol_version import NEWEST
 from tests.comm.test_comm import pair
 from tests.comm.world import (
     FORWARD,

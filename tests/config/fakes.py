@@ -10,7 +10,7 @@ from typing import Annotated, Any, ClassVar, Literal
 from msgspec import Meta
 
 from agent.config.errors import BadParameter
-from agent.config.resources import Kits
+from agent.config.resolve.resources import Kits
 from agent.core.model import Thing
 
 

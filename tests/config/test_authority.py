@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.arbiter import S3Parameters
-from agent.config.fencing import AgentLevel, ClusterLabsTarget, Ec2Level, Ec2Target
-from agent.config.hostports import HostPort, parse_host_port
 from agent.config.model import SelfFence
-from agent.config.watchdogs import WatchdogSetup
+from agent.config.schema.arbiter import S3Parameters
+from agent.config.schema.fencing import AgentLevel, ClusterLabsTarget, Ec2Level, Ec2Target
+from agent.config.schema.watchdog import WatchdogSetup
+from agent.config.toml.host_port import HostPort, parse_host_port
 from agent.core.enums import Fencing, OnAuthorityLost, Quorum
 from agent.core.ids import NodeId
 from agent.core.model import Confirmation

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.arbiter import DynamoDbParameters
 from agent.config.load import load, parse
 from agent.config.model import AwsSetup, Config, SelfFence
+from agent.config.schema.arbiter import DynamoDbParameters
 from agent.core.enums import Fencing, OnAuthorityLost, Quorum, Switchback
 from agent.core.ids import HierarchyId, NodeId, PathId, Tag
 from agent.core.model import Heartbeat, Hierarchy, Limits, Resource, Thing

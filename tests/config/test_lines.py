@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.config.lines import Where, find_lines, show_key
+from agent.config.toml.positions import Where, find_lines, show_key
 
 TRICKY = '''\
 # [not.a.table]

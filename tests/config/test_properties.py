@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.config.durations import format_duration, parse_duration
 from agent.config.errors import ConfigError
 from agent.config.load import load, parse
 from agent.config.model import Config
+from agent.config.toml.durations import format_duration, parse_duration
 from tests.config.fakes import GOOD, KITS, SOURCE
 
 LINES = GOOD.splitlines(keepends=True)

@@ -13,8 +13,8 @@ from msgspec import Meta
 
 from agent.config.errors import ConfigError, Problem
 from agent.config.load import parse
-from agent.config.reader import parameters_of, read
-from agent.config.values import Problems, expected
+from agent.config.toml.reader import parameters_of, read
+from agent.config.toml.values import Problems, expected
 from agent.core.enums import Switchback
 from tests.config.fakes import GOOD, KITS, SOURCE, AddressKit
 

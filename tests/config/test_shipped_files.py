@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.lines import find_lines
 from agent.config.load import load
-from agent.config.named_pools import read_pools
-from agent.config.resources import read_resource
-from agent.config.values import Problems
+from agent.config.resolve.pool_references import read_pools
+from agent.config.resolve.resources import read_resource
+from agent.config.toml.positions import find_lines
+from agent.config.toml.values import Problems
 from agent.core.ids import NodeId
 from recovery_kits.registry import BUILT_IN, kits
 

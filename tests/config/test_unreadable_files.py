@@ -11,7 +11,7 @@ import pytest
 
 from agent.config.errors import ConfigError
 from agent.config.load import load, parse
-from agent.config.values import MANY
+from agent.config.toml.values import MANY
 from recovery_kits.registry import kits
 from tests.config.fakes import GOOD, KITS, SOURCE
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.config.voters import why_not_one_by_one
+from agent.config.resolve.membership import why_not_one_by_one
 from tests.config.test_diff import parsed
 
 

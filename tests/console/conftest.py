@@ -14,10 +14,12 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from agent.api import stream
 from agent.api.reports import ConsoleReport, ConsoleUser, ConsoleWeb
+from agent.api.routes import stream
 from agent.api.server import serve_console
-from agent.console import passwords, places, server, tokens
+from agent.api.transport import passwords, tokens
+from agent.console import ports as places
+from agent.console import server
 from tests.api.fake_agent import FakeAgent, running, until_it_listens
 from tests.notify.servers import make_certificate
 from tests.ports import free_port

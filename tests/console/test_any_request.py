@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 
-from agent.console import tokens
+from agent.api.transport import tokens
 from agent.core.messages import AskKit, TakeOutOfService, TrustReplica
 from tests.api.example_reports import hierarchy, status
 from tests.api.fake_agent import FakeAgent, served

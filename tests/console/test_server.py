@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from agent.api.reports import ConsoleReport, ConsoleWeb
-from agent.console import places, server, tokens, upstream
+from agent.api.transport import tokens
+from agent.console import ports, server, upstream
 from agent.console.server import process_began
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import BringInService, TakeOutOfService
@@ -39,7 +40,7 @@ class Answer:
 def ask(
     node: Node, method: str, target: str, token: str = "", body: bytes | None = None, **headers: str
 ) -> Answer:
-    connection = http.client.HTTPConnection(places.HOST, node.port, timeout=20)
+    connection = http.client.HTTPConnection(ports.HOST, node.port, timeout=20)
     if token:
         headers["Authorization"] = f"Bearer {token}"
     try:
@@ -211,7 +212,7 @@ def test_a_strange_name_reaches_the_agent_as_a_name(node: Node) -> None:
 
 def test_the_agent_is_asked_for_nothing_until_somebody_looks(node: Node) -> None:
     assert not node.agent.asked
-    connection = http.client.HTTPConnection(places.HOST, node.port, timeout=20)
+    connection = http.client.HTTPConnection(ports.HOST, node.port, timeout=20)
     connection.request("GET", "/v1/stream", headers={"Authorization": f"Bearer {session('guest')}"})
     assert connection.getresponse().readline() == b"event: status\n"
     connection.close()
@@ -221,7 +222,7 @@ def test_the_agent_is_asked_for_nothing_until_somebody_looks(node: Node) -> None
 def test_those_who_only_look_keep_no_command_waiting(node: Node) -> None:
     node.agent.details = {"db-01": None, "db-02": None}  # who asks for mirrors waits for seconds
     node.agent.then = [mirrored("db-01", "db-02")]
-    crowd = [http.client.HTTPConnection(places.HOST, node.port, timeout=20) for _ in range(20)]
+    crowd = [http.client.HTTPConnection(ports.HOST, node.port, timeout=20) for _ in range(20)]
     for each in crowd:
         each.request("GET", "/v1/mirrors", headers={"Authorization": f"Bearer {session('guest')}"})
     began = time.monotonic()
@@ -247,7 +248,7 @@ def test_browsers_run_only_what_comes_from_here(node: Node) -> None:
 
 def test_only_the_clusters_own_consoles_may_ask_from_another_address(node: Node) -> None:
     asked = {"Access-Control-Request-Method": "GET", "Access-Control-Request-Headers": "authorization"}
-    second = f"http://{places.HOST}:{node.port + 1}"
+    second = f"http://{ports.HOST}:{node.port + 1}"
     for origin, allowed in ((second, second), ("http://example.com", None)):
         answer = ask(node, "OPTIONS", "/v1/stream", Origin=origin, **asked)
         assert answer.headers["access-control-allow-origin"] == allowed

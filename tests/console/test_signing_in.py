@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from agent.api.answers import HttpError
-from agent.console import signing_in
-from agent.console.signing_in import MOST_FAILURES, Credentials, Doorkeeper
+from agent.api.transport.responses import HttpError
+from agent.console import login
+from agent.console.login import MOST_FAILURES, Credentials, Doorkeeper
 from tests.console.conftest import GUEST, PASSWORD, Node, Secured
 from tests.console.windows import opened
 
@@ -51,7 +51,7 @@ def test_after_some_failures_an_address_waits_whichever_names_it_tries(
             found.append(each.status)
         right = Credentials(user=GUEST.name, password=PASSWORD)
         assert await keeper.admit(right, [GUEST], "10.0.0.8") == GUEST
-        monkeypatch.setattr(signing_in, "WITHIN_S", 0.0)
+        monkeypatch.setattr(login, "WITHIN_S", 0.0)
         assert await keeper.admit(right, [GUEST], "10.0.0.9") == GUEST
         return found
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.console import tokens
+from agent.api.transport import tokens
 
 OLD, NEW = b"o" * 32, b"n" * 32
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from agent.console.tokens import Role
+from agent.api.transport.tokens import Role
 from tests.console.conftest import Node
 
 WITHIN_S = 90

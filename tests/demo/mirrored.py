@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from agent.api.mirrors import ResyncDetails
 from agent.api.reports import TimelineReport
-from agent.cli.mirror_view import mirrors_page
-from agent.cli.screen import Screen
-from agent.cli.status_view import status_page
-from agent.cli.timeline import timelines_page
+from agent.api.reports.mirrors import ResyncDetails
+from agent.cli.show.timeline import timelines_page
+from agent.cli.ui.mirror import mirrors_page
+from agent.cli.ui.screen import Screen
+from agent.cli.ui.status import status_page
 from tests.demo.stage import Measured, is_fit, require, require_routes, say, show_routes, step
 from tests.lab.disk import some
 from tests.lab.replicated import ORDER, WITHIN_S, Replicated

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from html import escape
 from statistics import median
 
-from agent.api.picture import STYLE, written
+from agent.api.analysis.timeline_svg import STYLE, written
 from tests.bench.figures import Figure
 
 WIDTH, LEFT, RIGHT, ROW, HEAD = 860, 210, 90, 20, 34  # pixels

@@ -5,10 +5,10 @@ from __future__ import annotations
 from argparse import Action
 from collections.abc import Iterable, Iterator
 
-from agent.cli.doctor import KAGE_CHECK
 from agent.cli.exits import MEANINGS
 from agent.cli.parser import build_parser
-from agent.cli.verbs import Verb, explained, shared_options, shown, verbs
+from agent.cli.parser.introspection import Verb, explained, shared_options, shown, verbs
+from agent.cli.setup.doctor import KAGE_CHECK
 from agent.doctor.checks import CHECKS
 
 INTRODUCTION = """\

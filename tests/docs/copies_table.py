@@ -1,12 +1,12 @@
-"""docs/reference/copies.md: every state of a pair's copies, as `agent.core.copies` judges it."""
+"""docs/reference/copies.md: every state of a pair's copies, as `agent.core.policy.replica_rules` judges it."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import combinations_with_replacement
 
-from agent.core.copies import Copies, Copy
 from agent.core.enums import Holds
+from agent.core.policy.replica_rules import Copies, Copy
 
 HEAD = """# The copies of a mirror, and what can be done with them
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agent.core.effects import Kind
-from agent.words import texts
+from agent.i18n import texts
 from tests.docs.alarms import raised
 
 INTRODUCTION = """\

@@ -6,12 +6,12 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
-from agent.config.durations import format_duration
-from agent.config.lines import find_lines
-from agent.config.named_pools import read_pools
 from agent.config.reference import table_of
-from agent.config.resources import read_resource
-from agent.config.values import Problems
+from agent.config.resolve.pool_references import read_pools
+from agent.config.resolve.resources import read_resource
+from agent.config.toml.durations import format_duration
+from agent.config.toml.positions import find_lines
+from agent.config.toml.values import Problems
 from agent.core.ids import NodeId
 from recovery_kits.contract import Permission
 from recovery_kits.registry import BUILT_IN, kits

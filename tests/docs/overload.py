@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from html import escape
 
-from agent.api.picture import STYLE, written
+from agent.api.analysis.timeline_svg import STYLE, written
 
 WIDTH, LEFT, RIGHT, ROW, HEAD = 860, 210, 150, 20, 34  # pixels
 TITLE = "Twice as many requests as the servers can answer: how long each class waits"

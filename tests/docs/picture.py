@@ -11,8 +11,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from agent.api import picture
-from agent.api.picture import Bar, PictureRow
+from agent.api.analysis import timeline_svg
+from agent.api.analysis.timeline_svg import Bar, PictureRow
 
 PICTURE = Path(__file__).parents[2] / "docs" / "failover.svg"
 
@@ -39,7 +39,7 @@ def draw(figures: dict[str, Any]) -> str:
     title = f"A node dies, and its service goes on: {figures['failover_outage_s']:.2f} s without an answer"
     told = f"{timeline['hierarchy']}, as {timeline['node']} tells it with kage timeline"
     under = f"{told}; one run of make demo, on one machine; 0 s is the last heartbeat heard"
-    return picture.draw(title, _story(figures), rows(timeline), under)
+    return timeline_svg.draw(title, _story(figures), rows(timeline), under)
 
 
 def _story(figures: dict[str, Any]) -> list[str]:

@@ -7,7 +7,7 @@ import ast
 import pytest
 
 from agent.core.effects import Kind
-from agent.words import texts
+from agent.i18n import texts
 from tests.docs.alarms import raised, raised_in
 
 

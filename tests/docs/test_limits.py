@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import re
 
-from agent.api import answers, history
+from agent.api.analysis import event_filter
+from agent.api.transport import responses
 from agent.config import load
-from agent.runtime import applying, drillbook, noticelog, output, versions
+from agent.process import output
+from agent.reconfig import apply
+from agent.reconfig import history as versions
+from agent.services import drill_store
+from agent.storage import notice_log
 from tests.docs.site import ROOT
 
 LIMITS = {
@@ -14,12 +19,12 @@ LIMITS = {
     "hierarchies; pools": [load.MOST_HIERARCHIES],
     "resources of all hierarchies; of all pools": [load.MOST_RESOURCES],
     "`cluster.toml`": [load.MAX_BYTES],
-    "a file for `kage config apply`": [applying.MOST_TEXT],
-    "a request to the API": [answers.LARGEST_BODY_BYTES, answers.LARGEST_TEXT_BYTES],
-    "events in one answer of the API": [history.LARGEST_LIMIT],
+    "a file for `kage config apply`": [apply.MOST_TEXT],
+    "a request to the API": [responses.LARGEST_BODY_BYTES, responses.LARGEST_TEXT_BYTES],
+    "events in one answer of the API": [event_filter.LARGEST_LIMIT],
     "earlier configurations": [versions.MOST, versions.MOST_BYTES],
-    "events on a node": [noticelog.KEPT],
-    "reports of drills on a node": [drillbook.MOST],
+    "events on a node": [notice_log.KEPT],
+    "reports of drills on a node": [drill_store.MOST],
     "what a script prints into the log": [output.LINES_PER_S, output.LINE_BYTES],
 }
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 import re
 
-from agent.arbiters.opening import arbiter_permissions
+from agent.arbiters.factory import arbiter_permissions
 from agent.aws.policy import Home, document
-from agent.config.arbiter import ArbiterParameters, DynamoDbParameters, S3Parameters
+from agent.config.schema.arbiter import ArbiterParameters, DynamoDbParameters, S3Parameters
 from tests.machines.machine import PROJECT
 
 HOME = Home(region="ap-northeast-1", account="111122223333")

@@ -8,7 +8,7 @@ from dataclasses import fields
 import pytest
 
 from agent.core.messages import CopyReport, HierarchyReport, Register, Report, ResourceReport
-from agent.core.vocabulary import HEARD
+from agent.core.protocol_version import HEARD
 from tests.docs.site import ROOT
 
 PAGE = (ROOT / "docs/protocol.md").read_text()

@@ -12,8 +12,8 @@ from agent.config.model import Config
 from agent.core.ids import NodeId
 from agent.doctor import account
 from agent.doctor.cloud import Cloud
+from agent.doctor.collect import _tables
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict, Untold
-from agent.doctor.describing import _tables
 from tests.doctor.clouds import GOOD, ROUTE, config, interface, problems, table, with_instance, with_interface
 
 DB_01 = NodeId("db-01")

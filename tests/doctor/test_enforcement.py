@@ -15,15 +15,15 @@ from typing import Any
 
 import pytest
 
-from agent.arbiters.opening import open_arbiter
+from agent.arbiters.factory import open_arbiter
 from agent.aws.metadata import ENDPOINT_VARIABLE
 from agent.cli.main import main
 from agent.config.load import load
 from agent.config.model import Config
 from agent.core.ids import NodeId
+from agent.executor.factory import KitBox
+from agent.fencing.factory import open_levels
 from agent.fencing.levels import NotFenced
-from agent.fencing.opening import open_levels
-from agent.runtime.kitbox import KitBox
 from recovery_kits.attachment import move
 from recovery_kits.contract import Kit, KitError
 from recovery_kits.eni import EniKit

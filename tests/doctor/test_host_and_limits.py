@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.console.passwords import written
+from agent.api.transport.passwords import written
 from agent.doctor import host, limits
 from agent.doctor.contract import DoctorOutcome, Untold
 from agent.doctor.host import File, Host, read_host
-from agent.fencing.reach import ResetScope
+from agent.fencing.reset_scope import ResetScope
 from tests.doctor.clouds import ROUTE, config, problems
 
 WATCHDOG = "[watchdog]\n"

@@ -8,7 +8,7 @@ import signal
 from pathlib import Path
 
 from agent.config.model import SelfFence
-from agent.fencing.guard import Guard
+from agent.fencing.guardian_supervisor import Guard
 
 
 class Node:

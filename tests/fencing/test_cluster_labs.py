@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from agent.config.errors import BadParameter
-from agent.config.fencing import ClusterLabsTarget
+from agent.config.schema.fencing import ClusterLabsTarget
 from agent.core.ids import NodeId
 from agent.fencing import cluster_labs
 from agent.fencing.cluster_labs import ClusterLabsFence

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.fencing import device
-from agent.fencing.device import INFO, SECONDS
+from agent.fencing import watchdog_device
+from agent.fencing.watchdog_device import INFO, SECONDS
 
 HEADER = Path("/usr/include/linux/watchdog.h")
 
@@ -25,6 +25,6 @@ def test_numbers_are_those_of_the_kernels_header() -> None:
     }
     flags = {name: int(value, 16) for name, value in re.findall(r"#define\s+(WDIOF_\w+)\s+(0x\w+)", header)}
     known = numbers | flags
-    ours = {name: value for name, value in vars(device).items() if name.startswith("WDIO")}
+    ours = {name: value for name, value in vars(watchdog_device).items() if name.startswith("WDIO")}
     assert len(ours) == 5
     assert ours == {name: known[name] for name in ours}

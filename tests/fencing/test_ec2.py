@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from agent.aws import AwsError, AwsFault, AwsSession, off
+from agent.aws import AwsError, AwsFault, AwsSession, stop_detection
 from agent.aws.errors import answered
-from agent.config.fencing import Ec2Target
+from agent.config.schema.fencing import Ec2Target
 from agent.core.ids import NodeId
 from agent.fencing import ec2
 from agent.fencing.contract import FenceFailed, FenceUnanswered
@@ -300,7 +300,7 @@ def test_without_an_answer_to_the_second_stop_descriptions_are_evidence_once_the
     runner: asyncio.Runner, monkeypatch: pytest.MonkeyPatch, code: str, states: list[Any], fenced: bool
 ) -> None:
     monkeypatch.setattr(ec2, "POLL_S", 0.01)
-    monkeypatch.setattr(off, "SETTLED_S", 0.2)
+    monkeypatch.setattr(stop_detection, "SETTLED_S", 0.2)
     refused = answered("ec2", "StopInstances", code, text="it is stopped", status=400)
     script = Script([*states], stop=dict.fromkeys(range(2, 1_000), refused))
     if fenced:

@@ -20,9 +20,9 @@ import pytest
 from agent.config.model import SelfFence
 from agent.core.enums import OnAuthorityLost
 from agent.core.ids import FOREVER, Instant, later
-from agent.fencing import guardlink
-from agent.fencing.guard import Guard, GuardFailed
-from agent.runtime.clock import boottime_ms
+from agent.fencing import guardian_ipc
+from agent.fencing.guardian_supervisor import Guard, GuardFailed
+from agent.system.clock import boottime_ms
 from tests.fencing.guarded import Node
 
 WITHIN_S = 20.0
@@ -37,8 +37,8 @@ import asyncio, sys
 from pathlib import Path
 from agent.config.model import SelfFence
 from agent.core.ids import later
-from agent.fencing.guard import Guard
-from agent.runtime.clock import boottime_ms
+from agent.fencing.guardian_supervisor import Guard
+from agent.system.clock import boottime_ms
 
 async def main(directory, long_ms, *command):
     nowhere = {"sysrq": "/dev/null", "kernel_log": "/dev/null"}
@@ -56,8 +56,8 @@ asyncio.run(main(*sys.argv[1:]))
 @pytest.fixture(autouse=True)
 def busy(monkeypatch: pytest.MonkeyPatch) -> None:
     """A machine on which processes may take their time to start and to end."""
-    monkeypatch.setattr(guardlink, "START_LIMIT_S", WITHIN_S)
-    monkeypatch.setattr("agent.fencing.guard.END_LIMIT_S", WITHIN_S)
+    monkeypatch.setattr(guardian_ipc, "START_LIMIT_S", WITHIN_S)
+    monkeypatch.setattr("agent.fencing.guardian_supervisor.END_LIMIT_S", WITHIN_S)
 
 
 @pytest.fixture
@@ -346,8 +346,8 @@ def test_one_that_does_not_start_is_a_failure_that_says_why(
     problem: str,
 ) -> None:
     (tmp_path / "guardian.py").write_text(program)
-    monkeypatch.setattr(guardlink, "PROGRAM", tmp_path / "guardian.py")
-    monkeypatch.setattr(guardlink, "START_LIMIT_S", limit_s)
+    monkeypatch.setattr(guardian_ipc, "PROGRAM", tmp_path / "guardian.py")
+    monkeypatch.setattr(guardian_ipc, "START_LIMIT_S", limit_s)
     guard = node.guard()
     with pytest.raises(GuardFailed, match=problem):
         runner.run(guard.start())

@@ -16,8 +16,9 @@ import pytest
 
 from agent.config.model import SelfFence
 from agent.core.enums import OnAuthorityLost
-from agent.fencing import myself, process
-from agent.fencing.myself import fence_myself
+from agent.fencing import self_fence
+from agent.fencing.self_fence import fence_myself
+from agent.system import command as process
 
 WITHIN_S = 30.0
 
@@ -25,13 +26,13 @@ WITHIN_S = 30.0
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """The pauses are for a kernel that is about to stop; here none is."""
-    monkeypatch.setattr(myself, "_AFTER_S", dict.fromkeys(myself._AFTER_S, 0.01))
+    monkeypatch.setattr(self_fence, "_AFTER_S", dict.fromkeys(self_fence._AFTER_S, 0.01))
 
 
 @pytest.fixture(autouse=True)
 def every_line(monkeypatch: pytest.MonkeyPatch) -> None:
     """The kernel log has each line before what it tells, however busy this machine is."""
-    monkeypatch.setattr(myself, "_LOG_LIMIT_S", WITHIN_S)
+    monkeypatch.setattr(self_fence, "_LOG_LIMIT_S", WITHIN_S)
 
 
 class Node:
@@ -122,7 +123,7 @@ def test_a_sysrq_that_fails_is_tried_again(node: Node) -> None:
 @pytest.fixture
 def stuck_journal(every_line: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
     """A log handler that waits for its disk; set the event to let it go."""
-    monkeypatch.setattr(myself, "_LOG_LIMIT_S", 0.05)
+    monkeypatch.setattr(self_fence, "_LOG_LIMIT_S", 0.05)
     free = threading.Event()
 
     class Stuck(logging.Handler):
@@ -130,7 +131,7 @@ def stuck_journal(every_line: None, monkeypatch: pytest.MonkeyPatch) -> Iterator
             free.wait()
 
     handler = Stuck()
-    logger = logging.getLogger(myself.__name__)
+    logger = logging.getLogger(self_fence.__name__)
     logger.addHandler(handler)
     yield free
     free.set()
@@ -182,7 +183,7 @@ def test_the_whole_process_ends_by_its_command() -> None:
     code = (
         "import asyncio, os\n"
         "from agent.config.model import SelfFence\n"
-        "from agent.fencing.myself import fence_myself\n"
+        "from agent.fencing.self_fence import fence_myself\n"
         "from pathlib import Path\n"
         "kill = ('/bin/sh', '-c', f'kill -9 {os.getpid()}')\n"
         "nowhere = Path('/dev/null')\n"

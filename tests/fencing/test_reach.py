@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from agent.fencing.reach import FIRST, ResetScope, reach
+from agent.fencing.reset_scope import FIRST, ResetScope, reach
 from tests.machines.machine import PROJECT
 
 OTHER = 0xF0000123  # the kernel numbers later namespaces from 0xF0000000
@@ -44,7 +44,7 @@ def test_what_goes_down_with_a_node(
 def test_a_process_namespace_is_seen_from_inside() -> None:
     code = """
 from agent.config.model import SelfFence
-from agent.fencing.reach import look
+from agent.fencing.reset_scope import look
 print(look(SelfFence()).wrong, look(SelfFence(command=("/bin/false",))).wrong)
 """
     argv = ("unshare", "--pid", "--fork", sys.executable, "-c", code)

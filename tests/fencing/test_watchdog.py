@@ -13,15 +13,15 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.watchdogs import Timeouts, WatchdogSetup, least_dead_after_ms, timeouts_for
+from agent.config.schema.watchdog import Timeouts, WatchdogSetup, least_dead_after_ms, timeouts_for
 from agent.core.ids import Instant
 from agent.core.model import Cluster, Heartbeat
 from agent.fencing import watchdog
-from agent.fencing.device import (
+from agent.fencing.watchdog import Watchdog, WatchdogFailed, findings
+from agent.fencing.watchdog_device import (
     WDIOF_ALARMONLY,
     WDIOF_MAGICCLOSE,
 )
-from agent.fencing.watchdog import Watchdog, WatchdogFailed, findings
 from tests.fencing.watchdog_model import WDIOF_SETTIMEOUT, Machine
 from tests.simulation.directed import CLUSTER
 

@@ -8,7 +8,7 @@ import threading
 from pathlib import Path
 
 from agent.core.ids import Instant
-from agent.fencing.device import (
+from agent.fencing.watchdog_device import (
     INFO,
     SECONDS,
     WDIOC_GETSUPPORT,

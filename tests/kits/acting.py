@@ -13,7 +13,7 @@ from typing import Any, NoReturn, TypeVar
 import pytest
 
 from agent.aws import AwsSession, Machine
-from agent.aws.bucket import Rate
+from agent.aws.rate_limit import Rate
 from recovery_kits.contract import Check, Ec2, Finding, Kit
 from tests.aws_server import REGION, AwsServer
 

@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.aws import pages
-from agent.runtime.process import Runner
-from recovery_kits import disks, patience, settling
-from recovery_kits.route import memory
+from agent.aws import pagination
+from agent.process.runner import Runner
+from recovery_kits.aws import consistency, retry
+from recovery_kits.linux import disks
+from recovery_kits.route import cache
 from tests.aws_server import REAL, AwsServer, Habits
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback, world
 from tests.kits.acting import agent, agents, hasty, read_timeout_ms
@@ -30,16 +31,16 @@ __all__ = [
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Kits call AWS again as often as usual, almost at once."""
-    monkeypatch.setattr(patience, "BACKOFF_S", 0.01)
-    monkeypatch.setattr(settling, "WAITS_S", (0.0, 0.01, 0.02))
-    monkeypatch.setattr(pages, "AGAIN_S", 0.01)
+    monkeypatch.setattr(retry, "BACKOFF_S", 0.01)
+    monkeypatch.setattr(consistency, "WAITS_S", (0.0, 0.01, 0.02))
+    monkeypatch.setattr(pagination, "AGAIN_S", 0.01)
 
 
 @pytest.fixture(autouse=True)
 def slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """What a kit remembers is written in the end, though this machine's disk may take seconds."""
     monkeypatch.setattr(disks, "LIMIT_S", 30.0)
-    monkeypatch.setattr(memory, "LIMIT_S", 30.0)
+    monkeypatch.setattr(cache, "LIMIT_S", 30.0)
 
 
 @pytest.fixture(autouse=True)

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from recovery_kits.disks import Remembered, identity, is_unsteady
 from recovery_kits.filesystem import FilesystemKit
 from recovery_kits.filesystem.device import FilesystemParameters
+from recovery_kits.linux.disks import Remembered, identity, is_unsteady
 from recovery_kits.mirror import MirrorKit
 from recovery_kits.mirror.parameters import MirrorParameters
 from tests.runtime.waiting import on_loop

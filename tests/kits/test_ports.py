@@ -7,8 +7,8 @@ from collections.abc import Collection
 
 import pytest
 
-from agent.config.hostports import HostPort
-from recovery_kits import ports
+from agent.config.toml.host_port import HostPort
+from recovery_kits.linux import sockets
 from tests.ports import free_port
 
 
@@ -22,10 +22,10 @@ def test_ports_that_are_listened_on_are_told_from_others(
     has_diag: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not has_diag:
-        monkeypatch.setattr(ports, "request", refuse)
+        monkeypatch.setattr(sockets, "request", refuse)
 
     def listening(hosts: Collection[str], port: int) -> set[str]:
-        return {each.host for each in ports.listening([HostPort(host, port) for host in hosts])}
+        return {each.host for each in sockets.listening([HostPort(host, port) for host in hosts])}
 
     port, other = free_port(), free_port()
     with (

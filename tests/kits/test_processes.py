@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from recovery_kits import processes
+from recovery_kits.linux import processes
 
 
 def test_a_process_that_an_ordinary_user_names_like_a_kits_own_is_none(

@@ -16,8 +16,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from agent.runtime.process import Runner
-from recovery_kits.blocking import Blocking
+from agent.process.runner import Runner
+from agent.system.blocking import Blocking
 from recovery_kits.contract import CommandFailed
 from recovery_kits.mirror.md.array import Array, ArrayState, array_uuid
 from recovery_kits.mirror.md.chunks import Chunks

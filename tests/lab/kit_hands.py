@@ -15,9 +15,9 @@ import time
 from pathlib import Path
 from typing import Any
 
-from agent.config.reader import read
-from agent.config.values import Problems
-from agent.runtime.process import Runner
+from agent.config.toml.reader import read
+from agent.config.toml.values import Problems
+from agent.process.runner import Runner
 from recovery_kits.contract import Kit, Site, Tools
 from recovery_kits.registry import kits
 from tests.lab.hands import serve

@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from agent.runtime.process import Runner
+from agent.process.runner import Runner
 from recovery_kits.mirror.nbd.devices import DeadLinks, connect, connected, disconnect, find, reconfigure
 from recovery_kits.mirror.nbd.negotiation import negotiate
 from recovery_kits.mirror.nbd.protocol import NbdError

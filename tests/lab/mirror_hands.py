@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from agent.core.enums import Holds
-from agent.runtime.process import Runner
+from agent.process.runner import Runner
 from recovery_kits.contract import Site, Tools
 from recovery_kits.mirror import MirrorKit
 from recovery_kits.mirror.parameters import MirrorParameters

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from itertools import count
 from pathlib import Path
 
-from agent.api.mirrors import MirrorReport, ResyncDetails
 from agent.api.reports import AnswerReport
+from agent.api.reports.mirrors import MirrorReport, ResyncDetails
 from tests.lab.cluster import VmCluster
 from tests.lab.creating import create
 from tests.lab.guest import Guest

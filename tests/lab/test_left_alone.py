@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.api.mirror_remarks import remarks
+from agent.api.analysis.mirror_warnings import remarks
 from tests.lab.disk import some
 from tests.lab.replicated import OTHER, TAG, WITHIN_S, Replicated
 from tests.machines.records import Records

@@ -14,7 +14,7 @@ from itertools import cycle, takewhile
 
 import pytest
 
-from agent.api.mirror_remarks import remarks
+from agent.api.analysis.mirror_warnings import remarks
 from tests.lab.disk import some
 from tests.lab.mirror_lab import kill_server
 from tests.lab.replicated import DISK_MB, OTHER, RESYNC_LIMIT, TAG, WITHIN_S, Replicated

@@ -5,7 +5,7 @@ from __future__ import annotations
 from agent.core.effects import Kind, Notice, Severity
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
 from agent.notify.message import NoticeMessage, message_of
-from agent.runtime.noticelog import LoggedNotice
+from agent.storage.notice_log import LoggedNotice
 
 ME = NodeId("db-01")
 

@@ -15,7 +15,7 @@ import pytest
 
 from agent.aws import AwsSession
 from agent.config.load import parse
-from agent.config.notify import (
+from agent.config.schema.notify import (
     CloudWatchParameters,
     NotifySetup,
     NotifyTable,
@@ -26,11 +26,11 @@ from agent.core.effects import Severity
 from agent.notify.aws import SesMail, Topic
 from agent.notify.cloudwatch import CloudWatch, NodeFigures
 from agent.notify.contract import NotSent
-from agent.notify.meter import Meter
-from agent.notify.opening import Sessions, open_destination
+from agent.notify.factory import Sessions, open_destination
+from agent.notify.filters import Wants
+from agent.notify.metrics_publisher import Meter
 from agent.notify.permissions import notice_permissions
-from agent.notify.wants import Wants
-from agent.runtime.noticelog import NoticeLog
+from agent.storage.notice_log import NoticeLog
 from tests.aws_server import REGION, AwsServer, Rule
 from tests.config.fakes import GOOD, KITS, SOURCE
 from tests.notify.messages import ME, message, notice

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from agent.cli.main import main
-from agent.notify.findings import findings
+from agent.notify.validation import findings
 from tests.notify.servers import web_server
 from tests.notify.test_notifier import HOOK, script
 from tests.runtime.inside import read_config, write_config

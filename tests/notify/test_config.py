@@ -10,7 +10,7 @@ from agent.config.diff import InService, plan
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from agent.config.model import Config
-from agent.config.notify import (
+from agent.config.schema.notify import (
     CloudWatchParameters,
     ScriptParameters,
     SesParameters,

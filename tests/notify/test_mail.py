@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from agent.config.notify import SmtpParameters
+from agent.config.schema.notify import SmtpParameters
 from agent.notify.contract import NotSent
 from agent.notify.mail import Mail
 from tests.notify.messages import message

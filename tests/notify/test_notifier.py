@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.daemon import build_reloader
 from agent.config.model import Config
 from agent.core.effects import Kind, Severity, notify
 from agent.core.ids import Instant
 from agent.core.phrases import Words
+from agent.daemon import build_reloader
 from agent.notify.cloudwatch import NodeFigures
 from agent.notify.notifier import Notifier
 from agent.runtime.agent import Agent
-from agent.runtime.figures import figures
-from agent.runtime.noticelog import NoticeLog
+from agent.runtime.gauges import figures
+from agent.storage.notice_log import NoticeLog
 from tests.notify.messages import ME, notice
 from tests.notify.servers import odd_server, web_server
 from tests.ports import free_port

@@ -12,18 +12,18 @@ from typing import Any
 
 import pytest
 
-from agent.config.notify import NotifyTable
+from agent.config.schema.notify import NotifyTable
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, Tag
 from agent.core.phrases import say
 from agent.notify import outbox as module
 from agent.notify.contract import NotSent
+from agent.notify.cursor import Position
+from agent.notify.filters import Wants
 from agent.notify.message import NoticeMessage
 from agent.notify.outbox import Outbox, pause_s
-from agent.notify.position import Position
-from agent.notify.wants import Wants
-from agent.runtime import noticelog
-from agent.runtime.noticelog import NoticeLog
+from agent.storage import notice_log
+from agent.storage.notice_log import NoticeLog
 from tests.notify.messages import ME, notice
 from tests.runtime.waiting import on_loop, until
 
@@ -109,7 +109,7 @@ async def life(
 def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Tries come soon after each other; ids begin at 1, also anew as after a clock that was set back."""
     monkeypatch.setattr(module, "pause_s", lambda _tries: 0.001)
-    monkeypatch.setattr(noticelog, "_unused_id", lambda: 1)
+    monkeypatch.setattr(notice_log, "_unused_id", lambda: 1)
 
 
 @on_loop
@@ -225,7 +225,7 @@ async def test_ids_that_a_lost_log_gives_again_are_sent_all_the_same(tmp_path: P
 async def test_what_falls_out_of_the_log_is_said_in_its_place(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(noticelog, "KEPT", 10)
+    monkeypatch.setattr(notice_log, "KEPT", 10)
     destination = Scripted(fails=lambda _message: True)
     async with life(tmp_path, destination) as ops:
         ops.add("0")
@@ -266,7 +266,7 @@ async def test_a_full_disk_costs_repetition_after_a_restart_and_nothing_else(
 
     first = Scripted()
     with monkeypatch.context() as patched:
-        patched.setattr("agent.notify.position.replace_file", full)
+        patched.setattr("agent.notify.cursor.replace_file", full)
         async with life(tmp_path, first) as ops:
             ops.add("1", "2")
             await until(lambda: len(first.got) == 2)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.notify import ScriptParameters
+from agent.config.schema.notify import ScriptParameters
 from agent.notify.contract import NotSent
 from agent.notify.script import Script
 from tests.notify.messages import message

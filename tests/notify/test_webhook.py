@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.notify import WebhookParameters
+from agent.config.schema.notify import WebhookParameters
 from agent.notify.contract import NotSent
 from agent.notify.webhook import SIGNATURE, Webhook
 from tests.notify.messages import message

@@ -8,9 +8,9 @@ import pytest
 
 from agent.core.effects import Kind, Severity
 from agent.core.phrases import say
+from agent.i18n import texts
 from agent.notify.message import dropped_message, message_of, sample_message
-from agent.runtime.noticelog import LoggedNotice
-from agent.words import texts
+from agent.storage.notice_log import LoggedNotice
 from tests.notify.messages import ME, message, notice
 
 NOTHING, WORDS = texts().page["nothing"], {Kind(kind): words for kind, words in texts().notice.items()}

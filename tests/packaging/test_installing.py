@@ -14,7 +14,7 @@ import pytest
 from msgspec import structs
 
 from agent.cli.parser import build_parser
-from agent.cli.verbs import verbs
+from agent.cli.parser.introspection import verbs
 from packages.deb import build_deb
 from packages.rpm import build_rpm
 from packages.wheel import version_of

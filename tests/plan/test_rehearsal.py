@@ -9,7 +9,7 @@ import pytest
 
 from agent.core.enums import Action, Quorum
 from agent.core.ids import NodeId
-from agent.plan.course import Course, follow
+from agent.plan.durations import Length, Lengths
 from agent.plan.incidents import (
     AgentStops,
     ConfigReplaced,
@@ -19,9 +19,9 @@ from agent.plan.incidents import (
     PathLost,
     ResourceFailed,
 )
-from agent.plan.lengths import Length, Lengths
-from agent.plan.rehearsal import Rehearsal, Snapshot
-from agent.runtime.codec import decode_header, encode_header
+from agent.plan.outcome import Course, follow
+from agent.plan.simulation import Rehearsal, Snapshot
+from agent.storage.journal_codec import decode_header, encode_header
 from tests.simulated.script import FAILS, Turn
 from tests.simulated.world import World
 from tests.simulation import options

@@ -9,9 +9,9 @@ import pytest
 
 from agent.core.ids import NodeId
 from agent.pools.model import Mode
-from agent.pools.shown import Order
-from agent.runtime.pools import agreeing
-from agent.runtime.pools.wire import AGREE
+from agent.pools.reports import Order
+from agent.services.pools import replication
+from agent.services.pools.messages import AGREE
 from tests.pools.virtual import SHOP, Farm
 
 A, B, C = (NodeId(each) for each in "abc")
@@ -28,7 +28,7 @@ def test_an_operator_hears_which_disk_is_full(tmp_path: Path, monkeypatch: pytes
 
     async def story() -> None:
         await asyncio.sleep(20)
-        monkeypatch.setattr(agreeing, "replace_file", write)
+        monkeypatch.setattr(replication, "replace_file", write)
         said = await farm.planners[A].order(Order(pool=SHOP, do="stop"))
         assert said.accepted
         assert "b can't write that to disk" in said.text

@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from agent.config.pools import Pool, PoolTable
+from agent.config.schema.balancer_pools import Pool, PoolTable
 from agent.core.enums import Phase
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import AskKit
 from agent.pools.model import InstanceState, Worker
-from agent.pools.page import Page
-from agent.runtime.pools import balancers
-from agent.runtime.pools.balancers import LEAVES_WITHIN_S, Balancers
+from agent.pools.state import Page
 from agent.runtime.view import ClusterView
+from agent.services.pools import balancers
+from agent.services.pools.balancers import LEAVES_WITHIN_S, Balancers
 from tests.services import FakeClock, Unavailable, make_context
 
 SHOP, W1, W2 = HierarchyId("shop"), NodeId("w1"), NodeId("w2")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.runtime.pools.counts import LATELY_S, OWN, Counts
+from agent.services.pools.request_stats import LATELY_S, OWN, Counts
 
 
 def test_requests_of_all_balancers_count_from_the_first_look_and_through_their_reloads() -> None:

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from agent.runtime.pools import errands
-from agent.runtime.pools.errands import Errands
-from agent.runtime.pools.wire import Errand, Ran
+from agent.services.pools import hooks
+from agent.services.pools.hooks import Errands
+from agent.services.pools.messages import Errand, Ran
 from recovery_kits.contract import CommandFailed
 from tests.services import make_context
 
@@ -22,7 +22,7 @@ class Machine:
     def __init__(self, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.home, self.boot, self.programs, self.fails = home, "first", list[str](), False
         self.lasts = False  # longer than the agent
-        monkeypatch.setattr(errands, "boot_id", lambda: self.boot)
+        monkeypatch.setattr(hooks, "boot_id", lambda: self.boot)
 
     async def _run_program(self, *argv: str, **_: object) -> str:
         self.programs.append(" ".join(argv))

@@ -8,11 +8,12 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from agent.config.health import HealthSetup
-from agent.config.hours import parse_hours
+from agent.config.schema.health import HealthSetup
+from agent.config.toml.time_window import parse_hours
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import Phrase
+from agent.i18n import in_english, texts
 from agent.pools.health import (
     Figures,
     HealthRecord,
@@ -24,8 +25,7 @@ from agent.pools.health import (
     restarted,
     seen,
 )
-from agent.runtime.health import HealthWatch, PolicySubject
-from agent.words import in_english, texts
+from agent.services.health_policies import HealthWatch, PolicySubject
 from tests.services import FakeClock, make_config, make_context
 
 SHOP, AT_MS, HOUR_MS = HierarchyId("shop"), 10**12, 3_600_000

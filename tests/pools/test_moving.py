@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 
-from agent.config.health import HealthSetup
+from agent.config.schema.health import HealthSetup
 from agent.core.effects import Kind
 from agent.core.events import Event
 from agent.core.ids import NodeId
 from agent.core.messages import Command, Maintain, Maintenance
 from agent.core.model import Hierarchy
-from agent.core.reconcile import why_no_restart
+from agent.core.policy.reconcile import why_no_restart
 from agent.pools.health import Policy, PolicyMode, Reaction
-from agent.runtime.health import HierarchyHealth
+from agent.services.health_policies import HierarchyHealth
 from tests.services import FakeClock, NoConsumption, SimulatedView, make_config, make_context
 from tests.spec.reference import GROUPWARE, A, B, running
 

@@ -8,11 +8,11 @@ import pytest
 
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
+from agent.i18n import in_english
 from agent.pools.model import Mode, PoolSpec
-from agent.pools.page import Page, Roll, Step
-from agent.pools.shown import Order
-from agent.runtime.pools.orders import ordered, progress
-from agent.words import in_english
+from agent.pools.reports import Order
+from agent.pools.state import Page, Roll, Step
+from agent.services.pools.commands import ordered, progress
 
 ONE, TWO, THREE = NODES = tuple(NodeId(f"app-0{i}") for i in (1, 2, 3))
 SPEC = PoolSpec(hierarchy=Hierarchy(name=HierarchyId("shop"), resources=(), nodes=NODES), least=1, most=2)

@@ -7,8 +7,8 @@ from dataclasses import replace
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
 from agent.pools.model import InstanceState, Mode, PoolSpec, Worker
-from agent.pools.page import Page
 from agent.pools.planner import Change, Trend, View, Why, carried_out, changes, meet, still_needed
+from agent.pools.state import Page
 
 SHOP, MINUTE_MS = HierarchyId("shop"), 60_000
 ONE, TWO, THREE = (NodeId(f"app-0{i}") for i in (1, 2, 3))

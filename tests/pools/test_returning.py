@@ -9,7 +9,7 @@ import pytest
 
 from agent.core.ids import NodeId
 from agent.pools.model import Mode
-from agent.pools.shown import Order
+from agent.pools.reports import Order
 from tests.pools.virtual import SHOP, VOTERS, Farm
 
 

@@ -8,12 +8,12 @@ import pytest
 
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
+from agent.i18n import in_english
 from agent.pools import rolling
 from agent.pools.model import InstanceState, PoolSpec, Worker
-from agent.pools.page import Page, Roll, Step
 from agent.pools.rolling import AWAY_FOR_MS, Halt, Look
-from agent.runtime.pools.orders import progress
-from agent.words import in_english
+from agent.pools.state import Page, Roll, Step
+from agent.services.pools.commands import progress
 
 SHOP = HierarchyId("shop")
 ONE, TWO, THREE = NODES = tuple(NodeId(f"app-0{i}") for i in (1, 2, 3))

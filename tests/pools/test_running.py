@@ -5,8 +5,8 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
-from agent.api.asker import user_here
 from agent.api.reports import TaskView
+from agent.api.transport.caller import user_here
 from tests.pools.workers import WITHIN_S, WORKERS, workers
 from tests.runtime.waiting import wait_until
 

@@ -11,8 +11,8 @@ import pytest
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
 from agent.pools.model import InstanceState, PoolSpec, Worker
-from agent.pools.page import Page
 from agent.pools.planner import Trend, View, carried_out, changes
+from agent.pools.state import Page
 
 STEP_MS, HOUR_MS = 30_000, 3_600_000
 

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.health import HealthSetup
-from agent.config.hours import parse_hours
+from agent.config.schema.health import HealthSetup
+from agent.config.toml.time_window import parse_hours
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Phase
 from agent.core.ids import NodeId
 from agent.pools.health import Policy, PolicyMode
 from agent.pools.model import Mode
-from agent.pools.shown import Order
+from agent.pools.reports import Order
 from tests.pools.virtual import DEAD_S, SHOP, START_S, WORKERS, Farm
 
 OLD = Policy(name="old", of=(SHOP,), older_than_ms=60_000, mode=PolicyMode.AUTOMATIC)

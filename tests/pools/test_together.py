@@ -9,7 +9,7 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.pools.together import Together, in_order
+from agent.pools.start_order import Together, in_order
 from tests.pools.workers import WITHIN_S, Workers, workers
 from tests.runtime.loopback import KAGE, ROOT
 from tests.runtime.waiting import wait_until

@@ -11,7 +11,7 @@ from agent.core.effects import Kind, Severity
 from agent.core.enums import Phase
 from agent.core.ids import NodeId
 from agent.pools.model import Mode
-from agent.pools.shown import Order
+from agent.pools.reports import Order
 from tests.pools.virtual import SHOP, WORKERS, Farm
 
 LOSSES = (Kind.WORKER_LOST, Kind.WORKER_BACK)

@@ -6,22 +6,22 @@ from collections import namedtuple
 
 import pytest
 
-from agent.runtime.pools import usage
+from agent.services.pools import cpu_usage
 
 Times = namedtuple("Times", "user nice system idle iowait irq softirq steal guest guest_nice")
 
 
 def test_what_a_pool_takes_is_told_as_its_share_of_all_cores(monkeypatch: pytest.MonkeyPatch) -> None:
     now, busy_s = 1_000.0, 0.0
-    monkeypatch.setattr(usage.time, "monotonic", lambda: now)
-    monkeypatch.setattr(usage.os, "cpu_count", lambda: 4)
-    monkeypatch.setattr(usage.psutil, "cpu_times", lambda: Times(busy_s, 0, 0, now, 0, 0, 0, 0, 9e9, 0))
-    seen = usage.Usage()
+    monkeypatch.setattr(cpu_usage.time, "monotonic", lambda: now)
+    monkeypatch.setattr(cpu_usage.os, "cpu_count", lambda: 4)
+    monkeypatch.setattr(cpu_usage.psutil, "cpu_times", lambda: Times(busy_s, 0, 0, now, 0, 0, 0, 0, 9e9, 0))
+    seen = cpu_usage.Usage()
     seen.take({"shop": 10.0})
     assert (seen.cpu, seen.shares) == (None, {})
     now, busy_s = 1_050.0, 100.0
     seen.take({"shop": 30.0, "mail": 3.0})
     assert (seen.cpu, seen.shares) == (0.5, {"shop": 0.1})
-    now = 1_050.0 + usage.OVER_S + 1
+    now = 1_050.0 + cpu_usage.OVER_S + 1
     seen.take({"shop": 30.0, "mail": 3.0})
     assert seen.cpu is None, "what is long ago is forgotten"

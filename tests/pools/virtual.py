@@ -16,23 +16,23 @@ from typing import Any
 
 import pytest
 
-from agent.config.health import HealthSetup
+from agent.comm.rpc import Colleagues, Silent, _Handler
 from agent.config.model import Config
+from agent.config.schema.health import HealthSetup
 from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding, Phase
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import BringInService, Command
 from agent.core.model import Cluster, Heartbeat, Hierarchy
 from agent.core.phrases import Phrase
+from agent.i18n import texts
 from agent.pools.model import Mode, PoolSpec
-from agent.runtime.colleagues import Colleagues, Silent, _Handler
 from agent.runtime.context import ServiceContext
-from agent.runtime.pools import agreeing
-from agent.runtime.pools.coordinator import Coordinator
-from agent.runtime.pools.worker import WorkerDuty
 from agent.runtime.result import Result
 from agent.runtime.view import ClusterView, LocalHierarchy
-from agent.words import texts
+from agent.services.pools import replication
+from agent.services.pools.coordinator import Coordinator
+from agent.services.pools.worker import WorkerDuty
 from tests.services import FakeClock, NoConsumption, Unavailable, make_config, make_context, reraise
 from tests.virtual_time import VirtualTime
 
@@ -166,8 +166,8 @@ class Farm:
         self.pools = (PoolSpec(hierarchy=spec, least=least, most=most, mode=mode),)
         cluster = Cluster(name="farm", nodes=VOTERS, paths=(), hierarchies=(), heartbeat=heartbeat)
         self._config = make_config(cluster, pools=self.pools, health=health_policies)
-        monkeypatch.setattr(agreeing, "Disk", _InstantDisk)
-        monkeypatch.setattr(agreeing, "replace_file", lambda path, data: path.write_bytes(data))
+        monkeypatch.setattr(replication, "Disk", _InstantDisk)
+        monkeypatch.setattr(replication, "replace_file", lambda path, data: path.write_bytes(data))
 
     def now_s(self) -> float:
         return self._clock.now_s

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from agent.api.errors import ApiError
-from agent.pools.shown import PoolShown
+from agent.pools.reports import PoolShown
 from tests.runtime.loopback import AgentProcess, Loopback
 from tests.runtime.waiting import wait_until
 

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-
 from agent.api.mirrors import MirrorDetails
+
 from agent.api.reports import (
     AnswerReport,
     DoctorReport,

@@ -16,15 +16,15 @@ from types import ModuleType
 from typing import Any
 
 import msgspec
-
 from agent.api.endpoints import Endpoints
 from agent.api.metrics import metrics
 from agent.api.mirrors import MirrorReport
 from agent.api.offered import operations
+from agent.config.reader import parameters_of
+
 from agent.api.reports import StatusReport
 from agent.cli import exits
 from agent.cli.parser import build_parser
-from agent.config.reader import parameters_of
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Action, Outcome, PathState, PeerStanding, Phase, Reason, ResourceState
 from recovery_kits import contract

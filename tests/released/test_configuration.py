@@ -10,17 +10,18 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from agent.api.drills import Drills
+from agent.api.views.drills import Drills
 from agent.arbiters import documents
-from agent.cli.bundle import read_bundle
+from agent.cli.setup.bundle import read_bundle
 from agent.comm import keys
+from agent.comm.rpc import Colleagues
 from agent.core.ids import HierarchyId
-from agent.runtime import kept, versions
-from agent.runtime.colleagues import Colleagues
+from agent.reconfig import active
+from agent.reconfig import history as versions
 from agent.runtime.context import ServiceContext
-from agent.runtime.drillbook import DrillBook
-from agent.runtime.pools.agreeing import Agreement
-from agent.runtime.store import Store
+from agent.services.drill_store import DrillBook
+from agent.services.pools.replication import Agreement
+from agent.storage.state import Store
 from tests.released.checkout import LATER_RELEASES, recorded
 from tests.released.plain import missing
 from tests.services import Unavailable, make_context, reraise
@@ -48,8 +49,8 @@ def single_node(state: Path) -> ServiceContext:
 
 
 def test_active_configuration_and_keys_load(commit: str, state: Path) -> None:
-    assert losses(kept.read_kept(state), (state / "accepted.json").read_bytes()) == []
-    keys.load(state / kept.KEYS).keep(state / "copy.key")
+    assert losses(active.read_kept(state), (state / "accepted.json").read_bytes()) == []
+    keys.load(state / active.KEYS).keep(state / "copy.key")
     assert (state / "copy.key").read_text() == recorded(commit, "wire.json")["key_file"]
 
 

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 from agent.api.reports import DrillReport
+from agent.arbiters.cluster_identity import Marks
 from agent.arbiters.contract import Record
-from agent.arbiters.marks import Marks
 from agent.comm.codec import (
     UnreadableLetter,
     decode_heartbeat,
@@ -26,26 +26,17 @@ from agent.core.effects import Durable
 from agent.core.ids import NodeId
 from agent.core.messages import Question, Register, Told
 from agent.core.state import NodeState
-from agent.pools.shown import Order, PoolShown
-from agent.runtime import (
-    applying,
-    company,
-    drillbook,
-    drilling,
-    explaining,
-    history,
-    planning,
-    readiness,
-    result,
-    tasks,
-)
-from agent.runtime.kept import KeptConfig
-from agent.runtime.noticelog import LoggedNotice, decode_notice, encode_notice
-from agent.runtime.pools import wire
-from agent.runtime.pools.errands import Begun
-from agent.runtime.versions import Expected, Version
-from recovery_kits.haproxy.finding import Found
-from recovery_kits.haproxy.serving import Drain, Placed, Switch
+from agent.pools.reports import Order, PoolShown
+from agent.reconfig import apply, joint_restart
+from agent.reconfig.active import KeptConfig
+from agent.reconfig.history import Expected, Version
+from agent.runtime import notice_replication, readiness, result
+from agent.services import approvals, drill_store, drills, explain, what_if
+from agent.services.pools import messages
+from agent.services.pools.hooks import Begun
+from agent.storage.notice_log import LoggedNotice, decode_notice, encode_notice
+from recovery_kits.haproxy.discovery import Found
+from recovery_kits.haproxy.runtime_state import Drain, Placed, Switch
 from tests.released.checkout import LATER_RELEASES, recorded
 from tests.released.offered import broken
 from tests.released.plain import missing
@@ -54,7 +45,7 @@ from tests.released.schema import schema
 pytestmark = pytest.mark.parametrize("commit", LATER_RELEASES)
 
 
-class _DecodedState(planning._NodeTold, frozen=True):
+class _DecodedState(what_if._NodeTold, frozen=True):
     """The response of the topic "state", whose last field the planner decodes in a second step."""
 
     state: NodeState
@@ -67,7 +58,7 @@ TYPES: dict[str, Any] = {
     "configurations.json": list[Version],
     "waiting.json": Expected,
     "accepted.json": KeptConfig,
-    "pools.json": wire.Book,
+    "pools.json": messages.Book,
     "errand-POOL.json": Begun,
     "drills/NAME.json": DrillReport,
     "left running": tuple[Register, ...],
@@ -77,33 +68,33 @@ TYPES: dict[str, Any] = {
     "haproxy drains": dict[str, Drain],
     "haproxy rules": dict[str, Switch],
     "haproxy placed": dict[str, Placed],
-    "configuration request": applying._Asked,
-    "configuration response": applying._Told,
-    "drill request": drilling._DrillRequest,
-    "events request": history._AskedEvents,
-    "events response": history._News,
-    "explain response": explaining.Explanation,
-    "pool-agree request": wire.Book,
-    "pool-agree response": wire.Agreed,
+    "configuration request": apply._Asked,
+    "configuration response": apply._Told,
+    "drill request": drills._DrillRequest,
+    "events request": notice_replication._AskedEvents,
+    "events response": notice_replication._News,
+    "explain response": explain.Explanation,
+    "pool-agree request": messages.Book,
+    "pool-agree response": messages.Agreed,
     "pool-order request": Order,
     "pool-order response": result._WireResult,
-    "pool-report request": wire.WorkerReport,
-    "pool-report response": wire.Orders,
+    "pool-report request": messages.WorkerReport,
+    "pool-report response": messages.Orders,
     "pool-show response": list[PoolShown],
     "readiness response": list[readiness.StandbyLook],
     "relied-on request": str,
     "relied-on response": list[readiness._Fact],
     "state response": _DecodedState,
-    "task-answer request": tasks.Given,
+    "task-answer request": approvals.Given,
     "task-answer response": result._WireResult,
-    "tasks response": list[tasks.Task],
+    "tasks response": list[approvals.Task],
 }
 METHODS = {
     method.topic: method
     for method in (
-        applying.CONFIGURATION, company.NEED, company.STOP, drillbook.REPORTS, drilling.DRILL,
-        explaining.EXPLAIN, history.EVENTS, planning.STATE, readiness.LOOKED, readiness.RELIED_ON,
-        tasks.ANSWER, tasks.LIST, wire.AGREE, wire.ORDER, wire.REPORT, wire.SHOW,
+        apply.CONFIGURATION, joint_restart.NEED, joint_restart.STOP, drill_store.REPORTS, drills.DRILL,
+        explain.EXPLAIN, notice_replication.EVENTS, what_if.STATE, readiness.LOOKED, readiness.RELIED_ON,
+        approvals.ANSWER, approvals.LIST, messages.AGREE, messages.ORDER, messages.REPORT, messages.SHOW,
     )
 }  # fmt: skip
 
@@ -156,8 +147,8 @@ def test_rpc_method_reproduces_recorded_bytes(commit: str, topic: str) -> None:
 
 def test_worker_poll_shares_the_topic_of_worker_reports(commit: str) -> None:
     report = bodies(commit)["pool-report request"]
-    assert (wire.POLL.topic, wire.POLL.request.encode(None)) == ("pool-report", b"")
-    assert wire.POLL.response.encode(wire.POLL.response.decode(report)) == report
+    assert (messages.POLL.topic, messages.POLL.request.encode(None)) == ("pool-report", b"")
+    assert messages.POLL.response.encode(messages.POLL.response.decode(report)) == report
 
 
 def test_json_rpc_bodies_decode_without_loss(commit: str) -> None:
@@ -168,7 +159,7 @@ def test_json_rpc_bodies_decode_without_loss(commit: str) -> None:
 
 def test_plan_snapshot_decodes_without_loss(commit: str) -> None:
     body = bodies(commit)["state response"]
-    snapshot = planning._read(NodeId("b"), planning.STATE.response.decode(body))
+    snapshot = what_if._read(NodeId("b"), what_if.STATE.response.decode(body))
     decoded = {"at": snapshot.at, "incarnation": snapshot.incarnation, "state": snapshot.state}
     assert missing(json.loads(msgspec.json.encode(decoded)), json.loads(zlib.decompress(body))) == []
 
@@ -185,7 +176,7 @@ def test_drill_reports_are_packed_as_in_the_release(commit: str) -> None:
 
 
 def test_joint_restart_responses_keep_their_bytes(commit: str) -> None:
-    current = [company.NEED.response.encode(need).decode() for need in company.VoteNeed]
+    current = [joint_restart.NEED.response.encode(need).decode() for need in joint_restart.VoteNeed]
     assert current == recorded(commit, "rpc.json")["need-vote responses"]
 
 

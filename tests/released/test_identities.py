@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from agent.config.arbiter import KINDS
-from agent.config.voters import arbiter_mark
-from agent.runtime.health import PolicySubject
+from agent.config.resolve.membership import arbiter_mark
+from agent.config.schema.arbiter import KINDS
+from agent.services.health_policies import PolicySubject
 from tests.released.checkout import LATER_RELEASES, recorded
 from tests.released.plain import missing
 from tests.released.recorders.identities import identities

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.runtime.codec import decode_entry, decode_header, encode_entry, encode_header
-from agent.runtime.replay import DIFFERENT, NOT_COMPARABLE, replay
+from agent.storage.journal_codec import decode_entry, decode_header, encode_entry, encode_header
+from agent.storage.replay import DIFFERENT, NOT_COMPARABLE, replay
 from tests.released.checkout import FIRST_RELEASE, RELEASED, on_path
 from tests.released.plain import missing
 

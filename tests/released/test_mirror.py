@@ -13,14 +13,14 @@ from uuid import UUID
 
 import pytest
 
-from agent.runtime.process import Runner
+from agent.process.runner import Runner
+from recovery_kits.linux.processes import FLAGS
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings, Settings
+from recovery_kits.mirror.replication.unsent import Unsent
 from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.leg_server import Server
 from recovery_kits.mirror.server.processes import LISTENER
-from recovery_kits.mirror.unsent import Unsent
-from recovery_kits.processes import FLAGS
 from tests.kits.mirror.nbd_servers import IMAGE_BYTES, Place
 from tests.kits.mirror.test_nbd_server import client, known, processes
 from tests.kits.mirror.test_relay import NODE, opened

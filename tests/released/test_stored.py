@@ -16,17 +16,17 @@ import pytest
 from agent.arbiters.contract import Record as Vote
 from agent.arbiters.documents import decode, encode
 from agent.arbiters.dynamodb import DynamoDbStore
-from agent.config.arbiter import DynamoDbParameters
+from agent.config.schema.arbiter import DynamoDbParameters
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Register
-from agent.notify.position import Position
-from agent.runtime.codec import decode_entry, decode_header
-from agent.runtime.noticelog import NoticeLog
-from agent.runtime.replay import replay
-from agent.runtime.store import Store
+from agent.notify.cursor import Position
+from agent.storage.journal_codec import decode_entry, decode_header
+from agent.storage.notice_log import NoticeLog
+from agent.storage.replay import replay
+from agent.storage.state import Store
 from recovery_kits.mirror.operator_settings import OperatorSettings
-from recovery_kits.mirror.unsent import Unsent
-from recovery_kits.route.memory import SearchMemory as Tables
+from recovery_kits.mirror.replication.unsent import Unsent
+from recovery_kits.route.cache import SearchMemory as Tables
 from recovery_kits.route53.records import DnsRecord, Reading
 from tests.released.checkout import FIRST_RELEASE, LATER_RELEASES, RELEASED, on_path, recorded
 from tests.released.plain import missing, plain

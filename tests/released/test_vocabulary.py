@@ -14,7 +14,7 @@ from agent.arbiters.contract import Record
 from agent.comm.codec import HeartbeatFrame
 from agent.core.enums import REASONS, Reason
 from agent.core.messages import Command, CopyReport, HierarchyReport, Message, ResourceReport
-from agent.core.vocabulary import FIELDS, FIRST, HEARD, KINDS, NEWEST, WORDS
+from agent.core.protocol_version import FIELDS, FIRST, HEARD, KINDS, NEWEST, WORDS
 from tests.released.checkout import RELEASED
 from tests.released.recorders.vocabulary import spoken, times
 

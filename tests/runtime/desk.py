@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Literal
 
+from agent.comm.rpc import Colleagues, Silent
 from agent.config.model import AwsSetup
 from agent.core.effects import Answer, Kind, Severity
 from agent.core.ids import NodeId
 from agent.core.messages import Command
 from agent.core.phrases import Words
-from agent.runtime.colleagues import Colleagues, Silent
-from agent.words import in_english
+from agent.i18n import in_english
 from tests.services import SimulatedView, Unavailable, make_config, make_context, reraise
 from tests.simulated.world import World
 

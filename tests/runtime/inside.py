@@ -7,14 +7,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from agent.api.backend import Backend
-from agent.cli.daemon import build_backend, build_reloader, build_services
+from agent.api.routes.backend import Backend
 from agent.comm.keys import KEY_BYTES, Keyring
 from agent.config.load import load
 from agent.config.model import Config
 from agent.core.ids import HierarchyId, NodeId
+from agent.daemon import build_backend, build_reloader, build_services
 from agent.runtime.agent import Agent
-from agent.runtime.noticelog import LoggedNotice
+from agent.storage.notice_log import LoggedNotice
 from recovery_kits.registry import kits
 from tests import harmless
 from tests.ports import free_port

@@ -12,7 +12,7 @@ from agent.core.effects import StartAction
 from agent.core.enums import Action, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, HierarchyId, Instant, Tag
-from agent.runtime.actions import Actions
+from agent.executor.actions import Actions
 from recovery_kits.contract import Check, Kit, Tools
 
 TAG = Tag("ip-vip")

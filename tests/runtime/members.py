@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from agent.api.services import Services
-from agent.cli.daemon import build_reloader, build_services
+from agent.api.views.services import Services
+from agent.core.context import Parts
 from agent.core.enums import Phase
 from agent.core.ids import NodeId
-from agent.core.parts import Parts
+from agent.daemon import build_reloader, build_services
+from agent.reconfig.apply import Applying
+from agent.reconfig.reload import Reloader
 from agent.runtime.agent import Agent
-from agent.runtime.applying import Applying
-from agent.runtime.reload import Reloader
 from tests.runtime.inside import ME, NAME, PEER, make_agent, read_config, running, told, write_config
 from tests.runtime.waiting import until
 

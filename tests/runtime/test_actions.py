@@ -14,10 +14,10 @@ import pytest
 from agent.core.effects import StartAction
 from agent.core.enums import Action, Outcome
 from agent.core.ids import ActionId, HierarchyId, Instant, Tag
-from agent.runtime import actions as module
-from agent.runtime.actions import Actions
-from agent.runtime.pretences import Pretences
-from agent.runtime.process import Runner
+from agent.executor import actions as module
+from agent.executor.actions import Actions
+from agent.executor.fault_injection import Pretences
+from agent.process.runner import Runner
 from recovery_kits.contract import Check, KitError, Unanswered
 from tests.runtime.kit_world import TAG, Behaviour, FakeKit, World, forever, raising, returning, world
 from tests.runtime.waiting import on_loop, until, wait_until

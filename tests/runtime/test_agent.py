@@ -14,11 +14,11 @@ from agent.core.events import CommandGiven, Event, Tick
 from agent.core.ids import RequestId, Tag
 from agent.core.messages import BringInService, Recover, TakeOutOfService
 from agent.core.node import Node
-from agent.fencing import myself
-from agent.runtime import journal
-from agent.runtime.clock import boottime_ms
-from agent.runtime.kitbox import KitBroken
-from agent.runtime.store import StoreError
+from agent.executor.factory import KitBroken
+from agent.fencing import self_fence
+from agent.storage import journal
+from agent.storage.state import StoreError
+from agent.system.clock import boottime_ms
 from recovery_kits.generic import GenericKit
 from tests.runtime.inside import ME, NAME, PEER, make_agent, read_config, running, told, write_config
 from tests.runtime.waiting import on_loop, until
@@ -145,7 +145,7 @@ async def test_a_node_that_fences_itself_does_not_leave_in_good_order(
         goodbyes.append("said")
 
     monkeypatch.setattr(agent.comm, "goodbye", goodbye)
-    monkeypatch.setattr(myself, "_AFTER_S", {"command": 600.0})  # no second round, however slowly it ends
+    monkeypatch.setattr(self_fence, "_AFTER_S", {"command": 600.0})  # no second round, however slowly it ends
     async with running(agent):
         agent._perform(FenceMyself("db can't be removed"))
         agent._perform(FenceMyself("nor can web"))

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from agent.aws.announcements import Announcement
-from agent.core import maintenance
+from agent.aws.scheduled_events import Announcement
 from agent.core.effects import Kind, Severity
 from agent.core.messages import Maintain, Maintenance
-from agent.runtime.announcements import BEFORE_S, Announcements
-from agent.runtime.tasks import Tasks
+from agent.core.policy import maintenance
+from agent.services.approvals import Tasks
+from agent.services.scheduled_events import BEFORE_S, Announcements
 from tests.runtime.desk import Desk
 from tests.simulated.world import World
 from tests.spec.reference import GROUPWARE, A, B, running

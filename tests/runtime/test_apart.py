@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.fencing.guardlink import PROGRAM
-from agent.runtime.apart import VARIABLE, Apart
+from agent.fencing.guardian_ipc import PROGRAM
+from agent.process.app_cgroup import VARIABLE, Apart
 
 
 @pytest.fixture

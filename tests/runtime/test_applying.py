@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.daemon import build_reloader
 from agent.config.edit import with_machine, with_node
 from agent.config.load import digest_of
 from agent.core.phrases import say
-from agent.runtime.applying import CHECK_S, CONFIGURATION
-from agent.runtime.differences import LASTS_S
-from agent.runtime.starting import begin_with
-from agent.words import in_english
+from agent.daemon import build_reloader
+from agent.i18n import in_english
+from agent.reconfig.apply import CHECK_S, CONFIGURATION
+from agent.reconfig.drift import LASTS_S
+from agent.reconfig.startup import begin_with
 from tests.runtime.inside import ME, NAME, PEER, make_agent, running, told
 from tests.runtime.members import DEAD_AFTER, WEB, both, member, text, until_b_stands_by
 from tests.runtime.waiting import on_loop, until
@@ -27,7 +27,7 @@ __all__ = ["text"]
 @pytest.fixture
 def compared_by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
     """No agent compares by its own clock between the test's comparisons, however long these take."""
-    monkeypatch.setattr("agent.runtime.applying.LOOK_EVERY_S", 600.0)
+    monkeypatch.setattr("agent.reconfig.apply.LOOK_EVERY_S", 600.0)
 
 
 @on_loop

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.daemon import build_reloader
 from agent.comm.keys import KEY_BYTES, Keyring
+from agent.daemon import build_reloader
 from tests.runtime.inside import KEY, make_agent, running, told
 from tests.runtime.waiting import on_loop
 
@@ -88,7 +88,7 @@ async def test_another_key_file_on_a_disk_that_does_not_answer_refuses_the_reloa
 
     async with running(agent):
         path.write_text(path.read_text().replace("cluster.key", "other.key"))
-        monkeypatch.setattr("agent.runtime.judging.cut_off_by", fail)
+        monkeypatch.setattr("agent.reconfig.validation.cut_off_by", fail)
         result = await reloader.reload()
         assert not result.accepted
         assert "other.key: the disk didn't answer" in result.text

@@ -89,8 +89,8 @@ from agent.core.messages import (
 )
 from agent.core.model import Cluster, CommPath, Hierarchy, Limits, Resource
 from agent.core.node import Node
-from agent.runtime import codec
-from agent.runtime.codec import (
+from agent.storage import journal_codec
+from agent.storage.journal_codec import (
     CHECKSUM_VERSION,
     BadRecord,
     checksum,
@@ -281,7 +281,7 @@ def test_lines_do_not_depend_on_class_names() -> None:
     try:
         for cls, name in names.items():
             cls.__name__ = cls.__qualname__ = f"Renamed{name}"
-        reloaded = runpy.run_path(codec.__file__)
+        reloaded = runpy.run_path(journal_codec.__file__)
         assert [reloaded["encode_entry"](event, ALL_EFFECTS) for event in EVENTS] == lines
     finally:
         for cls, name in names.items():

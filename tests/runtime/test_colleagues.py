@@ -10,11 +10,9 @@ from typing import cast
 
 import pytest
 
+from agent.comm import rpc
 from agent.comm.comm import Comm
-from agent.core.ids import NodeId
-from agent.core.messages import Aside, Question, Told
-from agent.runtime import colleagues
-from agent.runtime.colleagues import (
+from agent.comm.rpc import (
     TEXT,
     Codec,
     Colleagues,
@@ -24,6 +22,8 @@ from agent.runtime.colleagues import (
     compressed,
     json_of,
 )
+from agent.core.ids import NodeId
+from agent.core.messages import Aside, Question, Told
 from tests.runtime.waiting import on_loop, until
 from tests.services import FakeClock, reraise
 
@@ -81,7 +81,7 @@ def once(kind: type[Aside]) -> Callable[[Aside], bool]:
 async def test_a_question_or_an_answer_that_is_lost_is_said_again_in_time(
     kind: type[Aside], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(colleagues, "RETRANSMIT_S", 0.1)
+    monkeypatch.setattr(rpc, "RETRANSMIT_S", 0.1)
     async with two() as (one, a, other, b):
         one.loses = other.loses = once(kind)
 
@@ -100,7 +100,7 @@ async def test_a_question_or_an_answer_that_is_lost_is_said_again_in_time(
 async def test_what_takes_long_is_done_once_and_its_end_is_waited_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(colleagues, "RETRANSMIT_S", 0.1)
+    monkeypatch.setattr(rpc, "RETRANSMIT_S", 0.1)
     async with two() as (one, a, _, b):
         begun = list[str]()
 
@@ -137,7 +137,7 @@ async def upper(text: str) -> str:
 async def test_lost_reply_is_retained_while_many_other_calls_complete(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(colleagues, "RETRANSMIT_S", 0.1)
+    monkeypatch.setattr(rpc, "RETRANSMIT_S", 0.1)
     handled = list[str]()
 
     async def record(text: str) -> str:
@@ -156,26 +156,26 @@ async def test_lost_reply_is_retained_while_many_other_calls_complete(
     assert handled.count("commit") == 1
 
 
-def retained(cache: colleagues._ReplyCache, count: int) -> list[int]:
+def retained(cache: rpc._ReplyCache, count: int) -> list[int]:
     return [number for number in range(count) if cache.get(number) is not None]
 
 
 @pytest.mark.parametrize(
-    ("size", "expected"), [(1, colleagues.MAX_RETAINED_REPLIES), (colleagues.MAX_RETAINED_BYTES // 4, 4)]
+    ("size", "expected"), [(1, rpc.MAX_RETAINED_REPLIES), (rpc.MAX_RETAINED_BYTES // 4, 4)]
 )
 def test_reply_cache_drops_oldest_replies_beyond_its_bounds(size: int, expected: int) -> None:
-    cache, count, body = colleagues._ReplyCache(), expected + 3, bytes(size)
+    cache, count, body = rpc._ReplyCache(), expected + 3, bytes(size)
     for number in range(count):
         cache.add(Told(number=number, body=body), deadline=float("inf"))
     assert retained(cache, count) == list(range(3, count))
 
 
 def test_reply_cache_drops_expired_replies_except_the_newest(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(colleagues, "time", FakeClock(lambda: 100.0))
-    cache = colleagues._ReplyCache()
+    monkeypatch.setattr(rpc, "time", FakeClock(lambda: 100.0))
+    cache = rpc._ReplyCache()
     for number in range(20):
         cache.add(Told(number=number, body=b""), deadline=101.0 if number == 2 else 99.0)
-    assert retained(cache, 20) == [2, *range(20 - colleagues.MIN_RETAINED_REPLIES, 20)]
+    assert retained(cache, 20) == [2, *range(20 - rpc.MIN_RETAINED_REPLIES, 20)]
 
 
 @pytest.mark.parametrize("codec", [json_of(int), compressed(json_of(int), 100)])

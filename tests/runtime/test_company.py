@@ -3,7 +3,7 @@
 import pytest
 
 from agent.core.enums import Quorum
-from agent.runtime.company import VoteNeed, need_of
+from agent.reconfig.joint_restart import VoteNeed, need_of
 from tests.spec.reference import A, B, C, running
 
 

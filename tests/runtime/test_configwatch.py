@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.runtime import configwatch
-from agent.runtime.configwatch import ConfigWatch
+from agent.reconfig import file_watcher
+from agent.reconfig.file_watcher import ConfigWatch
 from tests.runtime.waiting import on_loop, until
 
 
@@ -65,8 +65,8 @@ class Watched:
 
 @pytest.fixture(autouse=True)
 def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(configwatch, "LOOK_EVERY_S", 0.01)
-    monkeypatch.setattr(configwatch, "QUIET_S", 0.02)
+    monkeypatch.setattr(file_watcher, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(file_watcher, "QUIET_S", 0.02)
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -85,7 +85,7 @@ async def test_a_written_file_is_noticed_each_time(tmp_path: Path, way: Callable
 
 @on_loop
 async def test_a_deleted_file_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(configwatch, "AWAY_S", 0.02)
+    monkeypatch.setattr(file_watcher, "AWAY_S", 0.02)
     path = tmp_path / "cluster.toml"
     path.write_text("0")
     watched = Watched(path)
@@ -157,7 +157,7 @@ async def test_a_file_whose_times_or_mode_alone_changed_is_worth_a_look(
 
 @on_loop
 async def test_leaving_ends_its_thread_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(configwatch, "QUIET_S", 60.0)
+    monkeypatch.setattr(file_watcher, "QUIET_S", 60.0)
     path = tmp_path / "cluster.toml"
     path.write_text("0")
     before = set(threading.enumerate())

@@ -13,8 +13,8 @@ import pytest
 
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy, Resource
-from agent.runtime import apart
-from agent.runtime.consumption import Consumption
+from agent.executor.usage import Consumption
+from agent.process import app_cgroup
 from tests.control_groups import apps
 
 __all__ = ["apps"]
@@ -31,7 +31,7 @@ def consumption(*processes: int) -> Consumption:
 
 
 def test_a_units_memory_is_known_by_its_main_process(apps: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(apart, "_MOUNT", apps.parent)
+    monkeypatch.setattr(app_cgroup, "_MOUNT", apps.parent)
     unit = apps / "shop.service"
     unit.mkdir()
     program = "kept = bytearray(64 << 20); print(flush=True); input()"

@@ -60,7 +60,7 @@ async def test_answers_refusals_and_breaks_come_back_in_words(tmp_path: Path) ->
 async def test_a_kit_that_hangs_is_answered_for_and_others_go_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agent.runtime.controls.LIMIT_S", 0.3)
+    monkeypatch.setattr("agent.executor.controls.LIMIT_S", 0.3)
     agent = await make_agent(tmp_path)
     async with running(agent):
         hanging = asyncio.create_task(ask(agent, "hang"))
@@ -79,8 +79,8 @@ async def test_a_node_that_is_asked_too_much_says_so_until_it_has_answered(
         return "done"
 
     monkeypatch.setattr(GenericKit, "control", wait)
-    monkeypatch.setattr("agent.runtime.controls.LIMIT_S", 20.0)
-    monkeypatch.setattr("agent.runtime.controls.MOST_AT_ONCE", 2)
+    monkeypatch.setattr("agent.executor.controls.LIMIT_S", 20.0)
+    monkeypatch.setattr("agent.executor.controls.MOST_AT_ONCE", 2)
     agent = await make_agent(tmp_path)
     async with running(agent):
         waiting = [asyncio.create_task(ask(agent, "resync")) for _ in range(2)]

@@ -14,9 +14,9 @@ from types import SimpleNamespace
 import pytest
 
 from agent.core.ids import Tag
-from agent.fencing.reach import FIRST
-from agent.runtime.apart import Apart
-from agent.runtime.deaths import Deaths
+from agent.executor.exit_monitor import Deaths
+from agent.fencing.reset_scope import FIRST
+from agent.process.app_cgroup import Apart
 from tests.control_groups import apps
 from tests.runtime.inside import make_agent, read_config, running, told, write_config
 from tests.runtime.waiting import on_loop, until

@@ -1,7 +1,7 @@
 """The description of configuration drift between two nodes."""
 
 from agent.core.ids import NodeId
-from agent.runtime.differences import InForce, describe
+from agent.reconfig.drift import InForce, describe
 
 
 def test_drift_of_a_large_reindented_file_is_counted() -> None:

@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from agent.runtime.disk import Disk
+from agent.system.blocking import Disk
 from tests.runtime.waiting import on_loop, until
 
 
@@ -104,7 +104,7 @@ async def test_a_machine_out_of_threads_is_an_oserror(monkeypatch: pytest.Monkey
 def test_a_process_ends_while_its_disk_hangs() -> None:
     program = """
 import asyncio, threading
-from agent.runtime.disk import Disk
+from agent.system.blocking import Disk
 async def main():
     try:
         await Disk(0.05).do(threading.Event().wait)

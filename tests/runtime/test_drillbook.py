@@ -7,9 +7,9 @@ from pathlib import Path
 
 import msgspec
 
-from agent.runtime import drillbook
-from agent.runtime.colleagues import TEXT
-from agent.runtime.drillbook import DrillBook
+from agent.comm.rpc import TEXT
+from agent.services import drill_store
+from agent.services.drill_store import DrillBook
 from tests.runtime.members import both, text
 from tests.runtime.waiting import on_loop
 
@@ -30,7 +30,7 @@ async def test_every_node_knows_all_reports_and_who_may_have_more(tmp_path: Path
             known = await book.all()
             assert sorted(known.reports) == [report(0), report(1)]
             assert known.silent == {}
-        b.agent.colleagues.register(replace(drillbook.REPORTS, response=TEXT), garbage)
+        b.agent.colleagues.register(replace(drill_store.REPORTS, response=TEXT), garbage)
         known = await here.all()
         assert (known.reports, [*known.silent]) == ([report(0)], ["b"])
         assert known.silent["b"].startswith("its answer can't be read")
@@ -43,10 +43,10 @@ async def garbage(_request: None) -> str:
 @on_loop
 async def test_the_newest_are_kept(tmp_path: Path, text: str) -> None:
     async with both(tmp_path, text) as (a, _):
-        book, folder = DrillBook(a.agent.context), a.agent.state_dir / drillbook.FOLDER
-        for number in range(drillbook.MOST + 2):
+        book, folder = DrillBook(a.agent.context), a.agent.state_dir / drill_store.FOLDER
+        for number in range(drill_store.MOST + 2):
             await book.keep(folder / f"{number:04}.svg", "<svg/>", report(number))
         left = sorted(each.name for each in folder.iterdir())
-        assert len(left) == 2 * drillbook.MOST
+        assert len(left) == 2 * drill_store.MOST
         assert left[:2] == ["0002.json", "0002.svg"]
-        assert (await book.all()).reports[0] == report(drillbook.MOST + 1)
+        assert (await book.all()).reports[0] == report(drill_store.MOST + 1)

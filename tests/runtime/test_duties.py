@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.daemon import build_reloader
 from agent.core.messages import BringInService, TakeOutOfService
+from agent.daemon import build_reloader
 from recovery_kits.generic import GenericKit
 from tests.ports import free_port
 from tests.runtime.inside import ME, NAME, make_agent, read_config, running, told, write_config
@@ -137,7 +137,7 @@ async def test_a_duty_that_breaks_is_told_once_and_begun_again(
         raise RuntimeError("the disk is on fire")
 
     monkeypatch.setattr(GenericKit, "attend", breaks)
-    monkeypatch.setattr("agent.runtime.duties.PAUSES_S", (0.01, 0.02))
+    monkeypatch.setattr("agent.executor.background.PAUSES_S", (0.01, 0.02))
     agent = await make_agent(tmp_path)
     async with running(agent):
         await until(lambda: len(tries) >= 4)

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.daemon import build_reloader
+from agent.daemon import build_reloader
+from agent.reconfig.reload import Reloader
+from agent.reconfig.startup import begin_with
 from agent.runtime.agent import Agent
-from agent.runtime.reload import Reloader
-from agent.runtime.starting import begin_with
 from tests.edits import Edit, added, both, copied, put, without, without_all
 from tests.runtime.inside import make_agent, running, told, write_config
 from tests.runtime.waiting import on_loop, until

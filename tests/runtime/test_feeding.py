@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.watchdogs import WatchdogSetup
+from agent.config.schema.watchdog import WatchdogSetup
 from agent.core.ids import FOREVER, NEVER, Instant
 from agent.core.model import Heartbeat
 from agent.fencing import watchdog
-from agent.runtime import lifeline
+from agent.runtime import self_fencing
 from tests.fencing.watchdog_model import Machine
 from tests.runtime.inside import read_config, write_config
 from tests.virtual_time import VirtualTime
@@ -40,7 +40,7 @@ class Owner(Machine):
     def __init__(self, time: VirtualTime, beat: Heartbeat) -> None:
         super().__init__()
         self._time, self.beat, self.harmless_by = time, beat, Instant(0)
-        self.lifeline: lifeline.Lifeline
+        self.lifeline: self_fencing.Lifeline
         self.watchdog_ms = 0  # as its core is told
 
     def clock(self) -> Instant:
@@ -74,8 +74,8 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
         cluster = replace(config.cluster, heartbeat=owner.beat, takeover_margin_ms=MARGIN_MS)
         config = replace(config, cluster=cluster, watchdog=WatchdogSetup(device=tmp_path / "none"))
         monkeypatch.setattr(watchdog, "ThreadPoolExecutor", lambda *_: AtOnce())
-        monkeypatch.setattr(lifeline, "Watchdog", partial(watchdog.Watchdog, opener=owner.open))
-        owner.lifeline = lifeline.Lifeline(config, tmp_path, owner.clock, lambda *_: None)
+        monkeypatch.setattr(self_fencing, "Watchdog", partial(watchdog.Watchdog, opener=owner.open))
+        owner.lifeline = self_fencing.Lifeline(config, tmp_path, owner.clock, lambda *_: None)
         with asyncio.Runner(loop_factory=time.loop) as runner:
             owner.clock()
             owner.watchdog_ms = runner.run(owner.lifeline.start()).watchdog_ms

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.daemon import build_reloader
 from agent.config.errors import ConfigError
 from agent.core.ids import HierarchyId
 from agent.core.messages import Register
-from agent.runtime.kept import keep
-from agent.runtime.starting import begin_with
+from agent.daemon import build_reloader
+from agent.reconfig.active import keep
+from agent.reconfig.startup import begin_with
 from tests.runtime.inside import PEER, make_agent, read_config, running, told, write_config
 from tests.runtime.test_starting import VERSION, remember
 from tests.runtime.waiting import on_loop, until

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.files import create_file, replace_file
+from agent.system.atomic_file import create_file, replace_file
 
 
 def test_a_file_is_replaced_with_its_mode_and_a_link_to_it_stays_a_link(tmp_path: Path) -> None:

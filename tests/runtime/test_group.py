@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.runtime.group import ResourceGroup
-from agent.runtime.process import Runner
+from agent.process.resource_cgroup import ResourceGroup
+from agent.process.runner import Runner
 from recovery_kits.contract import CommandFailed
 from recovery_kits.generic.kit import GenericKit, GenericParameters
 from recovery_kits.testing import tools

@@ -12,13 +12,13 @@ import msgspec
 import pytest
 
 from agent.comm import comm
+from agent.comm.rpc import Colleagues
 from agent.core.effects import Kind, Notice, Severity
 from agent.core.ids import Instant, NodeId
 from agent.core.messages import Aside, Told
-from agent.runtime import history as module
-from agent.runtime.colleagues import Colleagues
-from agent.runtime.history import FRESH_WITHIN_S, MOST_BYTES, History, NodeSource
-from agent.runtime.noticelog import NoticeLog
+from agent.runtime import notice_replication as module
+from agent.runtime.notice_replication import FRESH_WITHIN_S, MOST_BYTES, History, NodeSource
+from agent.storage.notice_log import NoticeLog
 from tests.comm.world import A, Agent, B, C, two_paths
 from tests.ports import free_port
 from tests.runtime.waiting import on_loop, until

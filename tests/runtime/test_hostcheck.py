@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from agent.core.ids import Tag
-from agent.runtime.hostcheck import doubles, objections
-from agent.runtime.kitbox import KitBox
+from agent.executor.factory import KitBox
+from agent.executor.preflight import doubles, objections
 from recovery_kits.contract import Kit
 from recovery_kits.filesystem import FilesystemKit
 from recovery_kits.filesystem.device import FilesystemParameters

@@ -21,9 +21,9 @@ from agent.core.ids import Instant, Tag
 from agent.core.messages import Recover
 from agent.core.node import Node
 from agent.runtime import agent as agent_module
-from agent.runtime import journal as module
-from agent.runtime.journal import KEPT, Journal
-from agent.runtime.replay import NOT_COMPARABLE, ReplayError, replay
+from agent.storage import journal as module
+from agent.storage.journal import KEPT, Journal
+from agent.storage.replay import NOT_COMPARABLE, ReplayError, replay
 from tests.runtime.inside import NAME, make_agent, running, told
 from tests.runtime.loopback import loopback
 from tests.runtime.test_codec import AT, CLUSTER, A

@@ -15,7 +15,7 @@ from agent.config.model import Config
 from agent.core.enums import Quorum
 from agent.core.ids import FOREVER, HierarchyId, Tag
 from agent.core.model import Heartbeat, Limits
-from agent.runtime.kitbox import KitBox, connect_timeout_ms
+from agent.executor.factory import KitBox, connect_timeout_ms
 from recovery_kits.contract import Service
 from recovery_kits.generic import GenericKit
 from tests.runtime.inside import ME, read_config, write_config
@@ -106,7 +106,7 @@ async def test_a_client_that_cannot_be_loaded_when_the_agent_starts_is_loaded_be
 
     monkeypatch.setattr(AwsSession, "warm_up", away_at_first)
     monkeypatch.setattr(GenericKit, "aws_services", ("ec2",))
-    monkeypatch.setattr("agent.runtime.kitbox.WARM_UP_PAUSES_S", (0.01,))
+    monkeypatch.setattr("agent.executor.factory.WARM_UP_PAUSES_S", (0.01,))
     with closing(KitBox(ME, config, tmp_path)) as box:
         box.make(config)
         await box.warm_up()

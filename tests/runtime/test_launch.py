@@ -11,8 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from agent.runtime.launch import MOST_DIRECT, is_in_memory
-from agent.runtime.process import Runner
+from agent.process.launcher import MOST_DIRECT, is_in_memory
+from agent.process.runner import Runner
 from recovery_kits.contract import CommandFailed
 from tests.runtime.commands import lives, pids_in, script
 from tests.runtime.waiting import until
@@ -43,7 +43,7 @@ def on_root(run: Runner, tmp_path: Path) -> Path:
 
 
 def test_what_is_in_memory_needs_no_setpriv(run: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agent.runtime.launch._LAUNCHER", ("/bin/echo", "launched"))
+    monkeypatch.setattr("agent.process.launcher._LAUNCHER", ("/bin/echo", "launched"))
     said = [asyncio.run(run(DIRECTLY, "-c", "echo itself")) for _ in range(2 * MOST_DIRECT)]
     assert said.count("itself\n") > MOST_DIRECT, "each gives its place back"
     assert asyncio.run(run(BY_SETPRIV)) == "launched sh\n"
@@ -97,7 +97,7 @@ def test_a_command_ends_with_an_agent_that_was_killed_and_what_it_started_does_n
     note, logged = tmp_path / "pids", b"begun\n"
     command = f"sleep 600 & echo $$ $! > {note}; echo begun; wait"
     program = (
-        "import asyncio, pathlib, sys; from agent.runtime.process import Runner; "
+        "import asyncio, pathlib, sys; from agent.process.runner import Runner; "
         "asyncio.run(Runner(pathlib.Path(sys.argv[1]))(*sys.argv[2:], log=print))"
     )
     argv = [sys.executable, "-uc", program, str(tmp_path / "output"), shell, "-c", command]

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from agent.core.messages import Register
-from agent.runtime.left_running import LeftRunning
+from agent.runtime.self_fencing import LeftRunning
 from tests.runtime.inside import ME, NAME
 
 LEFT = (Register(hierarchy=NAME, term=3, owner=ME, unattended=True),)

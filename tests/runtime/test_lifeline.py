@@ -11,10 +11,10 @@ import pytest
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Quorum
 from agent.core.ids import FOREVER, Instant, later
-from agent.fencing import reach
-from agent.fencing.reach import ResetScope
-from agent.runtime.clock import boottime_ms
-from agent.runtime.lifeline import Lifeline
+from agent.fencing import reset_scope
+from agent.fencing.reset_scope import ResetScope
+from agent.runtime.self_fencing import Lifeline
+from agent.system.clock import boottime_ms
 from tests.runtime.inside import read_config, write_config
 from tests.runtime.waiting import on_loop
 from tests.simulation.directed import CLUSTER, GRANT_MS, OWNER, SERVICE, Scene
@@ -58,7 +58,7 @@ async def test_a_node_that_would_take_its_machine_along_says_so_when_it_starts(
         ResetScope.ITSELF: 0,
         ResetScope.UNKNOWN: 0,
     }.items():
-        monkeypatch.setattr(reach, "look", lambda setup, found=found: found)
+        monkeypatch.setattr(reset_scope, "look", lambda setup, found=found: found)
         lifeline = Lifeline(config, tmp_path, boottime_ms, lambda *notice: said.append(notice))
         await lifeline.start()
         assert said == [(Kind.UNGUARDED, Severity.ALARM, found.value)] * alarms

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from agent.runtime.logs import Beside
+from agent.system.log import Beside
 
 # The pipe behind stderr is never read, as when journald hangs; the program goes on to its end.
 HELD_UP = """

@@ -8,17 +8,17 @@ from pathlib import Path
 
 import pytest
 
+from agent.core.context import Parts
 from agent.core.effects import Durable, Effect, Publish, StartAction
 from agent.core.enums import Outcome
 from agent.core.events import ActionFinished, Tick
 from agent.core.ids import Instant, Tag
 from agent.core.model import Resource
 from agent.core.node import Node
-from agent.core.parts import Parts
-from agent.runtime.actions import MANY_ENDS, Actions
-from agent.runtime.clock import boottime_ms
-from agent.runtime.journal import Journal
-from agent.runtime.stepping import Steps
+from agent.executor.actions import MANY_ENDS, Actions
+from agent.runtime.driver import Steps
+from agent.storage.journal import Journal
+from agent.system.clock import boottime_ms
 from recovery_kits.contract import Check
 from tests.runtime.kit_world import FakeKit, returning
 from tests.runtime.waiting import on_loop

@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 from agent.core.effects import Kind, Notice, Severity
 from agent.core.enums import Action, Outcome, Reason
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
-from agent.runtime import noticelog as module
-from agent.runtime.noticelog import KEPT, NoticeLog
+from agent.storage import notice_log as module
+from agent.storage.notice_log import KEPT, NoticeLog
 from tests.runtime.waiting import on_loop, until
 
 ME = NodeId("db-01")

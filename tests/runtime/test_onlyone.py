@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from agent.runtime.onlyone import AlreadyInUse, only_agent
+from agent.system.instance_lock import AlreadyInUse, only_agent
 
 HOLD = """
 import sys, time
 from pathlib import Path
-from agent.runtime.onlyone import only_agent
+from agent.system.instance_lock import only_agent
 with only_agent([Path(sys.argv[1])]):
     print("held", flush=True)
     time.sleep(600)

@@ -11,8 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from agent.runtime import output, spool
-from agent.runtime.process import Runner
+from agent.process import output, spool
+from agent.process.runner import Runner
 from tests.runtime.commands import lives, pids_in, script
 from tests.runtime.waiting import until
 
@@ -199,7 +199,7 @@ def test_a_full_run_folder_makes_no_command_fail(tmp_path: Path) -> None:
     body = """
 import asyncio, sys
 from pathlib import Path
-from agent.runtime.process import Runner
+from agent.process.runner import Runner
 run = Runner(Path(sys.argv[1]) / "output")
 (Path(sys.argv[1]) / "everything").write_bytes(bytes(1 << 19))  # and some room is left
 try:

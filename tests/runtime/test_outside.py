@@ -11,7 +11,7 @@ import pytest
 
 from agent.arbiters.contract import Record, Version
 from agent.arbiters.documents import encode
-from agent.config.hostports import HostPort
+from agent.config.toml.host_port import HostPort
 from agent.core.effects import AskArbiter
 from agent.core.enums import ArbiterOutcome
 from agent.core.events import ArbiterAnswered, Event, FencingEnded, OutsideProbed
@@ -19,9 +19,9 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import ArbiterRecord, Register
 from agent.fencing.contract import FenceFailed
 from agent.fencing.levels import Level, Levels
-from agent.runtime import outside as module
-from agent.runtime.clock import boottime_ms
-from agent.runtime.outside import Outside
+from agent.runtime import external as module
+from agent.runtime.external import Outside
+from agent.system.clock import boottime_ms
 from tests.arbiters.fake import ScriptedArbiter, ScriptedStore, Trouble
 from tests.runtime.inside import read_config, write_config
 from tests.runtime.waiting import on_loop

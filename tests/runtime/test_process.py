@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from agent.runtime.process import MOST_AT_ONCE, Runner
+from agent.process.runner import MOST_AT_ONCE, Runner
 from recovery_kits.contract import CommandFailed
 from tests.runtime.commands import lives, pids_in, script
 from tests.runtime.waiting import until
@@ -135,7 +135,7 @@ def test_what_cannot_be_killed_is_left_behind_and_not_started_again(
 
     async def body() -> None:
         with monkeypatch.context() as patch:
-            patch.setattr("agent.runtime.process._signal", deaf)
+            patch.setattr("agent.process.runner._signal", deaf)
             task = asyncio.create_task(run("sleep", "600"))
             await until(lambda: any(child.name() == "sleep" for child in psutil.Process().children()))
             task.cancel()

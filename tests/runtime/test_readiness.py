@@ -14,12 +14,12 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from agent.core import reach as reach_of
+from agent.core.policy import reachability as reach_of
+from agent.process.runner import Runner
 from agent.runtime import readiness as module
 from agent.runtime.agent import Agent
-from agent.runtime.process import Runner
+from agent.runtime.fingerprint import ABSENT, HostFacts
 from agent.runtime.readiness import StandbyLook
-from agent.runtime.sameness import ABSENT, HostFacts
 from recovery_kits.contract import CommandFailed, Same, Tools
 from recovery_kits.filesystem import FilesystemKit
 from recovery_kits.filesystem.device import FilesystemParameters

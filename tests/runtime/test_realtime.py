@@ -7,11 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-from agent.runtime.clock import boot_id, boottime_ms
+from agent.system.clock import boot_id, boottime_ms
 
 TAKE = """
 import os, subprocess
-from agent.runtime.realtime import take_precedence
+from agent.system.realtime import take_precedence
 refused = take_precedence()
 locked = next(line for line in open("/proc/self/status") if line.startswith("VmLck")).split()[1]
 child = subprocess.run(["chrt", "-p", "0"], capture_output=True, text=True).stdout
@@ -33,7 +33,7 @@ def test_each_is_taken_or_named_and_scripts_run_as_anything_else() -> None:
 
 LEND = """
 import os, subprocess, threading
-from agent.runtime.realtime import precede, take_precedence
+from agent.system.realtime import precede, take_precedence
 
 def policy():
     return os.sched_getscheduler(0) & ~os.SCHED_RESET_ON_FORK

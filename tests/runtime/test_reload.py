@@ -11,19 +11,19 @@ from unittest.mock import patch
 
 import pytest
 
-from agent.cli.daemon import build_reloader
 from agent.config.load import parse, read_text
 from agent.config.model import Config
 from agent.core.events import Stopping
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.core.phrases import say
-from agent.runtime import judging
-from agent.runtime import reload as module
-from agent.runtime.clock import boottime_ms
-from agent.runtime.kept import KEYS, keep, read_kept
-from agent.runtime.reload import Reloader
+from agent.daemon import build_reloader
+from agent.reconfig import reload as module
+from agent.reconfig import validation
+from agent.reconfig.active import KEYS, keep, read_kept
+from agent.reconfig.reload import Reloader
+from agent.reconfig.startup import Beginning
 from agent.runtime.result import Result, Status
-from agent.runtime.starting import Beginning
+from agent.system.clock import boottime_ms
 from recovery_kits.registry import kits
 from tests.runtime.inside import ME, NAME, make_agent, read_config, running, told, write_config
 from tests.runtime.waiting import on_loop, until
@@ -245,7 +245,7 @@ async def test_a_disk_that_hangs_refuses_the_reload_in_time(
         back.wait(30)
         return read_text(path)
 
-    monkeypatch.setattr(judging, "read_text", hang)
+    monkeypatch.setattr(validation, "read_text", hang)
     async with running(agent):
         with patch.object(reloader._disk._accesses, "_limit_s", 0.05):  # only while it hangs
             assert "the disk didn't answer within 0.05 s" in (await reloader.reload()).text
@@ -328,7 +328,7 @@ async def test_the_next_life_begins_with_what_waited_for_it_unless_the_disk_is_f
         await reloader.keep()
         assert (await reloader.apply(slower)).accepted
     with monkeypatch.context() as patched:
-        patched.setattr("agent.runtime.kept.replace_file", full)
+        patched.setattr("agent.reconfig.active.replace_file", full)
         reloader.renewal.finish()
     for text in (before, slower):
         kept = read_kept(agent.state_dir)
@@ -349,7 +349,7 @@ async def test_the_next_life_begins_with_what_waited_for_it_unless_the_disk_is_f
 async def test_a_restart_waits_while_it_would_harm_what_was_started_after_the_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: tuple[str, str], why: str
 ) -> None:
-    monkeypatch.setattr("agent.runtime.renewal.TELL_AFTER_S", 0.0)
+    monkeypatch.setattr("agent.reconfig.rolling_restart.TELL_AFTER_S", 0.0)
     agent = await make_agent(tmp_path)
     before, reloader = agent.config.text, build_reloader(agent)
     async with running(agent):
@@ -426,7 +426,7 @@ async def test_a_full_disk_is_a_warning_until_what_is_in_force_is_kept(
     reloader = build_reloader(agent)
     async with running(agent):
         with monkeypatch.context() as patched:
-            patched.setattr("agent.runtime.kept.replace_file", full)
+            patched.setattr("agent.reconfig.active.replace_file", full)
             for _ in range(2):
                 await reloader.begin()
             assert f"{tmp_path}/state: No space left" in reloader.unkept

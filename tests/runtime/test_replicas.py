@@ -10,9 +10,9 @@ import pytest
 from agent.core.ids import NodeId, Tag
 from agent.core.messages import TakeOutOfService
 from agent.core.model import Resource
+from agent.executor.replicas import Agreements
 from agent.runtime.agent import Agent
-from agent.runtime.replicas import Agreements
-from agent.runtime.store import Store, StoreError
+from agent.storage.state import Store, StoreError
 from recovery_kits.contract import NotAgreed
 from recovery_kits.generic import GenericKit
 from tests.runtime.inside import ME, NAME, PEER, make_agent, running, told

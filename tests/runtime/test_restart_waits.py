@@ -10,10 +10,10 @@ import pytest
 from agent.core.enums import PeerStanding
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.core.phrases import say
-from agent.runtime import renewal
-from agent.runtime.kept import read_kept
-from agent.runtime.whereabouts import in_service
-from agent.words import in_english
+from agent.i18n import in_english
+from agent.reconfig import rolling_restart
+from agent.reconfig.active import read_kept
+from agent.reconfig.impact import in_service
 from tests.runtime.inside import ME, NAME, PEER, told
 from tests.runtime.members import DEAD_AFTER, Member, both, member, text, until_b_stands_by
 from tests.runtime.waiting import on_loop, until
@@ -85,14 +85,14 @@ async def test_its_next_agent_waits_too_which_has_never_heard_that_owner(tmp_pat
 async def test_the_way_out_is_told_though_another_wait_was_told_before(
     tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(renewal, "TELL_AFTER_S", 0.0)
-    monkeypatch.setattr(renewal, "REST_GRANTS", 1_000)
+    monkeypatch.setattr(rolling_restart, "TELL_AFTER_S", 0.0)
+    monkeypatch.setattr(rolling_restart, "REST_GRANTS", 1_000)
     async with both(tmp_path, text) as (a, b):
         other = await apply_while_it_is_down(a, b, text)
         waiting = asyncio.create_task(b.reloader.renewal.run())
         await until(lambda: told(b.agent, "config-refused"))
         await start_on_a(a, b)
-        monkeypatch.setattr(renewal, "REST_GRANTS", 0)
+        monkeypatch.setattr(rolling_restart, "REST_GRANTS", 0)
         await until(
             lambda: in_english(say("restart-way-out")) in told(b.agent, "config-refused")[-1].notice.text
         )

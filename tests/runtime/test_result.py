@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.daemon import build_reloader, build_services
 from agent.core.phrases import say
-from agent.runtime import applying
+from agent.daemon import build_reloader, build_services
+from agent.i18n import in_english
+from agent.reconfig import apply
 from agent.runtime.result import REJECTION, RESULT, Rejection, Result, Status, join_lines, rejection_of
-from agent.words import in_english
 from tests.runtime.inside import make_agent
 from tests.runtime.waiting import on_loop
 
@@ -43,7 +43,5 @@ async def test_apply_rejects_oversized_text_with_message_id_and_values(tmp_path:
     agent = await make_agent(tmp_path)
     services = build_services(agent, build_reloader(agent))
     await services.reloader.book.open(agent.config)
-    result = await services.applying.apply("#" * (applying.MOST_TEXT + 1), dry_run=True)
-    assert result == Result.rejected(
-        say("apply-too-long", length=applying.MOST_TEXT + 1, limit=applying.MOST_TEXT)
-    )
+    result = await services.applying.apply("#" * (apply.MOST_TEXT + 1), dry_run=True)
+    assert result == Result.rejected(say("apply-too-long", length=apply.MOST_TEXT + 1, limit=apply.MOST_TEXT))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Generator
 
-from agent.runtime.slices import in_slices
+from agent.system.timeslice import in_slices
 from tests.runtime.waiting import on_loop
 
 

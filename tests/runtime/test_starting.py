@@ -15,20 +15,20 @@ from unittest.mock import patch
 
 import pytest
 
-from agent.cli.daemon import build_reloader
 from agent.comm.codec import CHALLENGE_BYTES, NO_REPORT, HeartbeatFrame, encode_heartbeat
 from agent.comm.keys import KEY_BYTES, KeyFileError, Keyring
 from agent.comm.wire import Sealer, node_hash, path_hash
-from agent.config import comm_paths
 from agent.config.errors import ConfigError
 from agent.config.model import Config
+from agent.config.resolve import comm_paths
 from agent.core.effects import Durable
 from agent.core.ids import HierarchyId
 from agent.core.messages import Register
-from agent.runtime import starting
-from agent.runtime.kept import KEYS, NAME, keep, read_kept
-from agent.runtime.starting import Contradiction, begin_with, begin_with_keys
-from agent.runtime.store import Store
+from agent.daemon import build_reloader
+from agent.reconfig import startup
+from agent.reconfig.active import KEYS, NAME, keep, read_kept
+from agent.reconfig.startup import Contradiction, begin_with, begin_with_keys
+from agent.storage.state import Store
 from tests.ports import free_port
 from tests.runtime.inside import KEY, ME, PEER, make_agent, read_config, running, told, write_config
 from tests.runtime.test_reload import WEB, rewrite
@@ -212,7 +212,7 @@ def test_one_comm_path_stays_while_something_is_in_service(tmp_path: Path) -> No
 def test_the_comm_path_that_stays_is_one_that_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two addresses of the other node are mistyped, one restart each; then both are corrected."""
     path, mine = accepted(tmp_path), ("127.92.1.1", "127.92.2.1")
-    monkeypatch.setattr("agent.runtime.starting.is_local", lambda address: str(address) in mine)
+    monkeypatch.setattr("agent.reconfig.startup.is_local", lambda address: str(address) in mine)
     remember(tmp_path / "state", owned())
     right = read_config(path)
     with speaking(right, "", source="127.92.1.2"):
@@ -349,7 +349,7 @@ def speaking(config: Config, digest: str, source: str = "") -> Iterator[None]:
     thread = threading.Thread(target=speak)
     thread.start()
     try:
-        with patch.object(starting, "OVERHEAR_INTERVALS", 400):  # who is heard is waited for no longer
+        with patch.object(startup, "OVERHEAR_INTERVALS", 400):  # who is heard is waited for no longer
             yield
     finally:
         over.set()

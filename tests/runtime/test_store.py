@@ -20,8 +20,8 @@ import pytest
 from agent.core.effects import Durable, Failure
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Register
-from agent.runtime import store as module
-from agent.runtime.store import Loaded, Store, StoreError
+from agent.storage import state as module
+from agent.storage.state import Loaded, Store, StoreError
 from tests.runtime.waiting import on_loop, until
 
 NAME, VERSION = HierarchyId("garoon"), "1.2.0"
@@ -96,7 +96,7 @@ async def test_what_was_saved_last_is_loaded(tmp_path: Path) -> None:
 WRITER = """
 import asyncio, sys
 from pathlib import Path
-from agent.runtime.store import Store
+from agent.storage.state import Store
 from tests.runtime.test_store import VERSION, durable
 
 async def main():

@@ -10,29 +10,29 @@ from typing import Any
 
 import pytest
 
+from agent import daemon
 from agent.api import server
 from agent.api.client import AgentClient
-from agent.cli import daemon
 from agent.comm.comm import Comm
+from agent.comm.rpc import Silent
 from agent.core.effects import Severity
 from agent.core.enums import PeerStanding
+from agent.executor.factory import KitBox
 from agent.notify.notifier import Notifier
+from agent.reconfig.apply import Applying
+from agent.reconfig.rolling_restart import Renewal
 from agent.runtime import supervisor
-from agent.runtime.announcements import Announcements
-from agent.runtime.applying import Applying
-from agent.runtime.colleagues import Silent
-from agent.runtime.health import HierarchyHealth
-from agent.runtime.history import History
-from agent.runtime.keeper import StateKeeper
-from agent.runtime.kitbox import KitBox
-from agent.runtime.lifeline import Lifeline
-from agent.runtime.noticelog import NoticeLog
-from agent.runtime.onlycluster import OnlyCluster
-from agent.runtime.outside import Outside
-from agent.runtime.pools.coordinator import Coordinator
+from agent.runtime.external import Outside
+from agent.runtime.notice_replication import History
 from agent.runtime.readiness import Readiness
-from agent.runtime.renewal import Renewal
+from agent.runtime.self_fencing import Lifeline
 from agent.runtime.supervisor import Job, Supervisor, restartable
+from agent.services.health_policies import HierarchyHealth
+from agent.services.name_collision import OnlyCluster
+from agent.services.pools.coordinator import Coordinator
+from agent.services.scheduled_events import Announcements
+from agent.storage.notice_log import NoticeLog
+from agent.storage.state import StateKeeper
 from tests.api.fake_agent import until_it_listens
 from tests.runtime.inside import ME, PEER, make_agent, read_config, running, told, write_config
 from tests.runtime.members import DEAD_AFTER, both

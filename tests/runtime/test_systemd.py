@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.runtime import systemd
+from agent.system import sd_notify
 from tests.runtime.waiting import on_loop, until
 
 
@@ -38,25 +38,25 @@ def heard(
 
 
 def test_a_state_is_one_datagram(heard: socket.socket) -> None:
-    systemd.notify("READY=1")
-    systemd.notify("STOPPING=1")
+    sd_notify.notify("READY=1")
+    sd_notify.notify("STOPPING=1")
     assert [heard.recv(100), heard.recv(100)] == [b"READY=1", b"STOPPING=1"]
 
 
 @pytest.mark.parametrize("address", ["", "relative", "vsock:2:3"])
 def test_nothing_happens_where_there_is_no_systemd(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    systemd.notify("READY=1")
+    sd_notify.notify("READY=1")
     monkeypatch.setenv("NOTIFY_SOCKET", address)
-    systemd.notify("READY=1")
+    sd_notify.notify("READY=1")
 
 
 def test_a_systemd_that_is_gone_or_does_not_listen_holds_nobody_up(
     heard: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for _ in range(10_000):  # its queue is full long before
-        systemd.notify("WATCHDOG=1")
+        sd_notify.notify("WATCHDOG=1")
     monkeypatch.setenv("NOTIFY_SOCKET", "/nowhere/at/all")
-    systemd.notify("READY=1")
+    sd_notify.notify("READY=1")
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_how_often_the_watchdog_is_fed(
     for name, value in (("WATCHDOG_USEC", limit_us), ("WATCHDOG_PID", pid)):
         if value is not None:
             monkeypatch.setenv(name, value)
-    assert systemd.watchdog_period_s() == period_s
+    assert sd_notify.watchdog_period_s() == period_s
 
 
 @on_loop
@@ -84,14 +84,14 @@ async def test_the_watchdog_is_fed_while_the_agent_works_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said, works, looked = list[str](), True, list[bool]()
-    monkeypatch.setattr(systemd, "notify", said.append)
+    monkeypatch.setattr(sd_notify, "notify", said.append)
     monkeypatch.setenv("WATCHDOG_USEC", "3000")
 
     def look() -> bool:
         looked.append(works)
         return works
 
-    feeding = asyncio.create_task(systemd.feed_watchdog(look))
+    feeding = asyncio.create_task(sd_notify.feed_watchdog(look))
     await until(lambda: len(said) > 5)
     works = False
     looked.clear()
@@ -107,11 +107,11 @@ async def test_the_watchdog_is_fed_while_the_agent_works_only(
 
 @on_loop
 async def test_nobody_is_fed_where_nobody_watches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(systemd, "notify", lambda _: pytest.fail("fed"))
-    await systemd.feed_watchdog(lambda: True)
+    monkeypatch.setattr(sd_notify, "notify", lambda _: pytest.fail("fed"))
+    await sd_notify.feed_watchdog(lambda: True)
 
 
 def test_the_journal_takes_the_log_only_where_there_is_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert not systemd.under_systemd()
+    assert not sd_notify.under_systemd()
     monkeypatch.setenv("JOURNAL_STREAM", "8:12345")
-    assert systemd.under_systemd()
+    assert sd_notify.under_systemd()

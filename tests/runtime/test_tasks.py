@@ -8,7 +8,7 @@ from dataclasses import replace
 from agent.core.ids import NodeId
 from agent.core.model import Confirmation
 from agent.runtime.result import Result
-from agent.runtime.tasks import Tasks
+from agent.services.approvals import Tasks
 from tests.runtime.desk import Desk
 from tests.simulated.world import World
 from tests.spec.reference import GROUPWARE, A, B, C, groupware, running

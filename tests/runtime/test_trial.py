@@ -7,17 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from agent.cli.daemon import build_reloader
 from agent.core.effects import StartAction
 from agent.core.enums import Outcome, Switchback
 from agent.core.events import ActionFinished, Stopping, Tick
 from agent.core.ids import Instant
 from agent.core.node import Node
 from agent.core.state import Goal
-from agent.runtime import judging
-from agent.runtime import reload as module
-from agent.runtime.reload import Reloader
-from agent.runtime.trial import moved_by, stranded_by, works
+from agent.daemon import build_reloader
+from agent.reconfig import reload as module
+from agent.reconfig import validation
+from agent.reconfig.impact import moved_by, stranded_by, works
+from agent.reconfig.reload import Reloader
 from tests.runtime.inside import make_agent, read_config, running, told, write_config
 from tests.runtime.test_reload import WEB, rewrite
 from tests.runtime.waiting import on_loop, until
@@ -181,7 +181,7 @@ def test_a_new_order_of_the_nodes_moves_what_switches_back_by_itself() -> None:
 async def test_saving_a_file_moves_nothing_to_another_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for asker in (module, judging):
+    for asker in (module, validation):
         monkeypatch.setattr(asker, "moved_by", lambda *_: ["app moves to b"])
     agent = await make_agent(tmp_path)
     reloader = build_reloader(agent)

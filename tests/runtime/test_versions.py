@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.runtime.versions import MOST, Version, VersionBook, Versions
+from agent.reconfig.history import MOST, Version, VersionBook, Versions
 from tests.runtime.inside import ME, read_config, write_config
 from tests.runtime.members import text
 from tests.runtime.waiting import on_loop
@@ -23,8 +23,8 @@ async def test_nothing_is_written_over_earlier_versions_that_a_slow_disk_hasnt_s
     before.load()
     before.add(version(7))
     before.save()
-    monkeypatch.setattr("agent.runtime.versions.LOAD_AGAIN_S", 0.01)
-    monkeypatch.setattr("agent.runtime.versions.OPEN_S", 0.01)
+    monkeypatch.setattr("agent.reconfig.history.LOAD_AGAIN_S", 0.01)
+    monkeypatch.setattr("agent.reconfig.history.OPEN_S", 0.01)
     load, tries = book.versions.load, list[str]()
 
     def slow() -> None:

@@ -7,15 +7,15 @@ from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING
 
-from agent.core.authority.arbiters import Held, joined, parted
+from agent.core.authority.joint_arbiter import Held, joined, parted
 from agent.core.effects import AskArbiter
 from agent.core.enums import ArbiterOutcome
 from agent.core.events import ArbiterAnswered
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import ArbiterRecord, Register
 from agent.core.model import FIRST_VOTERS, Cluster
+from agent.core.protocol_version import LONG_VOTES
 from agent.core.state import NodeState
-from agent.core.vocabulary import LONG_VOTES
 from tests.simulated.machine import Agent, Machine
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ def marks_of(cluster: Cluster) -> tuple[str, ...]:
 class Arbiter:
     """Answers within a third of G, or the client says that nobody answered.
 
-    Who holds a vote for long waits for up to PATIENCE_MS: see `agent.runtime.outside`.
+    Who holds a vote for long waits for up to PATIENCE_MS: see `agent.runtime.external`.
     """
 
     def __init__(self, world: World, random: Random) -> None:

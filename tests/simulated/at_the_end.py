@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agent.core import command_routing
+from agent.core.admin import routing
 from agent.core.effects import Effect
 from agent.core.events import Event
 from agent.core.node import Node
@@ -38,7 +38,7 @@ class AtTheEnd(Rule):
         for each in self._agents:
             _live_again(each)
         alive = {each.agent for each in self._world.machines.values()}
-        in_time_ms = command_routing.FORWARD_LIMIT_MS + 2 * self._world.cluster.heartbeat.interval_ms
+        in_time_ms = routing.FORWARD_LIMIT_MS + 2 * self._world.cluster.heartbeat.interval_ms
         for request, (at, agent) in self._world.asked.items():
             if request not in self._world.answers and agent in alive and self._world.now > at + in_time_ms:
                 raise Violation(f"(b) {request} of {at} was never answered")

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from agent.core.events import LifelineReady
 from agent.core.ids import FOREVER, Instant
-from agent.core.vocabulary import NEWEST
+from agent.core.protocol_version import NEWEST
 from tests.simulated.machine import Agent, Machine
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from agent.core.ids import NEVER, ActionId, Instant, NodeId, PathId, Tag
 from agent.core.messages import Register, Report
 from agent.core.model import Cluster
 from agent.core.node import Node
-from agent.core.vocabulary import NEWEST
+from agent.core.protocol_version import NEWEST
 
 FIRST_MS: Final = 1_000  # a machine's clock when it boots
 MOST_HEARD: Final = 6  # of a peer's paths and lives

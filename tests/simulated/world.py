@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from agent.core.departure import left_running
 from agent.core.effects import (
     Answer,
     AskArbiter,
@@ -44,8 +43,9 @@ from agent.core.ids import HierarchyId, NodeId, RequestId, Tag
 from agent.core.messages import Command, Register
 from agent.core.model import Cluster
 from agent.core.node import Node
-from agent.core.vocabulary import NEWEST
-from agent.words import texts
+from agent.core.policy.shutdown import left_running
+from agent.core.protocol_version import NEWEST
+from agent.i18n import texts
 from tests.simulated.agenda import Call
 from tests.simulated.arbiter import Arbiter
 from tests.simulated.at_the_end import AtTheEnd

@@ -12,11 +12,11 @@ from itertools import pairwise
 from random import Random
 from typing import NamedTuple
 
-from agent.core import reach
 from agent.core.effects import Effect, Kind, Notify
 from agent.core.events import Event, ReachFound
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Reach
+from agent.core.policy import reachability
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.order import Order
 from tests.simulated.ownership import Ownership
@@ -112,7 +112,7 @@ class Backs(Rule):
     def _longest_gap(self, owner: NodeId, other: NodeId) -> int:
         """For how long within the last CALM_MS the other node didn't reach more, at most."""
         now = self._world.now
-        begins = now - int(reach.CALM_MS * 0.99)  # a clock may run fast
+        begins = now - int(reachability.CALM_MS * 0.99)  # a clock may run fast
         changes = {each.at for node in (owner, other) for each in self._counted.get(node, ())}
         moments = [begins, *sorted(each for each in changes if begins < each < now), now]
         longest_ms = gap_ms = 0

@@ -6,12 +6,15 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from agent.core import first_state, fitness, gates, node, parts, placement, reconcile, takeover
-from agent.core.authority import alone, arbitration, campaign, first_seat, quorum, tenure, voter, voting
+from agent.core import context as parts
+from agent.core import initial_state, node
+from agent.core.authority import arbiter_vote, election, extended_lease, owner, quorum, vote_requests, voter
+from agent.core.authority import candidate as campaign
 from agent.core.authority.contract import Standing
+from agent.core.authority.election import ARBITER, Seat, Table
 from agent.core.authority.lease import Lease
-from agent.core.authority.seat import ARBITER, Seat, Table
 from agent.core.authority.state import Claim, LeaseLife, SeatLife, Stage, VoterLife
+from agent.core.blocker import Wait
 from agent.core.effects import AskArbiter
 from agent.core.enums import PeerStanding
 from agent.core.events import HeartbeatHeard
@@ -19,9 +22,9 @@ from agent.core.ids import FOREVER, NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.messages import ArbiterRecord, Register, VoteRecord, VoteReply
 from agent.core.model import Cluster
 from agent.core.phrases import Phrase
+from agent.core.policy import eligibility, placement, preconditions, reconcile, takeover
+from agent.core.protocol_version import FIRST
 from agent.core.state import NodeState
-from agent.core.vocabulary import FIRST
-from agent.core.wait import Wait
 from tests.simulated.arbiter import Arbiter
 from tests.simulated.lifeline import Lifeline
 
@@ -76,7 +79,7 @@ def a_restarted_voter_is_free() -> list[Patch]:
     def free(vote: VoteRecord, started_at: Instant, binds: int) -> VoterLife:
         return VoterLife(vote=vote, bound_until=NEVER)
 
-    return [(first_seat, "fresh", free)]
+    return [(election, "fresh", free)]
 
 
 @mutant
@@ -121,12 +124,12 @@ def a_voter_knows_no_times_but_its_own() -> list[Patch]:
 @mutant
 def an_owners_times_are_forgotten() -> list[Patch]:
     """By a voter that restarts."""
-    begin = first_seat.begin_seat
+    begin = election.begin_seat
 
     def forgetful(*arguments: Any, **named: Any) -> SeatLife:
         return begin(*arguments, **{**named, "peers": ()})
 
-    return [(first_state, "begin_seat", forgetful), (parts, "begin_seat", forgetful)]
+    return [(initial_state, "begin_seat", forgetful), (parts, "begin_seat", forgetful)]
 
 
 @mutant
@@ -139,7 +142,7 @@ def in_sync_is_ignored() -> list[Patch]:
 
     return [
         (campaign, "_forbidden", any_replica),
-        (fitness, "why_not_in_sync", lambda parts, name: ""),
+        (eligibility, "why_not_in_sync", lambda parts, name: ""),
         (reconcile, "why_not_in_sync", lambda parts, name: ""),
     ]
 
@@ -158,13 +161,13 @@ def only_counted_heartbeats_bind() -> list[Patch]:
 @mutant
 def the_arbiter_is_taken_at_once() -> list[Patch]:
     """A candidate doesn't wait until it has seen the record unchanged for as long as a voter is bound."""
-    return [(arbitration.Arbitration, "free_at", lambda self: NEVER)]
+    return [(arbiter_vote.Arbitration, "free_at", lambda self: NEVER)]
 
 
 @mutant
 def the_arbiter_tells_no_times() -> list[Patch]:
     """A candidate waits by the times that it knows itself; the holder's may have changed while it was off."""
-    return [(arbitration, "ArbiterRecord", lambda **said: ArbiterRecord(**{**said, "runs_ms": 0}))]
+    return [(arbiter_vote, "ArbiterRecord", lambda **said: ArbiterRecord(**{**said, "runs_ms": 0}))]
 
 
 @mutant
@@ -187,7 +190,7 @@ def a_guardian_waits_as_long_as_the_vote() -> list[Patch]:
 @mutant
 def no_allowance_for_drift_in_a_long_vote() -> list[Patch]:
     """Whoever comes for it waits by his own clock for what the record says."""
-    return [(arbitration, "binds_ms", lambda owners_ms: owners_ms)]
+    return [(arbiter_vote, "binds_ms", lambda owners_ms: owners_ms)]
 
 
 @mutant
@@ -199,7 +202,7 @@ def a_long_vote_has_no_format_of_its_own() -> list[Patch]:
 @mutant
 def a_long_vote_is_asked_for_whoever_can_read_it() -> list[Patch]:
     """Even if a peer can't: nobody follows that owner."""
-    return [(alone, "LONG_VOTES", FIRST)]
+    return [(extended_lease, "LONG_VOTES", FIRST)]
 
 
 @mutant
@@ -217,13 +220,13 @@ def the_arbiter_is_written_unconditionally() -> list[Patch]:
 @mutant
 def the_arbiters_vote_counts_from_the_answer() -> list[Patch]:
     """Not from when the write was sent."""
-    answered = arbitration.Arbitration.answered
+    answered = arbiter_vote.Arbitration.answered
 
-    def late(self: arbitration.Arbitration, event: Any) -> Any:
+    def late(self: arbiter_vote.Arbitration, event: Any) -> Any:
         vote = answered(self, event)
         return vote._replace(asked_at=event.at) if vote is not None else None
 
-    return [(arbitration.Arbitration, "answered", late)]
+    return [(arbiter_vote.Arbitration, "answered", late)]
 
 
 @mutant
@@ -243,7 +246,7 @@ def releases_keep_the_claim() -> list[Patch]:
 @mutant
 def an_owner_votes_while_it_owns() -> list[Patch]:
     """Its own vote for another, and its claim goes on."""
-    may_vote = voting._may_vote
+    may_vote = vote_requests._may_vote
 
     def generous(self: Seat, candidate: NodeId, term: int, at: Instant) -> bool:
         claim = self.life.claim
@@ -251,13 +254,13 @@ def an_owner_votes_while_it_owns() -> list[Patch]:
             return self.voter.may_vote(candidate, term, at)
         return may_vote(self, candidate, term, at)
 
-    return [(voting, "_may_vote", generous)]
+    return [(vote_requests, "_may_vote", generous)]
 
 
 @mutant
 def a_restarted_owner_goes_on() -> list[Patch]:
     """It counts its former life's grants as if they had just been given."""
-    begin = first_seat.begin_seat
+    begin = election.begin_seat
 
     def bold(
         cluster: Any, me: NodeId, register: Register, *, vote: VoteRecord, at: Instant, peers: Any
@@ -270,7 +273,7 @@ def a_restarted_owner_goes_on() -> list[Patch]:
             life.claim.lease = LeaseLife(life.claim.lease.term, grants)
         return life
 
-    return [(first_state, "begin_seat", bold), (parts, "begin_seat", bold)]
+    return [(initial_state, "begin_seat", bold), (parts, "begin_seat", bold)]
 
 
 @mutant
@@ -316,7 +319,7 @@ def votes_bring_no_register() -> list[Patch]:
 @mutant
 def agreed_by_one() -> list[Patch]:
     """The mirror goes on alone before a majority knows."""
-    return [(tenure, "agreed", lambda seat: seat.life.claim is not None)]
+    return [(owner, "agreed", lambda seat: seat.life.claim is not None)]
 
 
 @mutant
@@ -350,7 +353,7 @@ def nothing_outlives_the_agent() -> list[Patch]:
 @mutant
 def required_fencing_is_not_waited_for() -> list[Patch]:
     """It is begun, and the hierarchy started beside it."""
-    return [(gates, "lacks_evidence", lambda parts, name: False)]
+    return [(preconditions, "lacks_evidence", lambda parts, name: False)]
 
 
 @mutant

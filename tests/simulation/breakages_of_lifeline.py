@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from agent.core import departure
-from agent.core.hierarchy import HierarchyMachine
-from agent.core.parts import Parts
+from agent.core.context import Parts
+from agent.core.policy import shutdown
+from agent.core.resources.machine import HierarchyMachine
 from tests.simulation.breakages import Patch, mutant
 
 
@@ -37,5 +37,5 @@ def a_remove_that_began_is_as_good_as_done() -> list[Patch]:
 @mutant
 def a_guardian_always_has_an_earlier_instant() -> list[Patch]:
     """While one hierarchy waits for its first grants, a new guardian is told nothing of the others."""
-    come_back = departure.come_back
-    return [(departure, "come_back", lambda parts, found: come_back(parts, replace(found, is_counting=True)))]
+    come_back = shutdown.come_back
+    return [(shutdown, "come_back", lambda parts, found: come_back(parts, replace(found, is_counting=True)))]

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from agent.core import reach
+from agent.core.context import Parts
 from agent.core.events import ReachFound
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import Reach
-from agent.core.parts import Parts
+from agent.core.policy import reachability
 from tests.simulation.breakages import Patch, mutant
 
 
@@ -20,13 +20,13 @@ def a_moments_lead_is_enough() -> list[Patch]:
     def at_once(parts: Parts, name: HierarchyId, at: Instant) -> NodeId | None:
         return next(iter(parts.machines[name].life.outreached), None)
 
-    return [(reach, "better", at_once)]
+    return [(reachability, "better", at_once)]
 
 
 @mutant
 def a_break_is_none() -> list[Patch]:
     """Who has reached more once goes on doing so."""
-    compare = reach.compare
+    compare = reachability.compare
 
     def stubborn(parts: Parts, name: HierarchyId, fit: Collection[NodeId], at: Instant) -> None:
         life = parts.machines[name].life
@@ -34,24 +34,24 @@ def a_break_is_none() -> list[Patch]:
         compare(parts, name, fit, at)
         life.outreached |= before
 
-    return [(reach, "compare", stubborn)]
+    return [(reachability, "compare", stubborn)]
 
 
 @mutant
 def what_isnt_known_is_nothing() -> list[Patch]:
     """A node that can't tell what it reaches reaches nothing."""
-    found = reach.found
+    found = reachability.found
 
     def none_found(parts: Parts, event: ReachFound) -> None:
         found(parts, replace(event, reach=event.reach or Reach(reached=0, asked=1, mark="")))
 
-    return [(reach, "found", none_found)]
+    return [(reachability, "found", none_found)]
 
 
 @mutant
 def it_comes_back_at_once() -> list[Patch]:
     """Nobody minds that it was moved."""
-    better = reach.better
+    better = reachability.better
 
     def forgetful(parts: Parts, name: HierarchyId, at: Instant) -> NodeId | None:
         failures, parts.state.failures = parts.state.failures, []
@@ -60,4 +60,7 @@ def it_comes_back_at_once() -> list[Patch]:
         finally:
             parts.state.failures = failures
 
-    return [(reach, "better", forgetful), (reach, "has_yielded", lambda parts, name, node: False)]
+    return [
+        (reachability, "better", forgetful),
+        (reachability, "has_yielded", lambda parts, name, node: False),
+    ]

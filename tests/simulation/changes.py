@@ -14,7 +14,7 @@ from agent.core.ids import FOREVER, HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService, TakeOutOfService
 from agent.core.model import Cluster, Hierarchy
 from agent.core.node import Node
-from agent.core.singles import START, STOP
+from agent.core.resources.manual_stop import START, STOP
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.world import World
 

@@ -22,7 +22,7 @@ INTO = ROOT / "build/compiled"
 PARTS = (
     "agent/__init__.py",
     "agent/core",
-    "agent/words",
+    "agent/i18n",
     "tests/__init__.py",
     "tests/simulated",
     "tests/simulation",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from agent.core.effects import StartAction
 from agent.core.enums import Action, Fault, Outcome
-from agent.core.vocabulary import NEWEST
+from agent.core.protocol_version import NEWEST
 from tests.simulated.kits import STOPS
 from tests.simulated.machine import Machine
 from tests.simulated.script import Script, Shot, Turn

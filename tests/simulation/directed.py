@@ -16,7 +16,7 @@ from agent.core.events import Event
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import BringInService, Maintain, Maintenance, TakeOutOfService, VoteRequest
 from agent.core.model import Cluster, CommPath, Heartbeat, Hierarchy, Resource
-from agent.core.vocabulary import FIRST
+from agent.core.protocol_version import FIRST
 from tests.simulated.machine import Agent, Machine
 from tests.simulated.setting import Setting
 from tests.simulated.violation import Violation

@@ -1,11 +1,13 @@
-"""Schedules made by hand for the rules of `agent.core.reach`: a service has to stay where it is, and does."""
+"""Schedules made by hand for the rules of `agent.core.policy.reachability`: a service has to stay where it
+is, and does.
+"""
 
 from __future__ import annotations
 
 from agent.core.events import ReachFound
 from agent.core.ids import NodeId
 from agent.core.messages import Reach
-from agent.core.reach import CALM_MS
+from agent.core.policy.reachability import CALM_MS
 from tests.simulation import options as options_of
 from tests.simulation.backs import TARGETS, Backs
 from tests.simulation.directed import CANDIDATE, GRANT_MS, INTERVAL_MS, OWNER, SERVICE, Scene, Schedule

@@ -7,26 +7,28 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from random import Random
 
-from agent.core import action_results, command_routing, command_rules, departure, gates, reach, reconcile
-from agent.core.authority import arbitration, ledger
+from agent.core.admin import handlers, routing
+from agent.core.authority import arbiter_vote, persistence
 from agent.core.enums import Fencing, OnAuthorityLost, Quorum, Switchback
 from agent.core.ids import HierarchyId, NodeId, PathId, Tag
 from agent.core.model import Cluster, CommPath, Confirmation, Heartbeat, Hierarchy, Limits, Resource
-from agent.core.vocabulary import FIRST, NEWEST
+from agent.core.policy import preconditions, reachability, reconcile, shutdown
+from agent.core.protocol_version import FIRST, NEWEST
+from agent.core.resources import action_results
 from tests.simulated.setting import Setting
 
 PATHS = (PathId("eni-0"), PathId("eni-1"))
 MOST_DRIFT = 45  # of ten thousand: two clocks run apart by at most 0.9 %, within the allowance of 1 %
 SCALES = (1, 10, 100)  # of the balanced preset (250 ms and 2 s), and of every time in the core with it
 _TIMES = (
-    (departure, ("RELEASE_MS",)),
-    (arbitration, ("READ_EVERY_MS", "RETRY_MS", "RETRY_CALMLY_MS")),
-    (command_routing, ("FORWARD_LIMIT_MS",)),
-    (command_rules, ("WANTED_FOR_MS",)),
+    (shutdown, ("RELEASE_MS",)),
+    (arbiter_vote, ("READ_EVERY_MS", "RETRY_MS", "RETRY_CALMLY_MS")),
+    (routing, ("FORWARD_LIMIT_MS",)),
+    (handlers, ("WANTED_FOR_MS",)),
     (action_results, ("RETRY_FIRST_MS", "RETRY_MOST_MS")),
-    (gates, ("PROBE_LIMIT_MS", "FENCE_AGAIN_MS")),
-    (ledger, ("RETRY_MS",)),
-    (reach, ("CALM_MS",)),
+    (preconditions, ("PROBE_LIMIT_MS", "FENCE_AGAIN_MS")),
+    (persistence, ("RETRY_MS",)),
+    (reachability, ("CALM_MS",)),
     (reconcile, ("TRY_AGAIN_FIRST_MS", "TRY_AGAIN_MOST_MS")),
 )
 

@@ -18,7 +18,7 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Recover, VoteRecord
 from agent.core.model import Hierarchy
 from agent.core.node import Node
-from agent.core.vocabulary import FIRST
+from agent.core.protocol_version import FIRST
 from tests.simulated.order import Order
 from tests.simulated.ownership import Ownership
 from tests.simulated.rule import Rule

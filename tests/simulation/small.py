@@ -37,8 +37,8 @@ from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId, PathId, Tag
 from agent.core.messages import ArbiterRecord, Report
 from agent.core.model import Cluster, CommPath, Heartbeat, Hierarchy, Resource
 from agent.core.node import Node
+from agent.core.protocol_version import NEWEST
 from agent.core.state import NodeState
-from agent.core.vocabulary import NEWEST
 
 A, B = NodeId("a"), NodeId("b")
 NEW_B = NodeId("b2")  # the machine that takes the place of b

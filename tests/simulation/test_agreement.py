@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.core import replicas
+from agent.core.policy import in_sync_set
 from tests.simulation.healthy import in_service
 
 
@@ -22,6 +22,6 @@ def test_whoever_took_over_alone_has_it_agreed_at_once_that_only_its_copy_counts
     assert world.run_until(lambda: parts.authority.register(name).in_sync == (heir,), 4 * grant_ms)
     changed_at = world.now
     assert world.run_until(
-        lambda: replicas.agreed(parts, name, (heir,), machine.clock(world.now)), within_ms=grant_ms
+        lambda: in_sync_set.agreed(parts, name, (heir,), machine.clock(world.now)), within_ms=grant_ms
     )
     assert world.now - changed_at <= 2 * world.setting.persist_ms + 20  # here and on its way; the arbiter's

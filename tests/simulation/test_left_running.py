@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from agent.core import departure
 from agent.core.authority.state import Stage
 from agent.core.enums import Action, Fault, Fencing, OnAuthorityLost, Outcome
 from agent.core.ids import FOREVER, HierarchyId
 from agent.core.messages import BringInService, Maintain, Maintenance, TakeOutOfService
+from agent.core.policy import shutdown
 from tests.simulated.script import Turn
 from tests.simulation.directed import CANDIDATE, CLUSTER, GRANT_MS, OWNER, SERVICE, SOON_MS, VOTER, Scene
 from tests.simulation.directed_lifeline import OTHER, TWO, one_of_two_is_never_granted_again
@@ -176,7 +176,7 @@ def test_nor_the_goodbye_of_an_agent_whose_disk_is_full() -> None:
 def test_it_costs_no_reset_when_grants_are_short_and_the_peers_stop_before_they_agree(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(departure, "RELEASE_MS", 3 * GRANT_MS)  # as with the preset `fast`
+    monkeypatch.setattr(shutdown, "RELEASE_MS", 3 * GRANT_MS)  # as with the preset `fast`
     scene = one_never_starts()
     scene.machines[OWNER].persist_ms = 500
     scene.stop(OWNER)

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.core.authority import arbitration
+from agent.core.authority import arbiter_vote
 from agent.core.effects import Durable, Kind
 from agent.core.enums import Fencing
 from agent.core.ids import FOREVER, NodeId
@@ -103,7 +103,7 @@ def test_a_new_machine_votes_soon_after_the_arbiter_knows_of_it() -> None:
     assert scene.takes_up(OWNER, after)
     authority = scene.node(CANDIDATE).parts.authority
     assert authority.unheard_voters()
-    soon_ms = arbitration.RETRY_CALMLY_MS + INTERVAL_MS
+    soon_ms = arbiter_vote.RETRY_CALMLY_MS + INTERVAL_MS
     assert scene.run_until(lambda: not authority.unheard_voters(), soon_ms)
     assert scene.run_until(lambda: votes(scene, CANDIDATE), GRANT_MS + INTERVAL_MS)
 
@@ -198,7 +198,7 @@ def test_a_newer_list_at_the_arbiter_is_an_alarm_for_a_machine_that_went_and_non
 
     scene = Staffed(ARBITRATED)
     assert scene.takes_up(OWNER, scene.with_arbiters(FIRST, mark="1"))
-    scene.run(2 * arbitration.READ_EVERY_MS)
+    scene.run(2 * arbiter_vote.READ_EVERY_MS)
     assert scene.node(CANDIDATE).state.quorum.seats[SERVICE].arbiter.record.voter_list.mark == "1"
     assert alarmed(scene) == []
     scene = the_replaced_machine_returns()

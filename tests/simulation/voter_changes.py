@@ -120,7 +120,7 @@ class VoterChanges:
             world.at(world.now + self._span(AGAIN), self._look, step, name, machine)
 
     def _stop_owners(self, step: Step, voter: Machine) -> None:
-        """Their agents restart with a voter's (`agent.runtime.company`).
+        """Their agents restart with a voter's (`agent.reconfig.joint_restart`).
 
         Here they end in any order, which may cost an owner its majority: so this is a fault, too.
         """

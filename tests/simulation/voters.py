@@ -6,7 +6,7 @@ from dataclasses import replace
 from random import Random
 
 from agent.core.model import Hierarchy
-from agent.core.vocabulary import NEWEST
+from agent.core.protocol_version import NEWEST
 from tests.simulated.arbiter import FIRST
 from tests.simulated.world import World
 from tests.simulation import faults as faults_of

@@ -29,7 +29,7 @@ from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, PathId, Reque
 from agent.core.messages import Command, Report
 from agent.core.model import Cluster, CommPath, Hierarchy, Resource
 from agent.core.node import Node
-from agent.words import texts
+from agent.i18n import texts
 
 ME, PEER, ETH0 = NodeId("a"), NodeId("b"), PathId("eth0")
 DB = HierarchyId("db")

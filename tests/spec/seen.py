@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from agent.core.effects import Kind, Notice
 from agent.core.enums import Action, ResourceState
-from agent.core.fitness import why_not_fit
 from agent.core.ids import NodeId, Tag
+from agent.core.policy.eligibility import why_not_fit
 from tests.simulated.world import World
 from tests.spec.reference import GROUPWARE, A
 

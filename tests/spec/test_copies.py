@@ -12,8 +12,8 @@ from itertools import product
 
 import pytest
 
-from agent.core.copies import Copies, Copy
 from agent.core.enums import Holds
+from agent.core.policy.replica_rules import Copies, Copy
 
 TAG, NAME = "mirror-dir1", "groupware"
 NODES = ("db-01", "db-02", "db-03")

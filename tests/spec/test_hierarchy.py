@@ -230,7 +230,7 @@ def test_checks_of_many_resources_are_spread_over_their_interval() -> None:
 def test_the_good_end_of_a_regular_check_is_taken_in_without_a_look_at_everything(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("agent.core.hierarchy.TURNS", 1)  # all at once, so that most end in a row
+    monkeypatch.setattr("agent.core.resources.machine.TURNS", 1)  # all at once, so that most end in a row
     world = running(groupware(resources=chain(*(Tag(f"r{number}") for number in range(20)))))
     world.run(20_000)
     looks, before = Counter[str](), len(starts(world, Action.CHECK))

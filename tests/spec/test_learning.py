@@ -9,8 +9,8 @@ import pytest
 from agent.core.effects import Durable
 from agent.core.enums import Phase, Quorum
 from agent.core.events import Addressed
-from agent.core.first_state import UNKNOWN_MACHINE
 from agent.core.ids import Instant, NodeId
+from agent.core.initial_state import UNKNOWN_MACHINE
 from agent.core.messages import BringInService, HierarchyReport, Register, Report, Stance, VoteRecord
 from agent.core.node import Node
 from tests.simulated.world import World

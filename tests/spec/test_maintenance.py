@@ -10,10 +10,10 @@ import pytest
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Action, Quorum, ResourceState, Switchback
 from agent.core.events import ClockRead
-from agent.core.explanation import explain
 from agent.core.ids import FOREVER, HierarchyId, Instant
 from agent.core.messages import BringInService, Maintain, Maintenance
-from agent.core.vocabulary import FIRST
+from agent.core.policy.explanation import explain
+from agent.core.protocol_version import FIRST
 from tests.simulated.world import World
 from tests.spec.reference import CYDE, GROUPWARE, A, B, C, bring, cluster, groupware, running, take_out
 from tests.spec.seen import of_kind, starts, state

@@ -9,7 +9,6 @@ import pytest
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Action, Fault, Phase, Quorum, ResourceState
 from agent.core.events import ConfigLoaded
-from agent.core.fitness import why_not_fit
 from agent.core.ids import HierarchyId, Instant, Tag
 from agent.core.messages import (
     BringInService,
@@ -21,6 +20,7 @@ from agent.core.messages import (
     TakeOutOfService,
 )
 from agent.core.model import Resource, Thing
+from agent.core.policy.eligibility import why_not_fit
 from tests.spec.host import ADDRESS, APP, CLUSTER, DB, DISK, ME, PEER, SPEC, Host, with_resources
 
 NEW = Tag("new")

@@ -13,9 +13,9 @@ from agent.core.deadlines import Deadlines
 from agent.core.effects import Durable, Kind, Publish
 from agent.core.enums import Action
 from agent.core.events import Persisted
-from agent.core.fitness import why_not_fit
 from agent.core.ids import Instant, NodeId
 from agent.core.messages import Register
+from agent.core.policy.eligibility import why_not_fit
 from agent.core.state import OwnershipLife
 from tests.simulated.script import HANGS
 from tests.simulated.setting import Setting

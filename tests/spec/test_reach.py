@@ -9,10 +9,10 @@ import pytest
 from agent.core.effects import Kind
 from agent.core.enums import Action, Switchback
 from agent.core.events import ReachFound
-from agent.core.explanation import explain
 from agent.core.ids import NodeId
 from agent.core.messages import Maintain, Maintenance, Reach
-from agent.core.reach import CALM_MS
+from agent.core.policy.explanation import explain
+from agent.core.policy.reachability import CALM_MS
 from tests.simulated.script import FAILS
 from tests.simulated.world import World
 from tests.spec.reference import CYDE, FS, GROUPWARE, A, B, C, bring, groupware, recover, running

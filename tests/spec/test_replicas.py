@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from agent.core import replicas
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Action, Quorum
 from agent.core.messages import BringInService
+from agent.core.policy import in_sync_set
 from agent.core.state import Goal
 from tests.simulated.script import Turn
 from tests.simulated.world import World
@@ -154,12 +154,12 @@ def test_the_last_copy_is_never_dropped() -> None:
 def test_nothing_is_agreed_before_it_is_on_disk() -> None:
     world = begun()
     parts, at = world.node(A).parts, world.machines[A].clock(world.now)
-    assert replicas.agreed(parts, GROUPWARE, (A, B), at)
-    assert not replicas.agreed(parts, GROUPWARE, (A,), at)
+    assert in_sync_set.agreed(parts, GROUPWARE, (A, B), at)
+    assert not in_sync_set.agreed(parts, GROUPWARE, (A,), at)
     say(world, A, A)
-    assert not replicas.agreed(parts, GROUPWARE, (A,), at)
+    assert not in_sync_set.agreed(parts, GROUPWARE, (A,), at)
     world.run(100)
-    assert replicas.agreed(parts, GROUPWARE, (A,), world.machines[A].clock(world.now))
+    assert in_sync_set.agreed(parts, GROUPWARE, (A,), world.machines[A].clock(world.now))
 
 
 def test_with_two_replicated_resources_a_node_is_in_sync_when_both_its_copies_are() -> None:

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from agent.core.blocker import Wait
 from agent.core.enums import Quorum, Reason
 from agent.core.ids import FOREVER, NodeId
 from agent.core.model import Confirmation
-from agent.core.takeover import look
-from agent.core.wait import Wait
+from agent.core.policy.takeover import look
 from tests.simulated.world import World
 from tests.spec.reference import GROUPWARE, A, B, C, cluster, groupware, running, take_out
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.core.authority.arbiters import Held, joined, parted
+from agent.core.authority.joint_arbiter import Held, joined, parted
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import ArbiterRecord, Register
 

@@ -9,7 +9,17 @@ import pytest
 from agent.core.enums import Phase, Reason
 from agent.core.ids import NodeId, RequestId
 from agent.core.messages import BringInService, Forward, HierarchyReport, Register, Report, TakeOutOfService
-from agent.core.vocabulary import FIELDS, FIRST, KINDS, NEWEST, WORDS, Word, said_in, said_to, understood
+from agent.core.protocol_version import (
+    FIELDS,
+    FIRST,
+    KINDS,
+    NEWEST,
+    WORDS,
+    Word,
+    said_in,
+    said_to,
+    understood,
+)
 from tests.simulated.world import World
 from tests.spec.reference import GROUPWARE, A, B, C, bring, cluster, take_out
 

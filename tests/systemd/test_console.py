@@ -44,7 +44,7 @@ session = ask("/v1/session", tokens.write(link, bytes.fromhex("5a" * 32)), {})["
 print(ask("/v1/drills", session, {"event": "node-lost", "name": "db-02"})["text"])
 """
 HOLDER = """
-from recovery_kits.ports import holders, strangers
+from recovery_kits.linux.sockets import holders, strangers
 assert not strangers("127.0.0.1", 7441, ("kagemusha-console",))  # kage console goes by that
 print(*holders("127.0.0.1", 7441))
 """

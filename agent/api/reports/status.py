@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from agent.api.reports.commands import TaskView
-from agent.pools.shown import PoolShown
+from agent.pools.reports import PoolShown
 
 Values = dict[str, str | list[str]]  # of a text, by their names in it
 
@@ -65,7 +65,7 @@ class ResourceView(msgspec.Struct, frozen=True, kw_only=True):
     kit: str
     depends_on: list[str]
     nodes: dict[str, ResourceOnNode]
-    replicated: bool = False  # each node has a copy of its data: see agent.api.mirrors
+    replicated: bool = False  # each node has a copy of its data: see agent.api.reports.mirrors
 
 
 class WaitView(msgspec.Struct, frozen=True, kw_only=True):
@@ -108,7 +108,7 @@ class HierarchyOnNode(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Saying(msgspec.Struct, frozen=True, kw_only=True):
-    """Something to tell people: an id, for which agent/words has a text in each language, and its values."""
+    """Something to tell people: an id, for which agent/i18n has a text in each language, and its values."""
 
     id: str
     values: Values = msgspec.field(default_factory=dict)
@@ -122,7 +122,7 @@ class Advice(Saying, frozen=True, kw_only=True):
 
 
 class Verdict(Saying, frozen=True, kw_only=True):
-    """Is a hierarchy up, where, why, and what to do. See `agent.api.verdict`."""
+    """Is a hierarchy up, where, why, and what to do. See `agent.api.analysis.verdict`."""
 
     tone: str  # "ok" | "warning" | "moving" | "asks" | "down" | "unknown" | "off"
     why: list[Saying] = msgspec.field(default_factory=list)

@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import NoReturn
 
 from agent import version
-from agent.cli.parser import foreseeing, maintaining, mirrors, moving, preparing, watching
-from agent.cli.parser.menu import CONFIG, EXITS, KEY_FILE, SOCKET, STATE_DIR, Menu
+from agent.cli.parser import admin, mirrors, operate, plan, setup, show
+from agent.cli.parser.builder import CONFIG, EXITS, KEY_FILE, SOCKET, STATE_DIR, Menu
 from agent.cli.parser.values import Default
 
 __all__ = ["CONFIG", "KEY_FILE", "SOCKET", "STATE_DIR", "Default", "build_parser"]
 
-SUBJECTS = (watching, foreseeing, moving, mirrors, preparing, maintaining)  # in the order of the help
+SUBJECTS = (show, plan, operate, mirrors, setup, admin)  # in the order of the help
 
 # For each verb argparse looks on the disk for translations of the same three texts: half of a parser's time.
 vars(argparse)["_"] = cache(gettext.gettext)

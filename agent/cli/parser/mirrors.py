@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from argparse import ArgumentParser
 
-from agent.cli.parser.menu import Menu, add_dry_run, add_timeout, add_waiting
+from agent.cli.parser.builder import Menu, add_dry_run, add_timeout, add_waiting
 from agent.cli.parser.snapshots import add_snapshot
 from agent.cli.parser.values import rate
 
 
 def _mirror(menu: Menu) -> None:
-    actions = menu.of(menu.add("mirror", "mirror:show", "show or control replicated data"))
+    actions = menu.of(menu.add("mirror", "operate.mirror:show", "show or control replicated data"))
     status = actions.add(
-        "status", "mirror:show", "show every copy: its state, what is in progress, what to do"
+        "status", "operate.mirror:show", "show every copy: its state, what is in progress, what to do"
     )
     status.add_argument("tag", metavar="TAG", nargs="?", help="the replicated resource (default: all)")
     for name, summary in (
@@ -21,7 +21,7 @@ def _mirror(menu: Menu) -> None:
         ("resync", "detach a node's copy and copy what differs"),
         ("full-resync", "detach a node's copy and copy everything"),
     ):
-        action = actions.add(name, "mirror:ask_about_node", summary)
+        action = actions.add(name, "operate.mirror:ask_about_node", summary)
         action.set_defaults(verb=name)
         _add_copy(action)
     for name, summary in (
@@ -30,10 +30,10 @@ def _mirror(menu: Menu) -> None:
         ("rebuild-bitmap", "give the bitmap the configured or default chunk size, while the service runs"),
         ("encrypt", "encrypt what is copied, while the service runs"),
     ):
-        action = actions.add(name, "mirror:ask_about_all", summary)
+        action = actions.add(name, "operate.mirror:ask_about_all", summary)
         action.set_defaults(verb=name)
         _add_tag(action)
-    throttle = actions.add("throttle", "mirror:throttle", "limit how much is copied per second")
+    throttle = actions.add("throttle", "operate.mirror:throttle", "limit how much is copied per second")
     _add_tag(throttle)
     throttle.add_argument("rate", type=rate, metavar="RATE", help='such as 50MB; "0": no limit')
     add_snapshot(actions)
@@ -46,7 +46,7 @@ def _mirror(menu: Menu) -> None:
 
 def _create(actions: Menu) -> None:
     action = actions.add(
-        "create", "mirror_destructive:create", "make the first copy, and bring it in service"
+        "create", "operate.mirror_destructive:create", "make the first copy, and bring it in service"
     )
     action.set_defaults(no_wait=False)
     _add_copy(action)
@@ -62,7 +62,7 @@ def _create(actions: Menu) -> None:
 def _convert(actions: Menu) -> None:
     action = actions.add(
         "convert",
-        "mirror_convert:convert",
+        "operate.mirror_convert:convert",
         "make an existing ext4 or xfs filesystem the first copy in place, and bring it in service",
     )
     action.set_defaults(no_wait=False)
@@ -75,7 +75,7 @@ def _convert(actions: Menu) -> None:
 
 def _unconvert(actions: Menu) -> None:
     action = actions.add(
-        "unconvert", "mirror_convert:unconvert", "make a converted disk a plain filesystem again"
+        "unconvert", "operate.mirror_convert:unconvert", "make a converted disk a plain filesystem again"
     )
     _add_copy(action)
     add_dry_run(action)
@@ -84,7 +84,7 @@ def _unconvert(actions: Menu) -> None:
 
 def _wipe(actions: Menu) -> None:
     action = actions.add(
-        "wipe", "mirror_destructive:wipe", "erase a node's disk, so that it can be filled again"
+        "wipe", "operate.mirror_destructive:wipe", "erase a node's disk, so that it can be filled again"
     )
     _add_copy(action)
     action.add_argument("--lose-copy-of", metavar="NODE", help="confirm the loss without asking")
@@ -92,7 +92,7 @@ def _wipe(actions: Menu) -> None:
 
 def _force(actions: Menu) -> None:
     action = actions.add(
-        "force", "mirror_destructive:force", "use a copy that lacks writes, when the others are lost"
+        "force", "operate.mirror_destructive:force", "use a copy that lacks writes, when the others are lost"
     )
     _add_copy(action)
     _add_lost_writes(action)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.cli.parser.menu import Menu
+from agent.cli.parser.builder import Menu
 from agent.cli.parser.values import count
 
 
@@ -10,7 +10,7 @@ def add_snapshot(actions: Menu) -> None:
     """Add the subcommand to those of `kage mirror`."""
     action = actions.add(
         "snapshot",
-        "mirror_snapshot:make_snapshot",
+        "operate.mirror_snapshot:make_snapshot",
         "back up a mirror, or all of a hierarchy's, as EBS snapshots",
     )
     action.add_argument("tag", metavar="TAG", nargs="?", help="the replicated resource")

@@ -9,8 +9,8 @@ from argparse import ArgumentTypeError
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from agent.cli.moments import Moment
-    from agent.config.hostports import HostPort
+    from agent.cli.ui.times import Moment
+    from agent.config.toml.host_port import HostPort
 
 
 class Default(int):
@@ -19,7 +19,7 @@ class Default(int):
 
 def moment(text: str) -> Moment:
     """A time in the past."""
-    from agent.cli.moments import parse_moment
+    from agent.cli.ui.times import parse_moment
 
     return parse_moment(text)
 
@@ -47,7 +47,7 @@ def task_number(text: str) -> int:
 
 def host_port(text: str) -> HostPort:
     """Where something listens."""
-    from agent.config.hostports import parse_host_port
+    from agent.config.toml.host_port import parse_host_port
 
     try:
         return parse_host_port(text)
@@ -100,7 +100,7 @@ def region(text: str) -> str:
 
 def duration_ms(text: str) -> int:
     """As in the configuration."""
-    from agent.config.durations import parse_duration
+    from agent.config.toml.durations import parse_duration
 
     try:
         return parse_duration(text)
@@ -116,7 +116,7 @@ def long_duration_ms(text: str) -> int:
 
 def rate(text: str) -> int:
     """Bytes per second."""
-    from agent.cli.sizes import parse_rate
+    from agent.cli.ui.units import parse_rate
 
     try:
         return parse_rate(text)

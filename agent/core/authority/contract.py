@@ -9,7 +9,8 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from enum import Enum
 
-from agent.core.authority.ledger import Ledger
+from agent.core.authority.persistence import Ledger
+from agent.core.blocker import Wait
 from agent.core.effects import Effect, Persist
 from agent.core.enums import Trust
 from agent.core.events import Event
@@ -17,7 +18,6 @@ from agent.core.ids import FOREVER, HierarchyId, Instant, NodeId
 from agent.core.messages import Register, Stance
 from agent.core.model import Cluster
 from agent.core.state import OwnershipLife
-from agent.core.wait import Wait
 
 
 class Standing(Enum):

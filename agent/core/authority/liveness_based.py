@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from agent.core.authority.contract import AuthorityMode, Standing
-from agent.core.authority.ledger import Ledger
+from agent.core.authority.persistence import Ledger
 from agent.core.authority.registers import is_newer, released, taken
 from agent.core.deadlines import Deadlines
 from agent.core.effects import Durable, Effect, Kind, Severity, notify

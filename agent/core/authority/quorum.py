@@ -11,14 +11,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from agent.core.authority import campaign, learning, tenure, voter_change, voting
+from agent.core.authority import candidate, membership_change, owner, rejoin, vote_requests
 from agent.core.authority.contract import AuthorityMode, Standing
-from agent.core.authority.ledger import Ledger
+from agent.core.authority.election import ARBITER, Seat, Table
+from agent.core.authority.membership import adopted
+from agent.core.authority.persistence import Ledger
 from agent.core.authority.registers import held_back, is_newer, released
-from agent.core.authority.seat import ARBITER, Seat, Table
 from agent.core.authority.state import Claim, Echo, QuorumLife, Stage
 from agent.core.authority.voter import binds_ms
-from agent.core.authority.voter_list import adopted
+from agent.core.blocker import Wait
 from agent.core.deadlines import Deadlines
 from agent.core.effects import Durable, Effect, Kind, Severity
 from agent.core.enums import Trust
@@ -36,7 +37,6 @@ from agent.core.messages import Register, Report, Stance, VoteReply, VoteRequest
 from agent.core.model import Cluster, VoterList
 from agent.core.phrases import say
 from agent.core.state import OwnershipLife, PeerLife
-from agent.core.wait import Wait
 
 
 class QuorumBased(AuthorityMode):
@@ -124,15 +124,15 @@ class QuorumBased(AuthorityMode):
 
     def agreed(self, hierarchy: HierarchyId) -> bool:
         """Would whoever wins a later term have heard of the register as it is now?"""
-        return tenure.agreed(self._seats[hierarchy])
+        return owner.agreed(self._seats[hierarchy])
 
     def why_unable(self) -> str:
         """A node that can't record its vote, or doesn't know its votes, can't take anything over."""
-        return super().why_unable() or learning.why_unable(self._table, self._seats.values())
+        return super().why_unable() or rejoin.why_unable(self._table, self._seats.values())
 
     def unheard_voters(self) -> tuple[NodeId, ...]:
         """Voters that a node which lost its memory has to hear first."""
-        return learning.missing(self._table, self._seats.values())
+        return rejoin.missing(self._table, self._seats.values())
 
     def confirm_off(self, voter: NodeId) -> None:
         """An operator confirms that one of them, or an owner, is off."""
@@ -142,15 +142,15 @@ class QuorumBased(AuthorityMode):
 
     def why_no_change(self, after: Cluster, at: Instant) -> str:
         """Why this node's next life may not go by those voters; empty if it may."""
-        return voter_change.why_not(self._table, self._seats.values(), after, at)
+        return membership_change.why_not(self._table, self._seats.values(), after, at)
 
     def seek(self, hierarchy: HierarchyId, at: Instant, trust: Trust = Trust.IN_SYNC) -> list[Effect]:
         """Begin a campaign if no promise and no earlier defeat stands against it."""
-        return campaign.begin(self._seats[hierarchy], at, trust)
+        return candidate.begin(self._seats[hierarchy], at, trust)
 
     def why_not(self, hierarchy: HierarchyId, at: Instant) -> Wait | None:
         """A promise, an earlier defeat, or the lack of a majority."""
-        return campaign.why_not(self._seats[hierarchy], at)
+        return candidate.why_not(self._seats[hierarchy], at)
 
     def release(
         self, hierarchy: HierarchyId, at: Instant, *, successor: NodeId | None, held: bool
@@ -192,7 +192,7 @@ class QuorumBased(AuthorityMode):
             said = seat.said(event.peer) if peer.incarnation == event.incarnation else None
             seat.voter.heard(event.peer, said[1].gave_up if said is not None else 0, event.at)
             if said is not None:
-                effects += voting.grant(seat, event.peer, said[1].claims, event.at)
+                effects += vote_requests.grant(seat, event.peer, said[1].claims, event.at)
         if event.answers is not None and event.revision is not None:
             if _is_at_hand(peer, event.incarnation, event.revision):
                 self._count(event.peer, event.answers)
@@ -240,7 +240,7 @@ class QuorumBased(AuthorityMode):
         for seat in self._seats.values():
             if (said := seat.said(peer)) is not None:
                 seat.voter.candidate_gave_up(peer, said[1].gave_up, at)
-                effects += voting.grant(seat, peer, said[1].claims, at)
+                effects += vote_requests.grant(seat, peer, said[1].claims, at)
         return effects
 
     def _teaches(self, report: Report | None) -> bool:
@@ -252,13 +252,13 @@ class QuorumBased(AuthorityMode):
         """A candidate wants this node's vote."""
         if (seat := self._seats.get(message.hierarchy)) is None:
             return []
-        return [*self.hear(message.register, at), *voting.asked(seat, peer, message, at)]
+        return [*self.hear(message.register, at), *vote_requests.asked(seat, peer, message, at)]
 
     def _answered(self, peer: NodeId, message: VoteReply, at: Instant) -> list[Effect]:
         """A voter answered this node's campaign."""
         if (seat := self._seats.get(message.hierarchy)) is None:
             return []
-        return [*self.hear(message.register, at), *campaign.answered(seat, peer, message, at)]
+        return [*self.hear(message.register, at), *candidate.answered(seat, peer, message, at)]
 
     def _arbiter_answered(self, event: ArbiterAnswered) -> list[Effect]:
         """The arbiter's vote, its record, or its silence."""
@@ -280,7 +280,7 @@ class QuorumBased(AuthorityMode):
             elif trouble and not seat.arbiter.trouble:
                 effects.append(seat.tell(Kind.ARBITER_MENDED, event.at, say("arbiter-answers")))
             if seat.arbiter.is_ahead and not was_ahead:
-                effects += voter_change.tell_outdated(seat, event.at)
+                effects += membership_change.tell_outdated(seat, event.at)
         return effects
 
     def _hear_voter_list(self, other: VoterList | None) -> list[Effect]:
@@ -300,11 +300,11 @@ class QuorumBased(AuthorityMode):
             self._was_on(register.owner)
             if claim is not None:
                 claim.despite_owner = None
-        if claim is not None and tenure.outvotes(seat, claim, register, at):
-            return tenure.contradict(seat, register, at)
+        if claim is not None and owner.outvotes(seat, claim, register, at):
+            return owner.contradict(seat, register, at)
         owning = claim is not None and claim.stage is Stage.OWNING and register.term == claim.lease.term
         if claim is not None and owning and claim.renewed and register.owner is None:
-            return tenure.keep_on(seat, register, at)
+            return owner.keep_on(seat, register, at)
         effects: list[Effect] = [seat.change(register)]
         mine = owning and register.owner == self._me  # an earlier life of this node said so and forgot
         if claim is not None and register.term >= claim.lease.term and not mine:
@@ -320,8 +320,8 @@ class QuorumBased(AuthorityMode):
             seat.keep()
             claim = seat.life.claim
             if claim is not None and claim.stage is Stage.OWNING:
-                effects += tenure.adopt_vote(seat, claim)
-            effects += voting.answer(seat)
+                effects += owner.adopt_vote(seat, claim)
+            effects += vote_requests.answer(seat)
         return effects
 
     def _persist_failed(self, serial: int, why: str, at: Instant) -> list[Effect]:
@@ -338,16 +338,16 @@ class QuorumBased(AuthorityMode):
         if not self._ledger.has_begun:  # the number of this life's list of voters is given to no other one
             effects.append(self._ledger.record())
         if self._life.learning is not None:
-            effects += learning.go_on(self._table, self._seats.values(), at)
+            effects += rejoin.go_on(self._table, self._seats.values(), at)
         for seat in self._seats.values():
             claim = seat.life.claim
             if claim is None:
                 seat.end_forgotten_terms()
                 effects += seat.look(at)
             elif claim.stage is Stage.OWNING:
-                effects += tenure.go_on(seat, claim, at)
+                effects += owner.go_on(seat, claim, at)
             else:
-                effects += campaign.go_on(seat, claim, at)
+                effects += candidate.go_on(seat, claim, at)
         return effects
 
     def _durable(self) -> Durable:
@@ -378,10 +378,10 @@ class QuorumBased(AuthorityMode):
 def _end(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
     """A term that isn't older has an owner, or had one: this claim is over."""
     if claim.stage is not Stage.OWNING:
-        campaign.step_back(seat, at)  # to an owner, too, that this node doesn't hear and others do
+        candidate.step_back(seat, at)  # to an owner, too, that this node doesn't hear and others do
         return []
     why = say("owned-since", owner=seat.register.owner or say("nobody"), term=seat.register.term)
-    return tenure.lose(seat, claim, why, at)
+    return owner.lose(seat, claim, why, at)
 
 
 def _is_at_hand(peer: PeerLife, incarnation: int, revision: int) -> bool:

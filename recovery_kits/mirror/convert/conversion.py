@@ -14,8 +14,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from agent.programs import find_program
-from recovery_kits.blocking import Blocking
+from agent.system.blocking import Blocking
+from agent.system.programs import find_program
 from recovery_kits.contract import CommandFailed, Tools
 from recovery_kits.mirror.convert import disk_writes
 from recovery_kits.mirror.convert.filesystems import Filesystem, UnsupportedFilesystemError, parse_filesystem
@@ -26,7 +26,7 @@ from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg
 from recovery_kits.mirror.md.sysfs import device_size_bytes
-from recovery_kits.mirror.place import Place
+from recovery_kits.mirror.spec import Place
 
 _TIMEOUT_S = 30.0
 _COPY_INSTEAD = "create a mirror on other disks and copy the files"

@@ -11,17 +11,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from agent.files import replace_file
-from recovery_kits.blocking import Blocking
+from agent.system.atomic_file import replace_file
+from agent.system.blocking import Blocking
 from recovery_kits.contract import Run
 from recovery_kits.mirror.convert import disk_writes
 from recovery_kits.mirror.convert.layout import BLOCK, MOVED_BYTES, Layout, parse_label
+from recovery_kits.mirror.holders import mapped_device
 from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.leg import DeviceReader
 from recovery_kits.mirror.md.superblock import SECTOR
 from recovery_kits.mirror.md.sysfs import device_size_bytes
-from recovery_kits.mirror.place import Place
-from recovery_kits.mirror.users import mapped_device
+from recovery_kits.mirror.spec import Place
 
 DMSETUP_PACKAGE = "dmsetup (Red Hat and Amazon: device-mapper)"
 _NO_UDEV = {"DM_DISABLE_UDEV": "1"}  # no udev rule may assemble or mount what it finds on the mapping

@@ -24,7 +24,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from uuid import UUID, uuid5
 
-from recovery_kits.blocking import Blocking
+from agent.system.blocking import Blocking
 from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.mirror.md.bitmap import Bitmap
 from recovery_kits.mirror.md.chunks import Chunks

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from recovery_kits.blocking import Blocking
+from agent.system.blocking import Blocking
 from recovery_kits.mirror.md.bitmap import HEADER_BYTES, Bitmap, parse_header
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.superblock import (

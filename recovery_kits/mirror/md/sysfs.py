@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from uuid import UUID
 
+from recovery_kits.linux.exhaustion import entries, is_shortage
 from recovery_kits.mirror.md.superblock import SECTOR
-from recovery_kits.shortage import entries, is_shortage
 
 SYS_BLOCK = Path("/sys/block")
 _SYS_DEV_BLOCK = Path("/sys/dev/block")  # partitions, too

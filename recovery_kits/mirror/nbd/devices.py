@@ -22,10 +22,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import TypeVar
 
+from recovery_kits.linux.exhaustion import entries
 from recovery_kits.mirror.nbd import genetlink
 from recovery_kits.mirror.nbd.genetlink import Message, attribute, attributes, nested, u32, u64
 from recovery_kits.mirror.nbd.protocol import Flag, NbdError
-from recovery_kits.shortage import entries
 
 _FAMILY, _EVENTS = "nbd", "nbd_mc_group"
 _CONNECT, _DISCONNECT, _RECONFIGURE, _LINK_DEAD, _STATUS = 1, 2, 3, 4, 5

@@ -11,7 +11,7 @@ import socket
 import struct
 from dataclasses import dataclass
 
-from recovery_kits.netlink import (
+from recovery_kits.linux.netlink import (
     ACKNOWLEDGE,
     as_u32,
     attribute,

@@ -8,7 +8,7 @@ import ssl
 from recovery_kits.mirror.nbd.negotiation import ExportInfo, agree, ask_for_tls, greet
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire, dialling, end_soon
-from recovery_kits.mirror.relay.order import RelayCredentials, RelayOrder
+from recovery_kits.mirror.relay.handshake import RelayCredentials, RelayOrder
 
 
 async def dial(order: RelayOrder) -> tuple[Wire, ExportInfo]:

@@ -12,9 +12,9 @@ from recovery_kits.mirror.nbd.negotiation import ExportInfo
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire
 from recovery_kits.mirror.relay.backlog import Bound, WriteRecord
-from recovery_kits.mirror.relay.carrying import carry
 from recovery_kits.mirror.relay.dial import dial
-from recovery_kits.mirror.relay.order import LINE_BYTES, Behindhand, RelayOrder, answer
+from recovery_kits.mirror.relay.forwarding import carry
+from recovery_kits.mirror.relay.handshake import LINE_BYTES, Behindhand, RelayOrder, answer
 from recovery_kits.mirror.relay.write_behind import WriteBehind
 
 

@@ -24,7 +24,7 @@ import ssl
 import syslog
 from pathlib import Path
 
-from agent.memory import keep_from_dumps
+from agent.system.memory import keep_from_dumps
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import Wire
 from recovery_kits.mirror.server import connection, expiry, identity

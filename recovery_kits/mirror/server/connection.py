@@ -15,7 +15,7 @@ import syslog
 from contextlib import suppress
 from pathlib import Path
 
-from agent.files import replace_file
+from agent.system.atomic_file import replace_file
 from recovery_kits.mirror.nbd import protocol
 from recovery_kits.mirror.nbd.protocol import Flag
 from recovery_kits.mirror.server import handshake, identity

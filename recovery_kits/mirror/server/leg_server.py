@@ -18,14 +18,14 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from agent.files import replace_file
+from agent.system.atomic_file import replace_file
 from recovery_kits.contract import CommandFailed, Run
+from recovery_kits.linux.processes import FLAGS
 from recovery_kits.mirror.nbd.protocol import NbdError
-from recovery_kits.mirror.relay.order import RelayCredentials
+from recovery_kits.mirror.relay.handshake import RelayCredentials
 from recovery_kits.mirror.server import expiry
 from recovery_kits.mirror.server.export import Export, read_peers, write_peers
 from recovery_kits.mirror.server.processes import LISTENER, Serving, clients_before, kill, serving
-from recovery_kits.processes import FLAGS
 
 _STOP_S = 5.0
 _DYING_S = 2.0  # a killed process gets that in any case

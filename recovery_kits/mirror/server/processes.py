@@ -22,9 +22,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from recovery_kits.linux.processes import FLAGS, user_of
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.server.identity import CONNECTION_NAME, LISTENER_NAME, recorded_client
-from recovery_kits.processes import FLAGS, user_of
 
 LISTENER = Path(__file__).with_name("listener.py")
 _NBDKIT, _NBDKIT_PID_FILE = "nbdkit", "pid-"  # the name of the pid file ends with the client's address

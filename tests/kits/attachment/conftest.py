@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from recovery_kits import patience
 from recovery_kits.attachment import move
+from recovery_kits.aws import retry
 from tests.aws_server import AwsServer, World
 from tests.kits.acting import Agent
 from tests.kits.attachment.card import Card
@@ -43,5 +43,5 @@ def zone(
     """Two nodes and a stranger in one zone; moves don't pause for long."""
     monkeypatch.setattr(move, "PAUSE_S", 0.01)
     monkeypatch.setattr(move, "DEVICE_GRACE_S", 0.1)
-    monkeypatch.setattr(patience, "BACKOFF_S", 0.01)
+    monkeypatch.setattr(retry, "BACKOFF_S", 0.01)
     return make_zone(aws_server, world, agent)

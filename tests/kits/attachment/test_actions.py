@@ -182,7 +182,7 @@ def test_one_that_dies_with_its_instance_is_found_with_the_command_that_mends_it
 
 
 def test_a_missing_program_is_found(thing: Thing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agent.programs.PATH", str(tmp_path))
+    monkeypatch.setattr("agent.system.programs.PATH", str(tmp_path))
     (finding,) = thing.validate("db-03")
     assert finding.problem == f"there is no {thing.program}(8)"
 

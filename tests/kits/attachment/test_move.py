@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from agent.aws import AwsError, AwsFault, off
-from recovery_kits import patience
+from agent.aws import AwsError, AwsFault, stop_detection
 from recovery_kits.attachment.move import Attachment, CannotMove, Move
+from recovery_kits.aws import retry
 from recovery_kits.contract import Site, Tools
 from tests.kits.attachment.slow import SlowThing
 
@@ -23,8 +23,8 @@ THROTTLED = AwsError(AwsFault.THROTTLED, "AttachVolume", "RequestLimitExceeded",
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("recovery_kits.attachment.move.PAUSE_S", 0.0)
     monkeypatch.setattr("recovery_kits.attachment.move.DEVICE_GRACE_S", 0.0)
-    monkeypatch.setattr(patience, "BACKOFF_S", 0.0)
-    monkeypatch.setattr(off, "SETTLED_S", 0.0)
+    monkeypatch.setattr(retry, "BACKOFF_S", 0.0)
+    monkeypatch.setattr(stop_detection, "SETTLED_S", 0.0)
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from agent.core.enums import Health
-from agent.runtime.process import Runner
+from agent.process.runner import Runner
 from recovery_kits.container import ContainerKit
 from recovery_kits.container.engine import look
 from recovery_kits.container.kit import ContainerParameters

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.runtime.process import Runner
+from agent.process.runner import Runner
 from recovery_kits.databases.server import as_user
 from tests.kits.databases.servers import Database, Mariadb, Postgresql
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from agent.core.model import Limits
-from agent.runtime.process import Runner
+from agent.process.runner import Runner
 from recovery_kits.contract import Check, Tools
 from recovery_kits.databases.kit import DatabaseKit
 from recovery_kits.databases.server import as_user

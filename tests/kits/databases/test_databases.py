@@ -13,7 +13,7 @@ import pytest
 from agent.core.enums import Health
 from recovery_kits.contract import KitError, Same, WorksInPart
 from recovery_kits.databases.server import DatabaseServer
-from recovery_kits.processes import Process
+from recovery_kits.linux.processes import Process
 from tests.kits.databases.conftest import Make
 from tests.kits.databases.servers import Database
 from tests.runtime.waiting import wait_until
@@ -135,6 +135,6 @@ def test_where_a_look_for_it_costs_much_the_server_keeps_most_of_the_processor(
             pass
         return [("postgres", Process(1, ("postgres",)))]
 
-    monkeypatch.setattr("recovery_kits.processes.running_as", among_thousands)
+    monkeypatch.setattr("recovery_kits.linux.processes.running_as", among_thousands)
     assert not asyncio.run(DatabaseServer((), tmp_path, tmp_path / "log").gone_within(1.0))
     assert len(looks) <= 3

@@ -17,10 +17,10 @@ from agent.core.effects import StartAction
 from agent.core.enums import Action, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, HierarchyId, Instant, Tag
-from agent.runtime.actions import Actions
+from agent.executor.actions import Actions
 from recovery_kits.databases.server import work_done
+from recovery_kits.linux.processes import Process
 from recovery_kits.mariadb.kit import LEAST_DONE
-from recovery_kits.processes import Process
 from tests.kits.databases.servers import Database
 from tests.runtime.waiting import until
 

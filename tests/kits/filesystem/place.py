@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from agent.core.enums import Health
-from agent.runtime.process import Runner
+from agent.process.runner import Runner
 from recovery_kits.contract import KitError
 from recovery_kits.filesystem import FilesystemKit
 from recovery_kits.filesystem.device import FilesystemParameters

@@ -11,11 +11,11 @@ import psutil
 import pytest
 
 from agent.core.enums import Health
-from agent.runtime.process import Runner
+from agent.process.runner import Runner
 from recovery_kits.contract import KitError
 from recovery_kits.generic import GenericKit
 from recovery_kits.generic.kit import GenericParameters
-from recovery_kits.scripts import script_findings
+from recovery_kits.linux.script_checks import script_findings
 from recovery_kits.testing import Faulty, KitContract, tools
 
 LIFEKEEPER_STYLE = """#!/bin/sh

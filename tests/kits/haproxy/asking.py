@@ -14,8 +14,8 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
-from agent.config.hostports import HostPort
-from agent.config.pools import Pool
+from agent.config.schema.balancer_pools import Pool
+from agent.config.toml.host_port import HostPort
 from recovery_kits.contract import Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.haproxy.members import SeenPool, read

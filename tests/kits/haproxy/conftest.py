@@ -17,8 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.hostports import HostPort
-from agent.runtime.process import Runner
+from agent.config.toml.host_port import HostPort
+from agent.process.runner import Runner
 from recovery_kits.contract import Site, Tools
 from recovery_kits.testing import tools as usual
 from tests.ports import free_port

@@ -10,10 +10,10 @@ from random import Random
 
 import pytest
 
-from agent.config.pools import Pool, PoolTable
+from agent.config.schema.balancer_pools import Pool, PoolTable
+from recovery_kits.haproxy.latency import Counted
 from recovery_kits.haproxy.limits import FIRST, Limit, PoolLimits, adapt
 from recovery_kits.haproxy.members import SeenMember, SeenPool
-from recovery_kits.haproxy.pace import Counted
 from recovery_kits.haproxy.weights import Weights
 
 NAMES = ("10.0.3.21:80", "10.0.3.22:80", "10.0.3.23:80")

@@ -11,8 +11,8 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 
 import pytest
 
-from agent.config.hostports import HostPort
-from agent.config.pools import Pool, PoolTable
+from agent.config.schema.balancer_pools import Pool, PoolTable
+from agent.config.toml.host_port import HostPort
 from recovery_kits.contract import Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters, limits, weights
 from recovery_kits.haproxy.members import SeenMember

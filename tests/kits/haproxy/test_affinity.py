@@ -9,8 +9,8 @@ from typing import Literal
 
 import pytest
 
-from agent.config.hostports import HostPort
-from agent.config.pools import Pool, PoolTable
+from agent.config.schema.balancer_pools import Pool, PoolTable
+from agent.config.toml.host_port import HostPort
 from recovery_kits.contract import Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from tests.kits.haproxy.asking import IN_FULL, ask, free_place, order, until

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from agent.config.classes import ClassTable, RequestClass
-from agent.config.pools import Pool, PoolTable
+from agent.config.schema.balancer_pools import Pool, PoolTable
+from agent.config.schema.request_classes import ClassTable, RequestClass
 from recovery_kits.haproxy.classes import Fared, RequestCounts
 
 ORDERS = RequestClass("orders", ClassTable(importance=1, paths=("/orders/*",), goal_ms=1_000))

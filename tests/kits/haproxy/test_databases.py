@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from agent.config.pools import Pool, PoolTable
+from agent.config.schema.balancer_pools import Pool, PoolTable
 from recovery_kits.contract import Tools
 from tests.kits.databases.conftest import Make, make_database, template
 from tests.kits.databases.servers import Database, Mariadb, Postgresql

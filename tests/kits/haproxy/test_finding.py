@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from agent.config.pools import Pool, PoolTable
+from agent.config.schema.balancer_pools import Pool, PoolTable
 from recovery_kits.contract import Site, Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
-from recovery_kits.haproxy.finding import Finder
+from recovery_kits.haproxy.discovery import Finder
 from tests.aws_server import AwsServer, World
 from tests.aws_server.faults import Rule
 from tests.kits.acting import Agent, no_command

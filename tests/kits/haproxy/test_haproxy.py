@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from agent.config.pools import Pool, PoolTable
+from agent.config.schema.balancer_pools import Pool, PoolTable
 from recovery_kits.contract import KitError, Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.mirror.certificates import credentials

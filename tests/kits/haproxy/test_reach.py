@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from agent.config.pools import Pool, PoolTable
+from agent.config.schema.balancer_pools import Pool, PoolTable
 from recovery_kits.contract import Tools, Unanswered
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from tests.kits.haproxy import asking

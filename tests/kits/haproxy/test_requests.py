@@ -16,10 +16,10 @@ from typing import Any
 
 import pytest
 
-from agent.config.classes import ClassTable, RequestClass
-from agent.config.hostports import HostPort
-from agent.config.pools import Pool, PoolTable
-from agent.config.rules import Rule, RuleTable
+from agent.config.schema.balancer_pools import Pool, PoolTable
+from agent.config.schema.request_classes import ClassTable, RequestClass
+from agent.config.schema.rules import Rule, RuleTable
+from agent.config.toml.host_port import HostPort
 from recovery_kits.contract import Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.haproxy.classes import RequestCounts

@@ -7,9 +7,9 @@ import json
 from dataclasses import replace
 from pathlib import Path
 
-from agent.config.classes import ClassTable, RequestClass
-from agent.config.pools import Pool, PoolTable
-from agent.config.rules import Rule, RuleTable
+from agent.config.schema.balancer_pools import Pool, PoolTable
+from agent.config.schema.request_classes import ClassTable, RequestClass
+from agent.config.schema.rules import Rule, RuleTable
 from recovery_kits.contract import Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from tests.kits.haproxy.asking import answer, ask, free_place, serving, until

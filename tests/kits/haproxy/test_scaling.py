@@ -16,13 +16,14 @@ from moto.core import DEFAULT_ACCOUNT_ID
 
 from agent.aws.policy import Home, document
 from agent.config.errors import BadParameter
-from agent.config.hostports import HostPort
-from agent.config.pools import Pool, PoolTable
-from agent.config.rules import Rule as RoutingRule
-from agent.config.rules import RuleTable
+from agent.config.schema.balancer_pools import Pool, PoolTable
+from agent.config.schema.rules import Rule as RoutingRule
+from agent.config.schema.rules import RuleTable
+from agent.config.toml.host_port import HostPort
 from recovery_kits.contract import Tools
-from recovery_kits.haproxy import HaproxyKit, HaproxyParameters, finding, leaving
+from recovery_kits.haproxy import HaproxyKit, HaproxyParameters, discovery
 from recovery_kits.haproxy import kit as haproxy_kit
+from recovery_kits.haproxy import scale_in as leaving
 from tests.aws_server import REAL, REGION, AwsServer, iam
 from tests.aws_server.faults import Rule
 from tests.aws_server.lifecycle import TERMINATING
@@ -131,7 +132,7 @@ def group(
     aws_server: AwsServer, at_once: None, agent: Agent, tools: Tools, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Group]:
     """Without instances. AWS is asked at each look, and four looks are a quiet time."""
-    monkeypatch.setattr(finding, "EVERY_S", 0.0)
+    monkeypatch.setattr(discovery, "EVERY_S", 0.0)
     monkeypatch.setattr(haproxy_kit, "LOOK_S", 0.05)
     monkeypatch.setattr(leaving, "QUIET_S", 0.2)
     with ExitStack() as stack:

@@ -9,11 +9,11 @@ import pytest
 
 from agent.config.diff import InService, plan
 from agent.config.errors import ConfigError
-from agent.config.hostports import HostPort
 from agent.config.load import parse
 from agent.config.model import Config
-from agent.config.pools import Pool, PoolTable
-from agent.config.rules import RuleTable
+from agent.config.schema.balancer_pools import Pool, PoolTable
+from agent.config.schema.rules import RuleTable
+from agent.config.toml.host_port import HostPort
 from agent.core.ids import HierarchyId, NodeId, Tag
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.haproxy.configuration import ProxyPlace, write

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.files import replace_file
-from recovery_kits.haproxy.wishes import Wish, Wishes
+from agent.system.atomic_file import replace_file
+from recovery_kits.haproxy.overrides import Wish, Wishes
 
 
 def test_a_wish_that_comes_while_another_is_written_is_kept_with_it(
@@ -23,7 +23,7 @@ def test_a_wish_that_comes_while_another_is_written_is_kept_with_it(
             both_write.wait(0.5)
         replace_file(path, content)
 
-    monkeypatch.setattr("recovery_kits.haproxy.wishes.replace_file", write_together)
+    monkeypatch.setattr("recovery_kits.haproxy.overrides.replace_file", write_together)
     wishes = Wishes(file, Wish)
     with ThreadPoolExecutor(2) as threads:
         list(threads.map(wishes.keep, ("shop", "images"), (Wish(), Wish())))

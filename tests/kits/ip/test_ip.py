@@ -17,10 +17,10 @@ import pytest
 
 from agent.config.errors import BadParameter
 from agent.core.enums import Health
-from recovery_kits import netlink
 from recovery_kits.contract import KitError
 from recovery_kits.ip.kit import MOST, IpParameters
 from recovery_kits.ip.links import Address, AddressPlace, AddressView, Links
+from recovery_kits.linux import netlink
 from tests.kits.ip.conftest import V4, V6, Broken, Inside, Shown, kit
 from tests.runtime.waiting import until
 

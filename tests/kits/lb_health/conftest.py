@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from agent.runtime.process import Runner
+from agent.process.runner import Runner
 from recovery_kits.contract import Site, Tools
 from recovery_kits.lb_health import LbHealthKit, LbHealthParameters
 from recovery_kits.lb_health.processes import end

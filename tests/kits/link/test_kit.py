@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from agent.config.errors import BadParameter
-from agent.config.hostports import HostPort
+from agent.config.toml.host_port import HostPort
 from agent.core.enums import Health
 from recovery_kits.contract import Site, Tools, Unanswered
 from recovery_kits.link import LinkKit, LinkParameters, targets

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.runtime.process import Runner
+from agent.process.runner import Runner
 from tests.kits.mirror.nbd_servers import Place
 
 

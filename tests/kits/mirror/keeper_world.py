@@ -14,17 +14,17 @@ from uuid import UUID
 import pytest
 
 from agent.core.ids import Instant
-from recovery_kits.mirror.copies import AgreedCopies
-from recovery_kits.mirror.copy_queue import CopyQueue
-from recovery_kits.mirror.keeper import Hands, Keeper
-from recovery_kits.mirror.legs import Usable
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg, read_leg
 from recovery_kits.mirror.md.sysfs import ArrayState
-from recovery_kits.mirror.nbd.answers import Answers
+from recovery_kits.mirror.nbd.io_stats import Answers
 from recovery_kits.mirror.nbd.protocol import NbdError
-from recovery_kits.mirror.place import Place
 from recovery_kits.mirror.relay.backlog import LagReport
+from recovery_kits.mirror.replication.in_sync_set import AgreedCopies
+from recovery_kits.mirror.replication.leg_controller import Hands, Keeper
+from recovery_kits.mirror.replication.leg_policy import Usable
+from recovery_kits.mirror.replication.resync_queue import CopyQueue
+from recovery_kits.mirror.spec import Place
 from tests.kits.mirror.legs import DEVICES, DiskLeg, Image
 from tests.kits.mirror.test_kit import RUNNING, member
 from tests.kits.mirror.voters import Voters, telling

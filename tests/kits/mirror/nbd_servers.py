@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Literal
 
 from recovery_kits.contract import Run
-from recovery_kits.mirror.relay.order import RelayCredentials
-from recovery_kits.mirror.relay.starting import Relays
+from recovery_kits.mirror.relay.handshake import RelayCredentials
+from recovery_kits.mirror.relay.launcher import Relays
 from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.leg_server import Server
 from tests.ports import free_port

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from agent.core.ids import Instant
-from recovery_kits.mirror.nbd.answers import Answers, Pace, Stall, answers
+from recovery_kits.mirror.nbd.io_stats import Answers, Pace, Stall, answers
 
 LOOK_MS = 200
 
@@ -33,7 +33,7 @@ def test_a_kernel_that_counts_neither_discards_nor_flushes_is_understood(
     device.mkdir()
     (device / "stat").write_text("3 0 24 30 4 0 32 70 2 90 100\n")
     (device / "inflight").write_text("       1        1\n")
-    monkeypatch.setattr("recovery_kits.mirror.nbd.answers.Path", lambda _: tmp_path)
+    monkeypatch.setattr("recovery_kits.mirror.nbd.io_stats.Path", lambda _: tmp_path)
     assert answers("vda") == Answers(waiting=2, done=7, busy_ms=90)
     (device / "stat").write_text("3 0 24 30 4 0 32 70 2 90 100 5 0 40 500 6 600\n")
     assert answers("vda") == Answers(waiting=2, done=18, busy_ms=90)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from recovery_kits.mirror.relay.carrying import carry
+from recovery_kits.mirror.relay.forwarding import carry
 
 LIMIT_S = 20.0
 MUCH = os.urandom(1 << 20)  # more than sockets hold

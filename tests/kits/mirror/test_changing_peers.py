@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 
-from agent.runtime.process import Runner
+from agent.process.runner import Runner
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.encryption import Encryption
+from recovery_kits.mirror.local_replica import OwnCopy
 from recovery_kits.mirror.nbd.negotiation import Session, agree, ask_for_tls, greet, negotiate
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import dialling
-from recovery_kits.mirror.own import OwnCopy
 from recovery_kits.mirror.relay.dial import trust
 from recovery_kits.mirror.target import Target
 from recovery_kits.testing import tools

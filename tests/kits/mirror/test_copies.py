@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from recovery_kits.mirror.copies import AgreedCopies
-from recovery_kits.mirror.legs import Usable
+from recovery_kits.mirror.replication.in_sync_set import AgreedCopies
+from recovery_kits.mirror.replication.leg_policy import Usable
 from tests.kits.mirror.voters import Voters, telling
 from tests.runtime.waiting import ends_when_cancelled, on_loop, until
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from recovery_kits.mirror.copy_queue import CopyQueue, Queued
+from recovery_kits.mirror.replication.resync_queue import CopyQueue, Queued
 
 
 def test_one_leg_is_copied_to_at_a_time() -> None:

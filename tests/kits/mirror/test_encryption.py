@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from recovery_kits.mirror.encryption import Encryption
-from recovery_kits.mirror.link import Link
 from recovery_kits.mirror.nbd.negotiation import Session, agree, ask_for_tls, greet, negotiate
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.nbd.wire import dialling
 from recovery_kits.mirror.relay.dial import trust
+from recovery_kits.mirror.replication.link import Link
 from recovery_kits.mirror.server.acceptor import Acceptor
 from recovery_kits.mirror.server.export import Export
 from tests.kits.mirror.keeper_world import PLACE

@@ -8,13 +8,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from recovery_kits.blocking import Blocking
+from agent.system.blocking import Blocking
 from recovery_kits.contract import KitError
 from recovery_kits.filesystem.mounts import Mount
-from recovery_kits.mirror import growing, mounted_filesystem
-from recovery_kits.mirror.growing import Growth
+from recovery_kits.mirror import mounted_filesystem, resize
 from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.sysfs import ArrayState
+from recovery_kits.mirror.resize import Growth
 from tests.kits.fakes import Table
 from tests.kits.mirror.test_kit import RUNNING
 from tests.runtime.waiting import on_loop
@@ -58,8 +58,8 @@ class World:
         self.bitmap_lock = asyncio.Lock()
         mount = Mount("9:127", "/", "/mnt/DIR1", False, kind, "/dev/md/dir1")
         monkeypatch.setattr(mounted_filesystem, "_mounted", lambda _device: mount if kind else None)
-        monkeypatch.setattr(growing, "_LOOK_S", 0.0)
-        monkeypatch.setattr(growing, "_RECONNECT_S", 0.1)
+        monkeypatch.setattr(resize, "_LOOK_S", 0.0)
+        monkeypatch.setattr(resize, "_RECONNECT_S", 0.1)
         self.growth = Growth("m", self, self, self.run)  # type: ignore[arg-type]
         self.told: list[float] = []
 
@@ -166,7 +166,7 @@ async def test_grow_thaws_an_array_that_was_left_frozen(monkeypatch: pytest.Monk
 
 @on_loop
 async def test_grow_fails_if_the_copy_does_not_advance(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(growing, "_STALL_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(resize, "_STALL_TIMEOUT_S", 0.01)
     world = World(monkeypatch, *PAIR)
     world.to_bytes, world.states = RUNNING.size_bytes, [replace(RUNNING, sync_action="resync")]
     with pytest.raises(KitError, match=r"has not advanced .*repeat the command"):

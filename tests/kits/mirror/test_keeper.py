@@ -8,11 +8,11 @@ from itertools import pairwise
 import pytest
 
 from agent.core.ids import Instant
-from recovery_kits.mirror.copy_queue import Queued
-from recovery_kits.mirror.legs import Member, Usable
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg
 from recovery_kits.mirror.md.recognition import Refused
+from recovery_kits.mirror.replication.leg_policy import Member, Usable
+from recovery_kits.mirror.replication.resync_queue import Queued
 from tests.kits.mirror.keeper_world import PLACE, STEP_MS, World, healthy
 from tests.kits.mirror.legs import FAULTY, MIB, DiskLeg
 from tests.kits.mirror.voters import telling

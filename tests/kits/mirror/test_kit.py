@@ -16,14 +16,14 @@ import pytest
 
 from agent.core import enums
 from agent.core.enums import Health
-from recovery_kits.blocking import Blocking
+from agent.system.blocking import Blocking
 from recovery_kits.contract import CommandFailed, KitError, NotAgreed, Site, Tools
 from recovery_kits.mirror import MirrorKit, kit
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
-from recovery_kits.mirror.link import Link
 from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.sysfs import ArrayState, InFlight, MemberState
 from recovery_kits.mirror.parameters import MirrorParameters
+from recovery_kits.mirror.replication.link import Link
 from recovery_kits.mirror.source import HUNG_MS
 from recovery_kits.testing import NoAws
 from tests.kits.fakes import Table

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from recovery_kits.mirror.legs import Usable
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.relay.backlog import LagReport
+from recovery_kits.mirror.replication.leg_policy import Usable
 from tests.kits.mirror.keeper_world import PLACE, STEP_MS, FakeSession, FakeUnsent, World, healthy
 from tests.kits.mirror.legs import DiskLeg
 from tests.kits.mirror.voters import telling

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 from typing import cast
 
 from agent.core.ids import Instant
-from recovery_kits.mirror.leg_health import LegHealth
-from recovery_kits.mirror.link import Link
-from recovery_kits.mirror.nbd.answers import Answers
-from recovery_kits.mirror.place import Place
+from recovery_kits.mirror.nbd.io_stats import Answers
+from recovery_kits.mirror.replication.leg_health import LegHealth
+from recovery_kits.mirror.replication.link import Link
+from recovery_kits.mirror.spec import Place
 
 DEAD_AFTER_MS, KERNEL_WAITS_MS, LOOK_MS = 10_000, 4_000, 200
 

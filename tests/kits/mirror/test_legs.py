@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from agent.core.ids import Instant
-from recovery_kits.mirror.legs import Facts, LegStep, Member, Retry, Usable, decide
+from recovery_kits.mirror.replication.leg_policy import Facts, LegStep, Member, Retry, Usable, decide
 
 DEAD_AFTER_MS = 2_000
 

@@ -9,9 +9,9 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from recovery_kits.mirror.link import Link
+from recovery_kits.linux.sockets import connected
 from recovery_kits.mirror.nbd import devices
-from recovery_kits.ports import connected
+from recovery_kits.mirror.replication.link import Link
 from tests.kits.mirror.keeper_world import PLACE
 from tests.kits.mirror.nbd_servers import Place
 from tests.runtime.waiting import on_loop

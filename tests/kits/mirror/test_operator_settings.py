@@ -17,12 +17,12 @@ from hypothesis import strategies as st
 
 from agent.core.enums import Health, Holds
 from recovery_kits.contract import CommandFailed, KitError
-from recovery_kits.disks import Remembered
+from recovery_kits.linux.disks import Remembered
 from recovery_kits.mirror.creation import Occupied, create, require_blank
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.job import Jobs, Tell
-from recovery_kits.mirror.legs import Member
 from recovery_kits.mirror.operator_settings import OperatorSettings, Settings, understood
+from recovery_kits.mirror.replication.leg_policy import Member
 from tests.kits.fakes import Table, failed
 from tests.kits.mirror.keeper_world import PLACE
 from tests.kits.mirror.test_kit import RUNNING, World

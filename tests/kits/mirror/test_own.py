@@ -11,7 +11,7 @@ from agent.core.enums import Holds
 from recovery_kits.contract import Site
 from recovery_kits.mirror import disk
 from recovery_kits.mirror.disk import FoundDisk
-from recovery_kits.mirror.own import OwnCopy
+from recovery_kits.mirror.local_replica import OwnCopy
 from recovery_kits.testing import tools
 from tests.kits.fakes import Table
 from tests.kits.mirror.legs import MIB, SPARE, DiskLeg, Image

@@ -6,7 +6,7 @@ from random import Random
 
 from agent.core.ids import Instant
 from recovery_kits.mirror.md.chunks import Chunks
-from recovery_kits.mirror.progress import Extents, Progress, Resync
+from recovery_kits.mirror.replication.resync_progress import Extents, Progress, Resync
 
 MIB = 1 << 20
 SIZE_BYTES = 160 * MIB

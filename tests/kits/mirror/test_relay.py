@@ -16,7 +16,7 @@ import pytest
 from recovery_kits.mirror.certificates import credentials
 from recovery_kits.mirror.nbd.negotiation import Session, negotiate
 from recovery_kits.mirror.nbd.protocol import NbdError
-from recovery_kits.mirror.relay.order import RelayCredentials
+from recovery_kits.mirror.relay.handshake import RelayCredentials
 from recovery_kits.mirror.server.export import Export
 from tests.kits.mirror.nbd_servers import GREETING, IMAGE_BYTES, Place, saying
 from tests.kits.mirror.test_nbd_server import processes
@@ -222,7 +222,7 @@ async def test_a_relay_is_nobody_s_child_and_ends_with_its_socket(place: Place) 
 async def test_one_that_is_kept_ready_serves_the_next_session_and_no_agent_leaves_it_behind(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recovery_kits.mirror.relay.starting._PAUSE_S", 0)
+    monkeypatch.setattr("recovery_kits.mirror.relay.launcher._PAUSE_S", 0)
     leg, relays, log = place.export(tls=True), place.relays(NODE), list[str]()
     await place.server(leg, NODE).start()
     keeping = asyncio.create_task(relays.keep_ready(leg.name, log.append))

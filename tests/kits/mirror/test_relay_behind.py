@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from recovery_kits.mirror.nbd import protocol
 from recovery_kits.mirror.nbd.negotiation import Session
 from recovery_kits.mirror.relay.backlog import Backlog, Bound, LagReport, WriteRecord, is_kept, recorded
-from recovery_kits.mirror.relay.starting import Relays
+from recovery_kits.mirror.relay.launcher import Relays
 from tests.kits.mirror.nbd_servers import ACK, GREETING, INFO, Place, answer, export
 from tests.kits.mirror.test_relay import NODE, relays_of
 from tests.runtime.waiting import on_loop, until, wait_until

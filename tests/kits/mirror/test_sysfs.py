@@ -10,7 +10,7 @@ from uuid import UUID
 
 import pytest
 
-from recovery_kits.blocking import Blocking
+from agent.system.blocking import Blocking
 from recovery_kits.mirror.md.array import Array, array_uuid
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.leg import Leg, read_leg

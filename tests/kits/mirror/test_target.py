@@ -16,10 +16,10 @@ from agent.core import enums
 from recovery_kits.mirror import target
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.encryption import Encryption
+from recovery_kits.mirror.local_replica import OwnCopy
 from recovery_kits.mirror.md.sysfs import ArrayState
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import FORMAT
-from recovery_kits.mirror.own import OwnCopy
 from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.target import Target
 from recovery_kits.testing import tools

@@ -11,7 +11,7 @@ import pytest
 
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.relay.backlog import Accepted, LagReport, WriteRecord
-from recovery_kits.mirror.unsent import Unsent
+from recovery_kits.mirror.replication.unsent import Unsent
 from tests.runtime.waiting import on_loop
 
 LEG, OTHER = UUID(int=7), UUID(int=8)
@@ -86,7 +86,7 @@ async def test_a_note_about_another_leg_is_void(unsent: Unsent, tmp_path: Path) 
 async def test_a_relay_is_waited_for_as_long_as_it_sends(
     unsent: Unsent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recovery_kits.mirror.unsent._STUCK_S", 1.0)
+    monkeypatch.setattr("recovery_kits.mirror.replication.unsent._STUCK_S", 1.0)
     await unsent.load(LEG)
     directory = await begun(unsent, DATA_AT)
     told = iter([LagReport(at_ms=1, lag_bytes=9_000 - sent, lag_ms=9) for sent in range(15)])

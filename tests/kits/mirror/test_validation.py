@@ -15,7 +15,7 @@ from recovery_kits.contract import Finding
 from recovery_kits.mirror import chunk_check, validation
 from recovery_kits.mirror.convert.filesystems import Filesystem
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
-from recovery_kits.mirror.place import Place
+from recovery_kits.mirror.spec import Place
 from recovery_kits.testing import tools
 from tests.kits.fakes import Table, failed
 from tests.ports import free_port

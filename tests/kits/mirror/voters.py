@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, suppress
 
 from agent.core.enums import Holds
 from recovery_kits.contract import NotAgreed
-from recovery_kits.mirror.copies import AgreedCopies
+from recovery_kits.mirror.replication.in_sync_set import AgreedCopies
 
 
 class Voters:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from agent.core.enums import Health
-from agent.core.hierarchy import REASSERT_AFTER_MS
+from agent.core.resources.machine import REASSERT_AFTER_MS
 from recovery_kits.contract import Kit, KitError, NotShownYet, Unanswered
 from tests.aws_server import Habits, Rule, throttle
 from tests.aws_server.faults import Fault

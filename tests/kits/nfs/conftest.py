@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from recovery_kits import processes
+from recovery_kits.linux import processes
 from recovery_kits.nfs import kit as kit_module
 from recovery_kits.nfs import server
 from tests.kits.nfs.machine import NfsMachine

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 from recovery_kits.contract import CommandFailed
 from recovery_kits.filesystem.mounts import Mount
-from recovery_kits.processes import Fits, Process
+from recovery_kits.linux.processes import Fits, Process
 
 
 def mount(point: str, type_: str) -> Mount:

@@ -10,8 +10,8 @@ import pytest
 
 from agent.core.enums import Health
 from recovery_kits.contract import KitError, Run, Site
+from recovery_kits.linux.processes import Process
 from recovery_kits.nfs import NfsKit, NfsParameters
-from recovery_kits.processes import Process
 from recovery_kits.testing import KitContract, tools
 from tests.kits.fakes import Table, failed
 from tests.kits.nfs.machine import NfsMachine, mount

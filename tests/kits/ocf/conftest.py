@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from agent.core.model import Limits
-from agent.runtime.group import ResourceGroup
-from agent.runtime.process import Runner
+from agent.process.resource_cgroup import ResourceGroup
+from agent.process.runner import Runner
 from recovery_kits.contract import Group, Run, Tools
 from recovery_kits.ocf import OcfKit, agents
 from recovery_kits.ocf.agents import Value

@@ -11,8 +11,8 @@ import pytest
 from agent.config.errors import BadParameter
 from agent.core.enums import Health
 from agent.core.model import Limits
-from agent.runtime.group import ResourceGroup
-from agent.runtime.process import Runner
+from agent.process.resource_cgroup import ResourceGroup
+from agent.process.runner import Runner
 from recovery_kits.contract import KitError, WorksInPart
 from recovery_kits.ocf import OcfKit, agents
 from recovery_kits.ocf.parameters import OcfParameters

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from agent.core.enums import Health
-from agent.runtime.process import Runner
+from agent.process.runner import Runner
 from recovery_kits.ocf import OcfKit
 from recovery_kits.ocf.agents import Value, installed
 from recovery_kits.ocf.metadata import describe

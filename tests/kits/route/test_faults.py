@@ -10,7 +10,7 @@ from ipaddress import ip_network
 import pytest
 
 from agent.core.enums import Health
-from recovery_kits import settling
+from recovery_kits.aws import consistency
 from recovery_kits.contract import KitError, NotShownYet, Unanswered
 from tests.aws_server import AwsServer, Habits, Rule, World, throttle
 from tests.kits.route.harness import Node, targets
@@ -83,7 +83,7 @@ def test_routes_that_show_after_minutes_are_no_failure(
         db_02.do(kit.restore())
     check = db_02.do(kit.quick_check())
     assert (check.health, check.say_again) == (Health.UNKNOWN, True)
-    monkeypatch.setattr(settling, "SHOWS_WITHIN_S", 0.0)
+    monkeypatch.setattr(consistency, "SHOWS_WITHIN_S", 0.0)
     with pytest.raises(NotShownYet):
         db_02.do(kit.reassert())
     assert db_02.do(kit.quick_check()).health is Health.FAILED  # by then it isn't that

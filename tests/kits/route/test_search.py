@@ -10,7 +10,7 @@ import pytest
 
 from agent.core.enums import Health
 from recovery_kits.contract import KitError, NotShownYet, Unanswered
-from recovery_kits.route.memory import LONGEST_FILE
+from recovery_kits.route.cache import LONGEST_FILE
 from tests.aws_server import AwsServer, Rule, World, throttle
 from tests.kits.route.harness import Node, operations, target, targets
 
@@ -297,7 +297,7 @@ def test_a_disk_that_takes_nothing_keeps_no_route_from_being_moved(
 def test_a_disk_that_hangs_keeps_no_route_from_being_moved(
     db_02: Node, account: Account, aws_server: AwsServer, world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recovery_kits.route.memory.LIMIT_S", 0.5)
+    monkeypatch.setattr("recovery_kits.route.cache.LIMIT_S", 0.5)
     db_02.memory.parent.mkdir(parents=True)
     os.mkfifo(db_02.memory)  # opening it hangs until there is a writer
     fifo = db_02.memory.with_suffix(".fifo")

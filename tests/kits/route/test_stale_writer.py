@@ -12,7 +12,7 @@ from typing import Literal
 import pytest
 
 from agent.core.enums import Health
-from agent.core.hierarchy import REASSERT_AFTER_MS
+from agent.core.resources.machine import REASSERT_AFTER_MS
 from recovery_kits.contract import Unanswered
 from recovery_kits.route import RouteKit
 from tests.aws_server import AwsServer, Rule, World, throttle

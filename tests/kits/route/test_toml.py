@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from agent.config.lines import find_lines
-from agent.config.resources import read_resource
-from agent.config.values import Problems
+from agent.config.resolve.resources import read_resource
+from agent.config.toml.positions import find_lines
+from agent.config.toml.values import Problems
 from agent.core.ids import NodeId
 from recovery_kits.registry import kits
 from recovery_kits.route import RouteParameters

@@ -23,7 +23,7 @@ NO_BUS = failed("systemctl", output="Failed to connect to bus: No such file or d
 def _installed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """The kit looks for the program, which this machine may lack."""
     (tmp_path / "systemctl").touch(0o755)
-    monkeypatch.setattr("agent.programs.PATH", str(tmp_path))
+    monkeypatch.setattr("agent.system.programs.PATH", str(tmp_path))
 
 
 class Systemd:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from agent.core.enums import Health
-from agent.core.hierarchy import REASSERT_AFTER_MS
+from agent.core.resources.machine import REASSERT_AFTER_MS
 from recovery_kits.contract import Unanswered
 from tests.aws_server import AwsServer, Rule, World
 from tests.kits.acting import CALL, Agent, Brief

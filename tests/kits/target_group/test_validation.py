@@ -8,7 +8,7 @@ from ipaddress import ip_address
 from types import SimpleNamespace
 from typing import Any
 
-from recovery_kits.target_group.advice import GroupAdvice
+from recovery_kits.target_group.validation import GroupAdvice
 from tests.aws_server import AwsServer, Rule, World
 from tests.kits.target_group.harness import ELB, PORT, Node
 from tests.kits.target_group.test_actions import NO_GROUP

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from agent.core.enums import Health
-from recovery_kits import settling
+from recovery_kits.aws import consistency
 from recovery_kits.contract import KitError, NotShownYet, Unanswered, WorksInPart
 from recovery_kits.transit_gateway_route import TransitGatewayRouteKit
 from recovery_kits.transit_gateway_route.routes import Route
@@ -186,11 +186,11 @@ def pending(node: Node, looks: int) -> TransitGatewayRouteKit:
 
 
 def test_a_pending_route_is_waited_for(db_01: Node) -> None:
-    db_01.do(pending(db_01, len(settling.WAITS_S) - 1).restore())
+    db_01.do(pending(db_01, len(consistency.WAITS_S) - 1).restore())
 
 
 def test_a_route_that_stays_pending_counts_and_is_watched(db_01: Node) -> None:
-    kit = pending(db_01, len(settling.WAITS_S) + 1)
+    kit = pending(db_01, len(consistency.WAITS_S) + 1)
     with pytest.raises(NotShownYet, match="is pending"):
         db_01.do(kit.restore())
     assert db_01.do(kit.quick_check()).health is Health.UNKNOWN

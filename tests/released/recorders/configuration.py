@@ -11,17 +11,18 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from agent.arbiters import documents
-from agent.arbiters.contract import Record
 from agent.cli.bundle import bundle_up
-from agent.comm.keys import Keyring
-from agent.config.load import load
-from agent.core.effects import Durable
-from agent.runtime import kept, versions
 from agent.runtime.drillbook import DrillBook
 from agent.runtime.pools.agreeing import Agreement
 from agent.runtime.pools.wire import Book
 from agent.runtime.store import Store
+
+from agent.arbiters import documents
+from agent.arbiters.contract import Record
+from agent.comm.keys import Keyring
+from agent.config.load import load
+from agent.core.effects import Durable
+from agent.runtime import kept, versions
 from recovery_kits.registry import kits
 from tests.released.recorders.formats import encode_sample
 from tests.released.recorders.wire import KEYS

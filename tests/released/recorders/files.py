@@ -13,19 +13,21 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-import agent
 from agent.config.arbiter import ArbiterTable, DynamoDbParameters, S3Parameters
 from agent.config.classes import ClassTable
 from agent.config.console import ConsoleTable, ConsoleUserTable
 from agent.config.fencing import ClusterLabsTarget, Ec2Target, FencingTable, LevelTable
 from agent.config.health import HealthTable
 from agent.config.instances import InstancesTable
-from agent.config.load import load
-from agent.config.model import AwsSetup, SelfFenceTable
 from agent.config.notify import KINDS, NotifyTable
 from agent.config.pools import PoolTable
 from agent.config.reader import parameters_of
 from agent.config.rules import RuleTable
+from agent.config.watchdogs import WatchdogSetup
+
+import agent
+from agent.config.load import load
+from agent.config.model import AwsSetup, SelfFenceTable
 from agent.config.tables import (
     ClusterTable,
     ConfirmTable,
@@ -34,7 +36,6 @@ from agent.config.tables import (
     PathTable,
     ResourceTable,
 )
-from agent.config.watchdogs import WatchdogSetup
 from recovery_kits.registry import BUILT_IN, kits
 from tests.released.plain import plain
 

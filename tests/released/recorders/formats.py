@@ -8,14 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-
-from agent.api.reports import DrillReport
-from agent.arbiters.contract import Record
 from agent.arbiters.marks import Marks
-from agent.core.effects import Durable
-from agent.core.messages import Register
 from agent.pools.shown import Order, PoolShown
-from agent.runtime import applying, drilling, explaining, history, planning, readiness, tasks
 from agent.runtime.kept import KeptConfig
 from agent.runtime.noticelog import LoggedNotice
 from agent.runtime.pools import wire
@@ -23,6 +17,12 @@ from agent.runtime.pools.errands import Begun
 from agent.runtime.versions import Expected, Version
 from recovery_kits.haproxy.finding import Found
 from recovery_kits.haproxy.serving import Drain, Placed, Switch
+
+from agent.api.reports import DrillReport
+from agent.arbiters.contract import Record
+from agent.core.effects import Durable
+from agent.core.messages import Register
+from agent.runtime import applying, drilling, explaining, history, planning, readiness, tasks
 from tests.released.samples import samples
 from tests.released.schema import schema
 

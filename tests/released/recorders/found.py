@@ -7,11 +7,12 @@ import json
 import sys
 from pathlib import Path
 
+from recovery_kits.mirror.place import Place
+
 from agent.comm.keys import Keyring
 from agent.fencing import guardian
 from recovery_kits.lb_health import responder
 from recovery_kits.mirror.md.array import array_uuid
-from recovery_kits.mirror.place import Place
 from recovery_kits.mirror.server.listener import Export
 from recovery_kits.route53.records import owner_name
 from tests.released.recorders.stored import in_aws

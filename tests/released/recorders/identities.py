@@ -8,11 +8,12 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+from agent.runtime.health import PolicySubject
+from agent.runtime.tasks import number_of
+
 from agent.config.load import parse
 from agent.core.enums import Reason
 from agent.core.ids import HierarchyId, NodeId
-from agent.runtime.health import PolicySubject
-from agent.runtime.tasks import number_of
 from recovery_kits.registry import kits
 
 CLUSTER = """

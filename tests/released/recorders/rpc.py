@@ -9,6 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import msgspec
+from agent.runtime.noticelog import LoggedNotice, encode_notice
+from agent.runtime.pools import wire
 
 from agent.comm.codec import Echoed, HeartbeatFrame, Known, encode_heartbeat, encode_letter
 from agent.core.messages import Command, Forward, Message, Question, Report, Told
@@ -23,8 +25,6 @@ from agent.runtime import (
     readiness,
     tasks,
 )
-from agent.runtime.noticelog import LoggedNotice, encode_notice
-from agent.runtime.pools import wire
 from tests.released.recorders.formats import FORMATS, encode_sample
 from tests.released.samples import filled, samples
 

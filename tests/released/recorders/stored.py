@@ -15,12 +15,20 @@ from pathlib import Path
 from typing import Any, cast
 from unittest import mock
 
+from agent.config.arbiter import DynamoDbParameters, S3Parameters
+from agent.notify.position import Position
+from agent.runtime.codec import encode_entry, encode_header
+from agent.runtime.journal import Journal
+from agent.runtime.noticelog import NoticeLog
+from agent.runtime.store import Store
+from recovery_kits.mirror.unsent import Unsent
+from recovery_kits.route.memory import SearchMemory as Tables
+
 from agent.arbiters import documents
 from agent.arbiters.contract import Record
 from agent.arbiters.dynamodb import DynamoDbStore
 from agent.arbiters.s3 import S3Store
 from agent.aws import AwsSession
-from agent.config.arbiter import DynamoDbParameters, S3Parameters
 from agent.core.effects import Durable, Effect, Failure, Kind, Notice, Persist, Severity, StartAction
 from agent.core.enums import Action, Outcome, Quorum, Reason
 from agent.core.events import (
@@ -38,14 +46,7 @@ from agent.core.messages import BringInService, Command, Message, Recover, VoteR
 from agent.core.model import Cluster, CommPath, Hierarchy, Resource
 from agent.core.node import Node
 from agent.core.state import NodeState
-from agent.notify.position import Position
-from agent.runtime.codec import encode_entry, encode_header
-from agent.runtime.journal import Journal
-from agent.runtime.noticelog import NoticeLog
-from agent.runtime.store import Store
 from recovery_kits.mirror.operator_settings import OperatorSettings
-from recovery_kits.mirror.unsent import Unsent
-from recovery_kits.route.memory import SearchMemory as Tables
 from recovery_kits.route53.records import Owner
 from tests.released.plain import plain
 from tests.released.recorders.wire import ME, NAME, PEER, REGISTER

@@ -1,0 +1,1 @@
+"""Pure functions of reports: verdicts, timelines, availability and metrics."""

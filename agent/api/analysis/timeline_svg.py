@@ -1,0 +1,98 @@
+"""Steps as bars over time, as SVG: solid where they have happened, hollow where they were planned."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from html import escape
+
+from agent.system.text import one_line
+
+WIDTH, LEFT, RIGHT, TOP, ROW = 860, 190, 70, 112, 30  # pixels
+LONGEST = 24  # characters of a name at its left
+MARKS = 6  # of the axis, at most
+COLOURS = {
+    "silence": "#c9770a",
+    "promise": "#d8a657",
+    "ownership": "#7a5cc7",
+    "restore": "#2f855a",
+    "remove": "#4078c0",
+}
+STYLE = (
+    "text{font:14px system-ui,sans-serif;fill:#24292f}.title{font-size:17px;font-weight:600}"
+    ".small{font-size:12px;fill:#57606a}"
+)
+
+
+@dataclass(frozen=True)
+class Bar:
+    """From when, for how long (milliseconds)."""
+
+    start_ms: int
+    length_ms: int
+    planned: bool = False
+
+
+@dataclass(frozen=True)
+class PictureRow:
+    """One step, as it was planned and as it went; without bars it is a heading."""
+
+    name: str
+    bars: Sequence[Bar] = ()
+
+
+def draw(title: str, story: Sequence[str], rows: Sequence[PictureRow], under: str) -> str:
+    """The whole picture: two lines of `story` above the rows, one line under them."""
+    total_ms = max([1, *(each.start_ms + each.length_ms for row in rows for each in row.bars)])
+    scale = (WIDTH - LEFT - RIGHT) / total_ms
+    bottom = TOP + ROW * len(rows)
+    lines = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {bottom + 70}" role="img">',
+        f"<title>{escape(one_line(title))}</title><style>{STYLE}</style>",
+        f'<rect width="{WIDTH}" height="{bottom + 70}" rx="8" fill="#ffffff" stroke="#d0d7de"/>',
+        written(24, 34, title, "title"),
+        *(written(24, 58 + 18 * number, line, "small") for number, line in enumerate(story)),
+        *_axis(total_ms, scale, bottom),
+    ]
+    for number, row in enumerate(rows):
+        lines += _row(row, TOP + ROW * number, scale)
+    return "\n".join([*lines, written(24, bottom + 52, under, "small"), "</svg>", ""])
+
+
+def _axis(total_ms: int, scale: float, bottom: int) -> list[str]:
+    step_ms = next(each for each in _steps() if total_ms <= MARKS * each)
+    marks = [(at_ms, LEFT + at_ms * scale) for at_ms in range(0, total_ms + 1, step_ms)]
+    return [
+        f'<path d="M{x:.1f} {TOP - 8}V{bottom + 4}" stroke="#eaeef2"/>'
+        + written(x, bottom + 22, f"{at_ms / 1000:g} s", "small", anchor="middle")
+        for at_ms, x in marks
+    ]
+
+
+def _steps() -> Iterator[int]:
+    step_ms = 10
+    while True:
+        yield from (step_ms, 2 * step_ms, 5 * step_ms)
+        step_ms *= 10
+
+
+def _row(row: PictureRow, y: int, scale: float) -> Iterator[str]:
+    if not row.bars:
+        yield written(24, y + 19, row.name)
+        return
+    name = row.name if len(row.name) <= LONGEST else f"{row.name[: LONGEST - 1]}…"
+    yield written(LEFT - 12, y + 17, name, anchor="end")
+    colour = COLOURS.get(row.name.partition(" ")[0], "#57606a")
+    height = (22 - 4 * len(row.bars)) / len(row.bars)
+    for number, bar in enumerate(row.bars):
+        top = y + 4 + number * (height + 4)
+        x, width = LEFT + bar.start_ms * scale, max(bar.length_ms * scale, 2.0)
+        paint = f'fill="#ffffff" stroke="{colour}"' if bar.planned else f'fill="{colour}"'
+        yield f'<rect x="{x:.1f}" y="{top:g}" width="{width:.1f}" height="{height:g}" rx="2" {paint}/>'
+        yield written(x + width + 6, top + height / 2 + 4, f"{bar.length_ms} ms", "small")
+
+
+def written(x: float, y: float, words: str, kind: str = "", *, anchor: str = "start") -> str:
+    """Words at a place, as SVG."""
+    style = f' class="{kind}"' if kind else ""
+    return f'<text x="{x:.1f}" y="{y:g}" text-anchor="{anchor}"{style}>{escape(one_line(words))}</text>'

@@ -1,0 +1,34 @@
+"""Pass operator commands from the API to the core, on behalf of the caller of the current request."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from agent.api.reports import AnswerReport
+from agent.api.transport.caller import asker
+from agent.core.events import Departing
+from agent.core.messages import Command
+from agent.runtime.context import ServiceContext
+from agent.runtime.result import Result
+
+
+class CoreCommands:
+    """The API's only way to change the core's state."""
+
+    def __init__(self, context: ServiceContext, depart: Callable[[Departing], None]) -> None:
+        self._context, self._depart = context, depart
+
+    async def command(self, command: Command) -> AnswerReport:
+        """Submit a command. An accepted command has started, but need not have finished."""
+        answer = await self._context.submit(command, asker())
+        return AnswerReport(accepted=answer.accepted, text=answer.text)
+
+    def depart(self) -> AnswerReport:
+        """Start handing over or stopping everything that runs here, because the host is about to stop."""
+        self._depart(Departing(self._context.clock.boottime_ms()))
+        return AnswerReport(accepted=True, text=f"{self._context.me} is leaving")
+
+
+def answer_report(result: Result) -> AnswerReport:
+    """Convert a service's result to the API's fields."""
+    return AnswerReport(accepted=result.accepted, text=result.all_text)

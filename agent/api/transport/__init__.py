@@ -1,0 +1,1 @@
+"""HTTP plumbing that the API and the console share: listeners, responses and credentials."""

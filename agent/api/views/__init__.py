@@ -1,0 +1,1 @@
+"""Builds reports from the live state of the agent."""

@@ -1,0 +1,179 @@
+"""Nodes and hierarchies as this node sees them."""
+
+from __future__ import annotations
+
+import time
+
+from agent.api.analysis.replicas import copy_views
+from agent.api.reports import (
+    HierarchyOnNode,
+    HierarchyView,
+    MaintenanceView,
+    NodeView,
+    PathView,
+    ReachView,
+    ResourceOnNode,
+    ResourceView,
+)
+from agent.api.views.quorum import authority_view, wait_view
+from agent.api.views.source import ReportSource
+from agent.core import reporting
+from agent.core.enums import PathState, PeerStanding
+from agent.core.ids import NodeId, Tag
+from agent.core.messages import HierarchyReport, Maintenance, ResourceReport
+from agent.core.model import Hierarchy
+from agent.core.node import Node
+from agent.core.policy import maintenance
+from agent.core.policy.placement import UNREPORTED, WHY_AWAY
+from agent.core.state import NodeState, PeerLife
+from agent.system.clock import boottime_ms
+
+
+def node_view(agent: ReportSource, node: Node, name: NodeId) -> NodeView:
+    """A node, as this one sees it."""
+    witness = name in node.state.cluster.witnesses
+    upkeep = maintenance_view(node.state, maintenance.of_node(node.state, name))
+    if name == agent.me:
+        views = [node_view(agent, node, peer) for peer in node.state.peers]
+        return NodeView(
+            name=name,
+            standing="self",
+            comm="up" if all(each.comm == "up" for each in views) else "warning",  # it isn't dead: it answers
+            witness=witness,
+            config_digest=agent.config.digest,
+            version=agent.version,
+            keys=[key_id.hex() for key_id in agent.comm.key_ids],
+            maintenance=upkeep,
+            lacks_arbiter=bool(reporting.arbiter_troubles(node.state)),
+        )
+    peer, info = node.state.peers[name], agent.comm.peer_info().get(name)
+    paths = [
+        PathView(
+            name=stats.name,
+            priority=stats.priority,
+            state=peer.paths[stats.name].state.value,
+            local=stats.local,
+            remote=stats.remote,
+            rtt_ms=stats.rtt_ms,
+            loss_percent=stats.loss_percent,
+        )
+        for stats in agent.comm.path_stats().get(name, ())
+    ]
+    up = sum(each.state == PathState.UP.value for each in paths)
+    comm = "dead" if up == 0 else "up" if up == len(paths) > 1 else "warning"
+    return NodeView(
+        name=name,
+        standing=peer.standing.value,
+        comm=comm,
+        witness=witness,
+        paths=paths,
+        config_digest=info.config_digest if info else "",
+        version=info.version if info else "",
+        keys=[key_id.hex() for key_id in info.keys] if info else [],
+        maintenance=upkeep,
+        heard_time=_heard_time(peer),
+        lacks_arbiter=peer.report is not None and peer.report.lacks_arbiter,
+    )
+
+
+def _heard_time(peer: PeerLife) -> float | None:
+    """When a node that was there was heard last."""
+    if peer.standing not in (PeerStanding.LOST, PeerStanding.LEFT):
+        return None
+    ago_ms = boottime_ms() - max(path.heard_at for path in peer.paths.values())
+    return time.time() - ago_ms / 1_000
+
+
+def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> HierarchyView:
+    """A hierarchy in the whole cluster."""
+    reports = {name: _report(agent, node, name, spec) for name in spec.nodes}
+    lines = {
+        name: {each.tag: each for each in report.resources} if report else {}
+        for name, report in reports.items()
+    }
+    register, at = node.parts.authority.register(spec.name), boottime_ms()
+    return HierarchyView(
+        name=spec.name,
+        owner=register.owner,
+        term=register.term,
+        held=register.held,
+        switchback=spec.switchback.value,
+        nodes={
+            name: HierarchyOnNode(
+                priority=spec.rank(name) + 1,
+                phase=report.phase.value if report else "unknown",
+                eligible=report.eligible if report else False,
+                why_not=report.why_not if report else WHY_AWAY.get(node.parts.standing_of(name), UNREPORTED),
+                waits=wait_view(node, spec, name, report=report, at=at),
+                copies=copy_views(report),
+                reach=_reach_view(report),
+            )
+            for name, report in reports.items()
+        },
+        resources=[
+            ResourceView(
+                tag=each.tag,
+                kit=each.kit,
+                depends_on=list(each.depends_on),
+                nodes={
+                    name: _resource_on(agent, name, found.get(each.tag), each.tag)
+                    for name, found in lines.items()
+                },
+                replicated=each.replicated,
+            )
+            for each in reversed(spec.resources)
+        ],
+        unattended=register.unattended,
+        authority=authority_view(node, spec.name, at),
+        in_sync=list(register.in_sync),
+        maintenance=maintenance_view(node.state, maintenance.of_hierarchy(node.state, spec.name)),
+    )
+
+
+def _reach_view(report: HierarchyReport | None) -> ReachView | None:
+    if report is None or report.reach is None:
+        return None
+    return ReachView(reached=report.reach.reached, asked=report.reach.asked)
+
+
+def _resource_on(agent: ReportSource, node: NodeId, found: ResourceReport | None, tag: Tag) -> ResourceOnNode:
+    if found is None:
+        return ResourceOnNode(state="unknown")
+    return ResourceOnNode(
+        state=found.state.value,
+        action=found.action.value if found.action else None,
+        why=found.why,
+        progress=agent.progress_of(tag) if node == agent.me else "",
+    )
+
+
+def _report(agent: ReportSource, node: Node, name: NodeId, spec: Hierarchy) -> HierarchyReport | None:
+    """What is known of the hierarchy on a node; None of a node that doesn't answer."""
+    if name == agent.me:
+        return reporting.report_of(node.parts, spec.name, boottime_ms())
+    if node.state.peers[name].standing is not PeerStanding.ALIVE:
+        return None
+    return node.parts.reported(name, spec.name)
+
+
+def maintenance_view(state: NodeState, word: Maintenance | None) -> MaintenanceView | None:
+    """What there is to tell of a word in force."""
+    if word is None:
+        return None
+    peers = {name: peer for name, peer in state.peers.items() if peer.standing is PeerStanding.ALIVE}
+    return MaintenanceView(
+        until_time=word.until_ms / 1_000,
+        since_time=word.since_ms / 1_000,
+        why=word.why,
+        stops=word.stops,
+        moves=word.moves,
+        unheard=[
+            name
+            for name, peer in peers.items()
+            if peer.report is None or not any(_same(each, word) for each in peer.report.maintenance)
+        ],
+    )
+
+
+def _same(one: Maintenance, other: Maintenance) -> bool:
+    return (one.hierarchy, one.node, one.number) == (other.hierarchy, other.node, other.number)

@@ -1,0 +1,101 @@
+"""A rehearsal as a report: the notices that the copies told, as bars."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from agent.api.analysis.timeline import TimedStep, actions, until_owned
+from agent.api.reports import EventView, PlannedHierarchy, PlanReport, PlanStep, PlanWanted
+from agent.api.views.events import event_view
+from agent.core.effects import Notice
+from agent.core.enums import Action
+from agent.core.ids import HierarchyId, Instant, NodeId, PathId, Tag
+from agent.core.messages import BringInService
+from agent.plan.incidents import Incident, NodeLeaves, NodeLost, PathLost, ResourceFailed
+from agent.plan.outcome import Course
+from agent.services.what_if import Rehearsed
+from agent.storage.notice_log import LoggedNotice
+
+
+def incident(wanted: PlanWanted) -> Incident:
+    """What is to happen; its names are the cluster's."""
+    match wanted.event:
+        case "node-lost":
+            return NodeLost(NodeId(wanted.name))
+        case "path-lost":
+            return PathLost(PathId(wanted.name))
+        case "resource-failed":
+            return ResourceFailed(Tag(wanted.name))
+        case "leave":
+            return NodeLeaves(NodeId(wanted.name))
+        case "upgrade":
+            raise ValueError("an upgrade is one incident for each node")
+        case "in-service":
+            node = None if wanted.node is None else NodeId(wanted.node)
+            return BringInService(hierarchy=HierarchyId(wanted.name), node=node)
+
+
+def plan_report(event: str, name: str, rehearsed: Rehearsed, remarks: Sequence[str] = ()) -> PlanReport:
+    """What it comes to."""
+    events = _events(rehearsed)
+    refused = rehearsed.rehearsal.refused
+    return PlanReport(
+        event=event,
+        name=name,
+        refused=refused,
+        remarks=list(remarks),
+        hierarchies=[_hierarchy(each, events, rehearsed) for each in rehearsed.courses],
+    )
+
+
+def _events(rehearsed: Rehearsed) -> list[EventView]:
+    """All nodes' notices by one clock: the rehearsal's."""
+    told = enumerate(rehearsed.rehearsal.notices, 1)
+    return [
+        event_view(LoggedNotice(id_, at / 1_000, node, _moved(notice, at)))
+        for id_, (at, node, notice) in told
+    ]
+
+
+def _moved(notice: Notice, at: int) -> Notice:
+    return replace(notice, at=Instant(at))
+
+
+def _hierarchy(course: Course, events: Sequence[EventView], rehearsed: Rehearsed) -> PlannedHierarchy:
+    name = course.hierarchy.name
+    steps = sorted(_steps(name, events, rehearsed), key=lambda each: each.start_ms)
+    return PlannedHierarchy(
+        hierarchy=name,
+        before=course.before,
+        after=course.after,
+        out_ms=course.out_ms,
+        why_not=course.why_not,
+        steps=steps,
+    )
+
+
+def _steps(name: str, events: Sequence[EventView], rehearsed: Rehearsed) -> Iterator[PlanStep]:
+    for each in events:
+        if each.hierarchy != name:
+            continue
+        if each.kind == "resource-failed":
+            yield _bar(TimedStep(f"quick-check {each.tag}", 0, each.at_ms), each.node)
+        elif each.kind == "ownership-sought":
+            own = [other for other in events if other.node == each.node]
+            for step in until_owned(own, own.index(each)):
+                yield _bar(step, each.node)
+        for step in actions([each]):
+            length = rehearsed.lengths.of(NodeId(each.node), Tag(each.tag or ""), Action(each.action))
+            yield _bar(step, each.node, length.times)
+
+
+def _bar(step: TimedStep, node: str, measured: int | None = None) -> PlanStep:
+    return PlanStep(
+        name=step.name,
+        start_ms=step.began_ms,
+        length_ms=step.ended_ms - step.began_ms,
+        outcome=step.outcome,
+        node=node,
+        measured=measured,
+    )

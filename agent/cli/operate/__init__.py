@@ -1,0 +1,1 @@
+"""Subcommands that act on running services."""

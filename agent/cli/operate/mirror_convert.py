@@ -1,0 +1,92 @@
+"""`kage mirror convert` and `unconvert`: an existing filesystem becomes a mirror in place, and back.
+
+Invariants:
+- `convert` erases no other node's disk before a dry run has passed.
+- A converted disk is brought in service only after its node has reported the conversion as done.
+"""
+
+from __future__ import annotations
+
+import time
+from argparse import Namespace
+from collections.abc import Mapping
+
+from agent.api.client import AgentClient
+from agent.api.reports import AnswerReport
+from agent.api.reports.mirrors import MirrorReport
+from agent.cli import exits
+from agent.cli.operate.mirror import told
+from agent.cli.operate.mirror_destructive import listed_nodes, other_filesystem, prepare_disks, use_first_copy
+from agent.cli.ui.terminal import complain, print_json, say
+
+POLL_INTERVAL_S = 0.3
+
+
+def convert(options: Namespace) -> int:
+    """Convert a node's filesystem and bring the hierarchy in service on it. The command can be repeated."""
+    client, lose = AgentClient(options.socket), listed_nodes(options.lose_writes_of)
+    mirror = client.mirror(options.tag)
+    _, mounted_type = other_filesystem(client.config().text, mirror, "") or ("", None)
+    body = {"node": options.node, "filesystem": mounted_type, "lose_writes_of": lose}
+    checked = _run_job(client, options, "convert", body, dry_run=True)
+    if checked is None or not checked.accepted:
+        return _report(options, checked)
+    _warn_about_peers(options, mirror)
+    if options.dry_run:
+        return _report(options, checked)
+    if code := prepare_disks(client, options, mirror, keep_own=True):
+        return code
+    result = _run_job(client, options, "convert", body, dry_run=False)
+    if result is None or not result.accepted:
+        return _report(options, result)
+    if not options.json:
+        say(result.text)
+    return use_first_copy(client, options, lose)
+
+
+def unconvert(options: Namespace) -> int:
+    """Make a node's converted disk a plain filesystem again."""
+    client, body = AgentClient(options.socket), {"node": options.node}
+    return _report(options, _run_job(client, options, "unconvert", body, dry_run=options.dry_run))
+
+
+def _warn_about_peers(options: Namespace, mirror: MirrorReport) -> None:
+    for node, on in mirror.nodes.items():
+        if node != options.node and on.details is not None and on.details.disk.state == "foreign":
+            complain(
+                f"{on.details.disk.path} on {node} holds other data and gets no copy yet",
+                f"if you need nothing on it: kage mirror wipe {options.tag} {node}",
+            )
+
+
+def _run_job(
+    client: AgentClient, options: Namespace, verb: str, body: Mapping[str, object], *, dry_run: bool
+) -> AnswerReport | None:
+    """Start the kit's job and return its result, or None after the timeout."""
+    answer = client.ask_mirror(options.tag, verb, {**body, "dry_run": dry_run})
+    if not answer.accepted:
+        return answer
+    job_verb = f"{verb}-dry-run" if dry_run else verb
+    deadline = time.monotonic() + options.timeout / 1_000
+    while time.monotonic() < deadline:
+        if (details := client.mirror(options.tag).nodes[options.node].details) is not None:
+            job = details.job
+            if job is None or job.verb != job_verb:
+                text = f"{options.node} reports no result; its agent may have restarted: repeat the command"
+                return AnswerReport(accepted=False, text=text)
+            if job.state != "running":
+                return AnswerReport(accepted=job.state == "done", text=job.text)
+        time.sleep(POLL_INTERVAL_S)
+    return None
+
+
+def _report(options: Namespace, result: AnswerReport | None) -> int:
+    """Print a job's result, or that it timed out, and return the exit code."""
+    if result is not None:
+        return told(options, result)
+    text = f"{options.node} did not report a result in time"
+    if options.json:
+        print_json(AnswerReport(accepted=False, text=text))
+    else:
+        complain(text, "run the same command again")
+    return exits.TIMED_OUT

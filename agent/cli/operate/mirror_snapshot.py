@@ -1,0 +1,269 @@
+"""`kage mirror snapshot`: back up one mirror, or all mirrors of a hierarchy, as EBS snapshots.
+
+docs/decisions/0012-snapshots.md gives the reasons for the design.
+
+Invariants:
+- A snapshot is tagged as whole only if its copy was in sync before and after it, with no resync in between.
+- The snapshots of a set come from one node and one instant. A standby is used only if every mirror is
+  synchronous.
+- A volume counts as this cluster's only if its node is known to hold a copy of the mirror.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from argparse import Namespace
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+
+import msgspec
+
+from agent.api.analysis.replicas import PRESENT
+from agent.api.client import AgentClient
+from agent.api.errors import ApiError
+from agent.api.reports.mirrors import MirrorReport, ResyncDetails
+from agent.aws import AwsError, AwsSession
+from agent.cli import exits
+from agent.cli.common.config_file import load_file, unread
+from agent.cli.operate.snapshot_retention import (
+    CLUSTER,
+    MIRROR,
+    NODE,
+    SET,
+    VOLUMES,
+    WHOLE,
+    Retention,
+    SkippedSnapshot,
+    plan_retention,
+)
+from agent.cli.operate.snapshot_volumes import Ec2Snapshots, SnapshotError, configured_volumes
+from agent.cli.ui.terminal import complain, print_json, say
+from agent.config.errors import ConfigError
+from agent.config.model import Config
+from agent.core.enums import Holds
+
+READ_TIMEOUT_MS = 30_000
+MAX_TAGGED_VOLUMES = 11  # the value of a tag has at most 256 characters
+MAX_LISTED = 5  # skipped snapshots in one line of text; --json has all of them
+HOLDS_A_COPY = frozenset({Holds.WHOLE.value, Holds.PARTIAL.value})
+
+
+class SnapshotReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The result for one mirror."""
+
+    snapshot: str
+    volume: str
+    node: str  # whose copy it is
+    deleted: list[str]
+    skipped: list[SkippedSnapshot]
+
+
+class MirrorSnapshot(msgspec.Struct, frozen=True, kw_only=True):
+    """The snapshot that holds one mirror of a hierarchy."""
+
+    mirror: str
+    snapshot: str
+    volume: str
+
+
+class SnapshotSetReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The result for a hierarchy."""
+
+    set: str | None  # the value of the tag kagemusha:set; None if one snapshot holds everything
+    snapshots: list[MirrorSnapshot]
+    node: str
+    deleted: list[str]
+    skipped: list[SkippedSnapshot]
+
+
+def make_snapshot(options: Namespace) -> int:
+    """Make a backup, then delete the backups beyond `--keep`."""
+    if (options.tag is None) == (options.hierarchy is None):
+        complain("name either one mirror or --hierarchy NAME", "kage mirror status lists the mirrors")
+        return exits.USAGE
+    client = AgentClient(options.socket)
+    try:
+        config = load_file(options.config, options.socket)
+        mirrors = (
+            _mirrors_of(client, options.hierarchy) if options.tag is None else [client.mirror(options.tag)]
+        )
+        report = asyncio.run(_back_up(client, config, mirrors, options.keep))
+    except ConfigError as error:
+        complain(str(error), unread(options.config, "kage --config FILE mirror snapshot TAG"))
+        return exits.USAGE
+    except AwsError as error:
+        complain(str(error), "kage iam-policy --with-snapshots prints what the role needs")
+        return exits.REFUSED
+    except SnapshotError as error:
+        complain(str(error), error.hint)
+        return exits.REFUSED
+    if options.json:
+        print_json(report if options.tag is None else _single(report))
+    else:
+        _print(report)
+        if options.tag is not None:
+            _mention_other_mirrors(config, mirrors[0])
+    return exits.OK
+
+
+def _mirrors_of(client: AgentClient, hierarchy: str) -> list[MirrorReport]:
+    known = client.mirrors()
+    if mirrors := [mirror for mirror in known if mirror.hierarchy == hierarchy]:
+        return mirrors
+    names = ", ".join(sorted({mirror.hierarchy for mirror in known})) or "none"
+    raise SnapshotError(f"no hierarchy called {hierarchy} has a mirror", f"hierarchies with mirrors: {names}")
+
+
+async def _back_up(
+    client: AgentClient, config: Config, mirrors: Sequence[MirrorReport], keep: int | None
+) -> SnapshotSetReport:
+    node, cluster = _choose_node(mirrors), config.cluster.name
+    volume_of = {mirror.tag: _volume_on(config, mirror.tag, node) for mirror in mirrors}
+    in_use = {mirror.tag: _volumes_in_use(config, mirror) for mirror in mirrors}
+    own_tags = {volume: _volume_tags(volume, volume_of, in_use) for volume in volume_of.values()}
+    set_id = _new_set_id(mirrors[0].hierarchy) if len(own_tags) > 1 else None
+    # CreateSnapshots gives all snapshots the same tags, so the members of a set get their own afterwards.
+    tags = {CLUSTER: cluster, NODE: node} | ({SET: set_id} if set_id else next(iter(own_tags.values())))
+    with closing(AwsSession(config.aws.region, read_timeout_ms=READ_TIMEOUT_MS)) as aws:
+        ec2 = Ec2Snapshots(aws)
+        created = await ec2.create(own_tags, f"{cluster}: {', '.join(volume_of)}, the copy of {node}", tags)
+        if not await asyncio.to_thread(_stayed_in_sync, client, mirrors, node):
+            await ec2.discard(created.values())
+            names = ", ".join(created.values())
+            raise SnapshotError(
+                f"the copy of {node} changed its state meanwhile; deleted {names}", "try again"
+            )
+        if set_id:
+            for volume, snapshot in created.items():
+                await ec2.tag([snapshot], own_tags[volume])
+        await ec2.tag(created.values(), {WHOLE: "yes"})
+        retention = Retention([], []) if keep is None else await _prune(ec2, cluster, in_use, keep)
+    return SnapshotSetReport(
+        set=set_id,
+        snapshots=[
+            MirrorSnapshot(mirror=tag, snapshot=created[volume], volume=volume)
+            for tag, volume in volume_of.items()
+        ],
+        node=node,
+        deleted=retention.expired,
+        skipped=retention.skipped,
+    )
+
+
+async def _prune(
+    ec2: Ec2Snapshots, cluster: str, in_use: Mapping[str, Sequence[str]], keep: int
+) -> Retention:
+    volumes = {volume for of_mirror in in_use.values() for volume in of_mirror}
+    retention = plan_retention(await ec2.named(cluster), in_use.keys(), volumes, keep)
+    for snapshot in reversed(retention.expired):  # oldest first: newer ones link older ones to this cluster
+        await ec2.delete(snapshot)
+    return retention
+
+
+def _volume_on(config: Config, tag: str, node: str) -> str:
+    if (volume := configured_volumes(config, tag).get(node)) is None:
+        raise SnapshotError(
+            f"{config.source} doesn't say which EBS volume {node} has for {tag}",
+            "name its disk by its link /dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_vol…",
+        )
+    return volume
+
+
+def _volumes_in_use(config: Config, mirror: MirrorReport) -> list[str]:
+    """Return the configured volumes of the nodes that hold a copy of the mirror.
+
+    The file alone proves nothing: a staging copy of it may name production's volume for an absent node.
+    """
+    holders = {node for node, on in mirror.nodes.items() if on.in_sync or on.holds in HOLDS_A_COPY}
+    return [volume for node, volume in configured_volumes(config, mirror.tag).items() if node in holders]
+
+
+def _volume_tags(
+    volume: str, volume_of: Mapping[str, str], in_use: Mapping[str, Sequence[str]]
+) -> dict[str, str]:
+    """Return the tags that name the mirrors on a volume and the volumes of their other copies."""
+    mirrors = [tag for tag in volume_of if volume_of[tag] == volume]
+    copies = (other for tag in mirrors for other in in_use[tag])
+    volumes = list(dict.fromkeys([volume, *copies]))[:MAX_TAGGED_VOLUMES]
+    return {MIRROR: " ".join(mirrors), VOLUMES: " ".join(volumes)}
+
+
+def _new_set_id(hierarchy: str) -> str:
+    return f"{hierarchy}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{secrets.token_hex(4)}"
+
+
+def _choose_node(mirrors: Sequence[MirrorReport]) -> str:
+    """Choose a standby on which all copies are consistent with each other, or else the owner.
+
+    Asynchronous mirrors lag independently, so a standby's copies of several are not from one instant.
+    """
+    owner = mirrors[0].owner
+    standby_allowed = len(mirrors) == 1 or all(map(_is_synchronous, mirrors))
+    for node in sorted(mirrors[0].nodes, key=lambda name: name == owner):
+        if (standby_allowed or node == owner) and all(_sync_state(mirror, node) for mirror in mirrors):
+            return node
+    names = " and ".join(mirror.tag for mirror in mirrors)
+    raise SnapshotError(f"no node is known to have every write to {names}", "kage mirror status")
+
+
+def _is_synchronous(mirror: MirrorReport) -> bool:
+    source = mirror.nodes.get(mirror.owner or "")
+    return source is not None and source.details is not None and source.details.mode == "sync"
+
+
+def _sync_state(mirror: MirrorReport, node: str) -> tuple[str | None, ResyncDetails | None] | None:
+    """Return the source and the last resync of a node's copy, or None if the copy is not in sync."""
+    copy, leg = mirror.nodes.get(node), mirror.leg(node)
+    if not mirror.in_service or copy is None or not copy.in_sync or copy.standing not in PRESENT:
+        return None
+    if node != mirror.owner and (leg is None or leg.state != "in-sync"):
+        return None
+    return mirror.owner, leg.last_resync if leg else None
+
+
+def _stayed_in_sync(client: AgentClient, before: Sequence[MirrorReport], node: str) -> bool:
+    try:
+        return all(_sync_state(client.mirror(old.tag), node) == _sync_state(old, node) for old in before)
+    except ApiError:  # the state is unknown
+        return False
+
+
+def _single(report: SnapshotSetReport) -> SnapshotReport:
+    (only,) = report.snapshots
+    return SnapshotReport(
+        snapshot=only.snapshot,
+        volume=only.volume,
+        node=report.node,
+        deleted=report.deleted,
+        skipped=report.skipped,
+    )
+
+
+def _print(report: SnapshotSetReport) -> None:
+    lines = [f"{item.snapshot}: {item.mirror} as it is on {report.node}" for item in report.snapshots]
+    if report.set:
+        lines.append(f"set {report.set}")
+    say("\n".join(lines) + (f"; deleted {', '.join(report.deleted)}" if report.deleted else ""))
+    by_reason = defaultdict[str, list[str]](list)
+    for skipped in report.skipped:
+        by_reason[skipped.reason].append(skipped.snapshot)
+    for reason, ids in by_reason.items():  # on stderr, because scripts read the snapshot's id from stdout
+        more = f" and {len(ids) - MAX_LISTED} more" if len(ids) > MAX_LISTED else ""
+        complain(f"kept and not counted ({reason}): {', '.join(ids[:MAX_LISTED])}{more}")
+
+
+def _mention_other_mirrors(config: Config, mirror: MirrorReport) -> None:
+    others = [
+        resource.tag
+        for hierarchy in config.cluster.hierarchies
+        for resource in hierarchy.resources
+        if hierarchy.name == mirror.hierarchy and resource.replicated and resource.tag != mirror.tag
+    ]
+    if others:
+        complain(
+            f"this snapshot is not consistent with snapshots of {', '.join(others)}",
+            f"kage mirror snapshot --hierarchy {mirror.hierarchy} takes all of them at one instant",
+        )

@@ -1,0 +1,136 @@
+"""The EBS volumes of mirrors, and the EC2 calls that snapshot them.
+
+Invariants:
+- `create` returns exactly one snapshot for each requested volume, and keeps none of any other volume.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
+
+from agent.aws import AwsError, AwsFault, AwsSession
+from agent.cli.operate.snapshot_retention import CLUSTER, Snapshot
+from agent.config.model import Config
+from agent.core.ids import Tag
+from recovery_kits.contract import ALWAYS
+
+RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0, 8.0)  # EC2 is eventually consistent about a new snapshot
+_VOLUME = re.compile(r"/nvme-Amazon_Elastic_Block_Store_vol-?([0-9a-f]+)(-part\d+)?$")
+
+
+class SnapshotError(Exception):
+    """No backup was made. The message gives the cause, and `hint` the next step."""
+
+    def __init__(self, message: str, hint: str) -> None:
+        super().__init__(message)
+        self.hint = hint
+
+
+def configured_volumes(config: Config, tag: str) -> dict[str, str]:
+    """Map each node to the EBS volume that the configuration names as its disk for a resource."""
+    setup = config.resources.get(Tag(tag))
+    return {
+        node: f"vol-{found[1]}"
+        for node, parameters in (setup.parameters.items() if setup else ())
+        if (found := _VOLUME.search(str(getattr(parameters, "disk", ""))))
+    }
+
+
+class Ec2Snapshots:
+    """The snapshot operations of EC2. Every method raises AwsError."""
+
+    def __init__(self, aws: AwsSession) -> None:
+        self._aws = aws
+
+    async def create(
+        self, volumes: Collection[str], description: str, tags: Mapping[str, str]
+    ) -> dict[str, str]:
+        """Snapshot volumes of one instance at the same instant, and map each volume to its snapshot.
+
+        A single volume needs only the permission ec2:CreateSnapshot. Raises SnapshotError.
+        """
+        request: dict[str, Any] = {
+            "Description": description[:255],
+            "TagSpecifications": [{"ResourceType": "snapshot", "Tags": _tag_list(tags)}],
+        }
+        if len(volumes) == 1:
+            (volume,) = volumes
+            response = await self._aws.ec2("create_snapshot", authority=ALWAYS, VolumeId=volume, **request)
+            return {volume: response["SnapshotId"]}
+        selection = await self._select(volumes)
+        response = await self._aws.ec2(
+            "create_snapshots", authority=ALWAYS, InstanceSpecification=selection, **request
+        )
+        created = {snapshot["VolumeId"]: snapshot["SnapshotId"] for snapshot in response["Snapshots"]}
+        if created.keys() != set(volumes):
+            await self.discard(created.values())
+            raise SnapshotError(
+                f"a volume of {selection['InstanceId']} was attached or detached during the snapshot, so "
+                f"the set was deleted ({', '.join(created.values())})",
+                "try again",
+            )
+        return created
+
+    async def tag(self, snapshots: Iterable[str], tags: Mapping[str, str]) -> None:
+        """Add tags to snapshots that were just created."""
+        await self._change_new("create_tags", Resources=list(snapshots), Tags=_tag_list(tags))
+
+    async def discard(self, snapshots: Iterable[str]) -> None:
+        """Delete snapshots that were just created."""
+        for snapshot in snapshots:
+            await self._change_new("delete_snapshot", SnapshotId=snapshot)
+
+    async def named(self, cluster: str) -> list[Snapshot]:
+        """List the account's snapshots that are tagged with this cluster name."""
+        filters = [{"Name": f"tag:{CLUSTER}", "Values": [cluster]}]
+        response = await self._aws.ec2("describe_snapshots", OwnerIds=["self"], Filters=filters)
+        return [Snapshot.from_ec2(described) for described in response["Snapshots"]]
+
+    async def delete(self, snapshot: str) -> None:
+        """Delete an old snapshot, unless a concurrent command has already done so."""
+        try:
+            await self._aws.ec2("delete_snapshot", authority=ALWAYS, SnapshotId=snapshot)
+        except AwsError as error:
+            if error.kind is not AwsFault.NOT_FOUND:
+                raise
+
+    async def _select(self, volumes: Collection[str]) -> dict[str, Any]:
+        """Build the InstanceSpecification that excludes every other volume of the volumes' instance."""
+        described = (await self._aws.ec2("describe_volumes", VolumeIds=sorted(volumes)))["Volumes"]
+        attached = [{item["InstanceId"] for item in volume.get("Attachments", ())} for volume in described]
+        instances = set[str]().union(*attached).intersection(*attached)
+        if len(instances) != 1:
+            raise SnapshotError(
+                f"cannot snapshot {', '.join(sorted(volumes))} together: they are not attached to one "
+                "instance",
+                "correct the disks in the configuration file",
+            )
+        response = await self._aws.ec2("describe_instances", InstanceIds=list(instances))
+        instance = response["Reservations"][0]["Instances"][0]
+        others = {
+            mapping["DeviceName"]: mapping["Ebs"]["VolumeId"]
+            for mapping in instance["BlockDeviceMappings"]
+            if mapping["Ebs"]["VolumeId"] not in volumes
+        }
+        boot = others.pop(instance["RootDeviceName"], None)  # EC2 rejects it among the data volumes
+        selection = {"InstanceId": instance["InstanceId"], "ExcludeBootVolume": boot is not None}
+        return selection | ({"ExcludeDataVolumeIds": sorted(others.values())} if others else {})
+
+    async def _change_new(self, operation: str, **parameters: Any) -> None:
+        """Call an operation with retries: EC2 may not know the snapshot yet, or the tag that IAM requires."""
+        for delay_s in (*RETRY_DELAYS_S, None):
+            try:
+                await self._aws.ec2(operation, authority=ALWAYS, **parameters)
+            except AwsError as error:
+                if delay_s is None or error.kind is AwsFault.REFUSED:
+                    raise
+                await asyncio.sleep(delay_s)
+            else:
+                return
+
+
+def _tag_list(tags: Mapping[str, str]) -> list[dict[str, str]]:
+    return [{"Key": key, "Value": value} for key, value in tags.items()]

@@ -1,0 +1,1 @@
+"""Subcommands that check or change the configuration and the set of nodes."""

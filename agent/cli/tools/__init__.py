@@ -1,0 +1,1 @@
+"""Subcommands that need no running cluster."""

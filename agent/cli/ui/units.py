@@ -1,0 +1,60 @@
+"""Parses and formats sizes, rates and the progress of a resync."""
+
+from __future__ import annotations
+
+import re
+
+from agent.api.reports.mirrors import LegDetails
+
+_UNITS = {
+    "": 1,
+    "k": 10**3,
+    "m": 10**6,
+    "g": 10**9,
+    "t": 10**12,
+    "ki": 2**10,
+    "mi": 2**20,
+    "gi": 2**30,
+    "ti": 2**40,
+}
+_RATE = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,3})?) ?([kmgt]?i?)b?(?:/s)?", re.IGNORECASE)
+
+
+def parse_rate(text: str) -> int:
+    """Bytes in a second of "50MB", "1.5 GiB/s", "0"; raises ValueError."""
+    found = _RATE.fullmatch(text.strip())
+    if found is None or (unit := found[2].lower()) not in _UNITS:
+        raise ValueError(f'"{text}" is not an amount such as 50MB, 1.5GiB or 0')
+    return round(float(found[1]) * _UNITS[unit])
+
+
+def show_bytes(count: float) -> str:
+    """Three digits or so: "812 B", "5.7 GiB"."""
+    size, unit = float(count), "B"
+    for larger in ("KiB", "MiB", "GiB", "TiB"):
+        if size < 1_000:
+            break
+        size, unit = size / 1_024, larger
+    return f"{size:.0f} {unit}" if unit == "B" or size >= 100 else f"{size:.1f} {unit}"
+
+
+def show_seconds(seconds: float) -> str:
+    """About so long: "0.8 s", "62 s", "8 min", "3 h"."""
+    if seconds < 10:
+        return f"{seconds:.1f} s"
+    if seconds < 120:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7_200 else f"{seconds / 3_600:.0f} h"
+
+
+def progress(leg: LegDetails) -> str:
+    """How far a copy is, e.g. "43 % copied, 57.3 GiB left at 118 MiB/s, 8 min to go"; empty without one."""
+    if leg.state != "copying":
+        return ""
+    parts = [f"{leg.percent:.0f} % copied" if leg.percent is not None else "being copied to"]
+    if leg.bytes_left is not None:
+        rate = f" at {show_bytes(leg.rate_bytes_per_s)}/s" if leg.rate_bytes_per_s is not None else ""
+        parts.append(f"{show_bytes(leg.bytes_left)} left{rate}")
+    if leg.seconds_left is not None:
+        parts.append(f"{show_seconds(leg.seconds_left)} to go")
+    return ", ".join(parts)

@@ -1,0 +1,1 @@
+"""Validation across tables, which turns the declarations into the cluster's model."""

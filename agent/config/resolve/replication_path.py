@@ -1,0 +1,37 @@
+"""A mirror's parameter `comm_path`, which names the comm path for replication.
+
+The kit cannot validate the name, because a kit's parameters are read without the rest of the file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from agent.config.resolve.hierarchies import HierarchyDraft
+from agent.config.toml.reader import Table
+from agent.config.toml.values import Problems, did_you_mean, show
+
+_KIT, _KEY = "mirror", "comm_path"
+
+
+def check_replication_paths(
+    document: Table, hierarchies: Iterable[HierarchyDraft], names: Sequence[str], problems: Problems
+) -> None:
+    """Report each mirror's `comm_path` that is not one of `names`, at the line that sets it."""
+    if not names:  # the missing comm paths are reported already
+        return
+    for hierarchy in hierarchies:
+        for resource in hierarchy.resources.values():
+            table = document["hierarchy"][hierarchy.name]["resource"][resource.tag]
+            if table.get("kit") != _KIT:
+                continue
+            tables = {resource.where: table}
+            if isinstance(overrides := table.get("node"), dict):
+                tables |= {(*resource.where, "node", node): own for node, own in overrides.items()}
+            for where, settings in tables.items():
+                name = settings.get(_KEY) if isinstance(settings, dict) else None
+                if isinstance(name, str) and name not in names:
+                    hint = (
+                        did_you_mean(name, names) or f"; write one of {', '.join(names)}, or remove the key"
+                    )
+                    problems.add((*where, _KEY), f"no comm path is called {show(name)}{hint}")

@@ -1,0 +1,1 @@
+"""Reads TOML into dataclasses with line numbers for errors, and edits it."""

@@ -1,0 +1,1 @@
+"""Routes, validates and executes the operator's commands."""

@@ -1,0 +1,1 @@
+"""Decides where each hierarchy runs: takeover, placement, switchback, maintenance and replicas."""

@@ -1,0 +1,1 @@
+"""Instantiates recovery kits and runs their actions and background tasks."""

@@ -1,0 +1,83 @@
+"""Records of the resources that stand by on this node, so that the agent's next run can withdraw them.
+
+A standby may leave a process running, such as a mirror's disk server. The next agent may start with a
+configuration that lacks the resource, or this agent may stop before `Kit.withdraw` has finished. Each record
+therefore holds a configuration from which the resource's kit can be built again.
+
+The records are in the runtime directory, a tmpfs: writes do not wait for a disk, and a reboot removes the
+records together with the processes.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from agent.config.errors import ConfigError
+from agent.config.load import parse
+from agent.config.model import Config
+from agent.config.resolve.workers import seen_by
+from agent.core.ids import NodeId, Tag
+from agent.executor.factory import KitBox, KitBroken
+from recovery_kits.contract import Kit
+from recovery_kits.registry import kits
+
+_log = logging.getLogger(__name__)
+
+
+class _Record(msgspec.Struct, frozen=True):
+    tag: Tag
+    kind: str
+    config: str
+
+
+class StandbyRecords:
+    """One file for each resource that is out of service here and whose kit implements `withdraw`."""
+
+    def __init__(self, directory: Path, active_config: Callable[[], Config]) -> None:
+        self._directory, self._active_config = directory, active_config
+
+    def add(self, tag: Tag, kit: Kit[Any]) -> None:
+        """Record a resource of the active configuration. A failure is only logged."""
+        if type(kit).withdraw is Kit.withdraw:
+            return
+        path = self._path(tag, kit.kind)
+        temporary = path.with_suffix(".new")
+        try:
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+            temporary.write_bytes(msgspec.json.encode(_Record(tag, kit.kind, self._active_config().text)))
+            temporary.replace(path)
+        except OSError as error:
+            _log.warning("%s: cannot record the standby for the agent's next run: %s", tag, error)
+
+    def discard(self, tag: Tag, kit: Kit[Any]) -> None:
+        """Delete a resource's record, if there is one. A failure is only logged."""
+        _delete(self._path(tag, kit.kind))
+
+    def removed_kits(self, me: NodeId, box: KitBox) -> Mapping[Tag, Kit[Any]]:
+        """Build the kits of the recorded resources that `box` no longer has. Delete unusable records."""
+        configured = {self._path(tag, kit.kind) for tag, kit in box.made.items()}
+        removed = {}
+        for path in sorted(set(self._directory.glob("*.json")) - configured):
+            try:
+                record = msgspec.json.decode(path.read_bytes(), type=_Record)
+                config = parse(record.config, self._active_config().source, kits(), None)
+                removed[record.tag] = box.build(seen_by(me, config))[record.tag]
+            except (OSError, ValueError, KeyError, msgspec.DecodeError, ConfigError, KitBroken) as error:
+                _log.warning("cannot withdraw %s; its processes may run until a reboot: %s", path.stem, error)
+                _delete(path)
+        return removed
+
+    def _path(self, tag: Tag, kind: str) -> Path:
+        return self._directory / f"{tag}@{kind}.json"
+
+
+def _delete(path: Path) -> None:
+    try:
+        path.unlink(missing_ok=True)
+    except OSError as error:
+        _log.warning("cannot delete the standby record %s: %s", path, error.strerror)

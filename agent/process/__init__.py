@@ -1,0 +1,1 @@
+"""Subprocesses of recovery kits, with their output and control groups."""

@@ -1,0 +1,1 @@
+"""Configuration changes at run time: reload, cluster-wide apply, rolling restart and drift detection."""

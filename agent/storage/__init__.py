@@ -1,0 +1,1 @@
+"""The agent's durable files: the state database, the journal and the notice log."""

@@ -1,0 +1,1 @@
+"""Helpers for the operating system. They know nothing about the cluster."""

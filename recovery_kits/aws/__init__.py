@@ -1,0 +1,1 @@
+"""AWS helpers that several kits share."""

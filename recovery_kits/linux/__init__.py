@@ -1,0 +1,1 @@
+"""Linux helpers that several kits share."""

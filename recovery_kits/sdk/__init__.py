@@ -1,0 +1,1 @@
+"""The parts of the kit interface. Kits import them through `recovery_kits.contract`."""
