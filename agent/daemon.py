@@ -25,13 +25,13 @@ from agent.config.model import Config
 from agent.config.resolve.workers import is_worker, seen_by
 from agent.core.ids import NodeId
 from agent.executor.factory import KitBroken
-from agent.reconfig.history import HISTORY, VersionBook
-from agent.reconfig.joint_restart import Company
+from agent.reconfig.history import HISTORY, ConfigHistory
+from agent.reconfig.joint_restart import JointRestart
 from agent.reconfig.key_reload import KeyFile
 from agent.reconfig.reload import READ_LIMIT_S, Reloader
-from agent.reconfig.rolling_restart import Renewal
-from agent.reconfig.startup import Beginning, Contradiction, begin_with, begin_with_keys
-from agent.reconfig.validation import Judge
+from agent.reconfig.rolling_restart import RollingRestart
+from agent.reconfig.startup import Contradiction, StartupConfig, begin_with, begin_with_keys
+from agent.reconfig.validation import ChangeValidator
 from agent.runtime.agent import Agent
 from agent.runtime.supervisor import Job, critical, restartable
 from agent.storage.state import StoreError
@@ -90,19 +90,19 @@ def run(config_path: Path, node: str | None, state_dir: Path, runtime_dir: Path)
         return _refuse(_where_and_why(error))
 
 
-def build_reloader(agent: Agent, beginning: Beginning | None = None) -> Reloader:
+def build_reloader(agent: Agent, beginning: StartupConfig | None = None) -> Reloader:
     """Construct the services that change this node's configuration and keys."""
     context, disk = agent.context, Disk(READ_LIMIT_S)
-    book = VersionBook(agent.state_dir / HISTORY, agent.me)
+    book = ConfigHistory(agent.state_dir / HISTORY, agent.me)
     return Reloader(
         context,
         agent,
         disk,
-        judge=Judge(
+        judge=ChangeValidator(
             context, agent.node, disk, beginning=beginning, build_kits=agent.try_on, notices=agent.notices.all
         ),
         key_file=KeyFile(context, agent.comm, disk),
-        renewal=Renewal(context, agent.node, Company(context, agent.node.parts, agent), book),
+        renewal=RollingRestart(context, agent.node, JointRestart(context, agent.node.parts, agent), book),
         book=book,
         beginning=beginning,
     )
@@ -115,7 +115,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
     """
     from agent.api.views.drills import Drills
     from agent.api.views.services import Services
-    from agent.reconfig.apply import Applying
+    from agent.reconfig.apply import ConfigCoordinator
     from agent.reconfig.drift import Unlike
     from agent.services.approvals import Tasks
     from agent.services.drill_store import DrillBook
@@ -150,7 +150,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
     )
     return Services(
         reloader=reloader,
-        applying=Applying(context, reloader, Unlike(context, agent.feed)),
+        applying=ConfigCoordinator(context, reloader, Unlike(context, agent.feed)),
         announcements=announcements,
         only_cluster=OnlyCluster(context, outside.arbiter, outside.warm, lambda: agent.keyring.ids),
         pools=pools,
@@ -201,7 +201,7 @@ class _Signals:
 
 
 def _run_to_the_end(
-    open_agent: Callable[[], Awaitable[Agent]], beginning: Beginning, socket_path: Path
+    open_agent: Callable[[], Awaitable[Agent]], beginning: StartupConfig, socket_path: Path
 ) -> int:
     try:
         with asyncio.Runner() as runner:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from agent.config.model import AwsSetup, Config, SelfFence
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.ids import Instant, NodeId
 from agent.core.model import Cluster, Hierarchy
 from agent.executor.usage import Consumption
@@ -81,7 +81,7 @@ class SimulatedView(ClusterView):
         self._world, self._me = world, me
 
     @property
-    def _parts(self) -> Parts:
+    def _parts(self) -> NodeContext:
         return self._world.node(self._me).parts
 
 

@@ -43,11 +43,11 @@ Request = TypeVar("Request")
 Response = TypeVar("Response")
 
 
-class Silent(Exception):
+class PeerUnavailableError(Exception):
     """A call produced no usable reply. The text gives the reason."""
 
 
-class UnreadableReplyError(Silent):
+class UnreadableReplyError(PeerUnavailableError):
     """The peer handled the request, but its reply cannot be decoded."""
 
     def __init__(self, cause: Exception) -> None:
@@ -125,7 +125,7 @@ class _ReplyCache:
         self._bytes -= len(reply.body or b"")
 
 
-class Colleagues:
+class PeerRpc:
     """The RPC endpoint of one agent, as a client and as a server."""
 
     def __init__(self, comm: Comm, report_failure: Callable[[str, Exception], object]) -> None:
@@ -185,24 +185,24 @@ class Colleagues:
         request: Request,
         *,
         timeout_s: float | None = None,
-    ) -> tuple[dict[NodeId, Response], dict[NodeId, Silent]]:
+    ) -> tuple[dict[NodeId, Response], dict[NodeId, PeerUnavailableError]]:
         """Call `method` on all `peers` concurrently. Return the responses and the failures, in that order."""
 
-        async def call_one(peer: NodeId) -> tuple[NodeId, Response | Silent]:
+        async def call_one(peer: NodeId) -> tuple[NodeId, Response | PeerUnavailableError]:
             try:
                 return peer, await self.call(peer, method, request, timeout_s=timeout_s)
-            except Silent as failure:
+            except PeerUnavailableError as failure:
                 return peer, failure
 
         outcomes = await asyncio.gather(*map(call_one, peers))
         return (
-            {peer: outcome for peer, outcome in outcomes if not isinstance(outcome, Silent)},
-            {peer: outcome for peer, outcome in outcomes if isinstance(outcome, Silent)},
+            {peer: outcome for peer, outcome in outcomes if not isinstance(outcome, PeerUnavailableError)},
+            {peer: outcome for peer, outcome in outcomes if isinstance(outcome, PeerUnavailableError)},
         )
 
     async def _exchange(self, peer: NodeId, topic: str, body: bytes, timeout_s: float) -> bytes:
         if why := self.why_silent(peer):
-            raise Silent(why)
+            raise PeerUnavailableError(why)
         self._number += 1
         number, reply = self._number, asyncio.Future[bytes | None]()
         self._open[number] = peer, reply
@@ -213,11 +213,13 @@ class Colleagues:
                     await self._wait(peer, reply, min(timeout_s / MIN_TRANSMISSIONS, RETRANSMIT_S))
                 answer = reply.result()
         except TimeoutError:
-            raise Silent(f"no answer within {timeout_s:g} s") from None
+            raise PeerUnavailableError(f"no answer within {timeout_s:g} s") from None
         finally:
             del self._open[number]
         if answer is None:
-            raise Silent("its agent can't answer this: it has just started, or is another version")
+            raise PeerUnavailableError(
+                "its agent can't answer this: it has just started, or is another version"
+            )
         return answer
 
     async def _wait(self, peer: NodeId, reply: asyncio.Future[bytes | None], for_s: float) -> None:
@@ -226,7 +228,7 @@ class Colleagues:
         while not reply.done() and (left_s := until - time.monotonic()) > 0:
             await asyncio.wait((reply,), timeout=min(LIVENESS_POLL_S, left_s))
             if not reply.done() and (why := self.why_silent(peer)):
-                raise Silent(why)
+                raise PeerUnavailableError(why)
 
     def _receive(self, sender: NodeId, message: Aside) -> None:
         if isinstance(message, Question):

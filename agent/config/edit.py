@@ -13,8 +13,6 @@ from agent.config.schema.arbiter import FORMER
 from agent.config.toml.editor import ConfigEditError, TomlEditor
 from agent.config.toml.positions import Where
 
-CantEdit = ConfigEditError
-
 
 def with_nodes(text: str, hierarchy: str, nodes: Sequence[str]) -> str:
     """Set the nodes of an existing hierarchy, and delete its resources' overrides for other nodes."""

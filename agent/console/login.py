@@ -29,7 +29,7 @@ class Credentials(msgspec.Struct, forbid_unknown_fields=True):
     password: str
 
 
-class Doorkeeper:
+class LoginLimiter:
     """Of one console."""
 
     def __init__(self) -> None:

@@ -44,7 +44,7 @@ from agent.api.transport.responses import (
 from agent.api.transport.tokens import Token
 from agent.console.drills import DrillRunner
 from agent.console.live import Live
-from agent.console.login import Credentials, Doorkeeper
+from agent.console.login import Credentials, LoginLimiter
 from agent.console.ports import HOST, port_of
 from agent.console.upstream import Upstream
 
@@ -92,7 +92,7 @@ class Console:
 
     def __init__(self, agent: Upstream, settings: ConsoleReport) -> None:
         self._agent, self._settings, self._live = agent, settings, Live(agent)
-        self._doorkeeper, self._drilling = Doorkeeper(), DrillRunner(agent.path)
+        self._doorkeeper, self._drilling = LoginLimiter(), DrillRunner(agent.path)
         self._began = process_began()
         self._used: dict[str, float] = {}  # one-time tokens, until they are over anyway
 

@@ -9,7 +9,7 @@ from agent.core.ids import FOREVER, Instant
 
 
 @dataclass(frozen=True)
-class Wait:
+class Blocker:
     """Not yet, or not here."""
 
     reason: Reason

@@ -24,7 +24,7 @@ from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, Former, Goal, NodeState, ResourceLife
 
 
-class Parts:
+class NodeContext:
     """State, and the parts that work on it."""
 
     def __init__(self, state: NodeState) -> None:

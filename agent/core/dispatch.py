@@ -10,7 +10,7 @@ from typing import assert_never
 
 from agent.core import identity_conflicts
 from agent.core.admin.routing import forwarded, given, kit_answered, replied
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.events import (
     ActionFinished,
@@ -49,7 +49,7 @@ from agent.core.resources.action_results import finish
 from agent.core.state import Goal
 
 
-def take_in(parts: Parts, event: Event) -> list[Effect]:  # noqa: C901, PLR0912 (one case each)
+def take_in(parts: NodeContext, event: Event) -> list[Effect]:  # noqa: C901, PLR0912 (one case each)
     """See the top of this file."""
     match event:
         case HeartbeatHeard():
@@ -111,20 +111,20 @@ def take_in(parts: Parts, event: Event) -> list[Effect]:  # noqa: C901, PLR0912 
     return []
 
 
-def _hear_heartbeat(parts: Parts, event: HeartbeatHeard) -> list[Effect]:
+def _hear_heartbeat(parts: NodeContext, event: HeartbeatHeard) -> list[Effect]:
     granted = parts.authority.step(event)
     if event.answers is not None:
         preconditions.heard(parts, event.peer)
     return [*granted, *parts.liveness.heard(event), *parts.hear_vocabulary(event)]
 
 
-def _hear_arbiter(parts: Parts, event: ArbiterAnswered) -> list[Effect]:
+def _hear_arbiter(parts: NodeContext, event: ArbiterAnswered) -> list[Effect]:
     known = event.record.maintenance if event.record is not None else None
     heard = maintenance.heard(parts, (known,)) if known is not None else []
     return [*heard, *parts.authority.step(event)]
 
 
-def _hear_report(parts: Parts, event: ReportHeard) -> list[Effect]:
+def _hear_report(parts: NodeContext, event: ReportHeard) -> list[Effect]:
     if not parts.liveness.reported(event):
         return []
     identity_conflicts.compare(parts.state.peers[event.peer], parts.state.cluster)
@@ -133,7 +133,7 @@ def _hear_report(parts: Parts, event: ReportHeard) -> list[Effect]:
     return [*heard, *parts.authority.step(event)]
 
 
-def _hear_message(parts: Parts, event: MessageHeard) -> list[Effect]:
+def _hear_message(parts: NodeContext, event: MessageHeard) -> list[Effect]:
     match event.message:
         case Forward():
             return forwarded(parts, event.peer, event.message, event.at)
@@ -143,7 +143,7 @@ def _hear_message(parts: Parts, event: MessageHeard) -> list[Effect]:
             return parts.authority.step(event)
 
 
-def _persisted(parts: Parts, event: Persisted) -> list[Effect]:
+def _persisted(parts: NodeContext, event: Persisted) -> list[Effect]:
     could = not parts.authority.why_unable()
     effects = parts.authority.step(event)
     for peer in parts.state.peers.values() if not could else ():
@@ -152,7 +152,7 @@ def _persisted(parts: Parts, event: Persisted) -> list[Effect]:
     return effects
 
 
-def _finish(parts: Parts, event: ActionFinished) -> list[Effect]:
+def _finish(parts: NodeContext, event: ActionFinished) -> list[Effect]:
     for machine in parts.machines.values():
         if (tag := machine.acting.get(event.action)) is not None:
             life, past = machine.life.resources[tag], machine.life.past
@@ -163,13 +163,13 @@ def _finish(parts: Parts, event: ActionFinished) -> list[Effect]:
     return []  # of a resource that a reload took away
 
 
-def _suspect(parts: Parts, event: Suspected) -> None:
+def _suspect(parts: NodeContext, event: Suspected) -> None:
     for machine in parts.machines.values():
         if event.tag in machine.life.resources and machine.life.goal is Goal.UP:
             machine.look_again(event.tag, event.at)
 
 
-def _load(parts: Parts, event: ConfigLoaded) -> list[Effect]:
+def _load(parts: NodeContext, event: ConfigLoaded) -> list[Effect]:
     names, at = identity_conflicts.renamed(parts.state.cluster, event.cluster), event.at
     effects = [*parts.reload(event.cluster, event.changed, at), *maintenance.renamed(parts, names, at)]
     for machine in parts.machines.values():
@@ -178,7 +178,7 @@ def _load(parts: Parts, event: ConfigLoaded) -> list[Effect]:
     return effects
 
 
-def _address(parts: Parts, event: Addressed) -> list[Effect]:
+def _address(parts: NodeContext, event: Addressed) -> list[Effect]:
     had, parts.state.addressed = parts.state.addressed, event.own
     if had is event.own:
         return []

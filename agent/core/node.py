@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from agent.core.admin.routing import expire
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.dispatch import take_in
 from agent.core.effects import (
     AskArbiter,
@@ -59,7 +59,7 @@ class Node:
     def __init__(self, state: NodeState) -> None:
         """Go on from a state, e.g. one that a journal begins with."""
         self.state = state  # all that it knows; for reports and journals, not for changing
-        self._parts = Parts(state)
+        self._parts = NodeContext(state)
         self._known: Report | None = None  # the last one that had nothing new for the peers …
         self._known_in = NEWEST  # … in this vocabulary
 
@@ -84,7 +84,7 @@ class Node:
         return cls(state)
 
     @property
-    def parts(self) -> Parts:
+    def parts(self) -> NodeContext:
         """Its parts; for reports."""
         return self._parts
 

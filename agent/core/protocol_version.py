@@ -7,7 +7,8 @@ says on its heartbeats which vocabulary it speaks. Keeps:
 - a word or a field of a later vocabulary isn't said: in its place stands the nearest older word, or the
   field's default; a message or command isn't sent to a node that doesn't know it;
 - a register is told whole, for nodes compare it. Whoever sets a later field of it asks first whether all
-  nodes know it (`Parts.vocabulary`), and its default must be harmless: a node that doesn't know it drops it.
+  nodes know it (`NodeContext.vocabulary`), and its default must be harmless: a node that doesn't know it
+  drops it.
 
 Whoever adds something that peers hear enters it below, with NEWEST, which rises with the first addition after
 a release. `tests/released/test_vocabulary.py` fails for what isn't entered.

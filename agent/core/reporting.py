@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from agent.core import identity_conflicts
 from agent.core.authority.membership import is_outdated
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.ids import HierarchyId, Instant
 from agent.core.messages import HierarchyReport, Report, brief
 from agent.core.model import VoterList
@@ -16,7 +16,7 @@ from agent.core.state import NodeState
 OUTDATED = "its record has a newer list of voters than this node's configuration"
 
 
-def report(parts: Parts, at: Instant) -> Report:
+def report(parts: NodeContext, at: Instant) -> Report:
     """With the revision of the one before."""
     published = parts.state.published
     hierarchies = tuple(report_of(parts, name, at) for name in parts.machines)
@@ -29,7 +29,7 @@ def report(parts: Parts, at: Instant) -> Report:
     )
 
 
-def _voter_list(parts: Parts) -> VoterList | None:
+def _voter_list(parts: NodeContext) -> VoterList | None:
     """The cluster's first isn't told. A node without memory doesn't know which its own is."""
     quorum = parts.state.quorum
     is_unsure = quorum.learning is not None and parts.vocabulary >= VOTER_LISTS
@@ -48,7 +48,7 @@ def arbiter_troubles(state: NodeState) -> dict[HierarchyId, str]:
     return found
 
 
-def report_of(parts: Parts, name: HierarchyId, at: Instant) -> HierarchyReport:
+def report_of(parts: NodeContext, name: HierarchyId, at: Instant) -> HierarchyReport:
     """What it says of one hierarchy."""
     why_not, failed = why_not_fit(parts, name, at), failure(parts, name, at)
     machine = parts.machines[name]

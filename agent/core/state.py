@@ -321,7 +321,7 @@ class NodeState:
     published: Report | None = None
     machine: str = ""  # this one's id
     watchdog_ms: int = 0  # its watchdog can't be told to fire sooner; 0: it has none
-    first_instant: Instant = NEVER  # for a guardian that had none at this start: `Parts.harmless_by`
+    first_instant: Instant = NEVER  # for a guardian that had none at this start: `NodeContext.harmless_by`
     left_alone: tuple[HierarchyId, ...] = ()  # they need no grants: `departure.come_back`
     maintenance: list[Maintenance] = field(default_factory=list)  # the newest word on each thing, over or not
     epoch_ms: int | None = None  # the wall clock's time at the instant 0, as it was last read

@@ -20,7 +20,7 @@ from agent.core.effects import StartAction
 from agent.core.enums import Action, Fault, Health, Outcome
 from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, Instant, Tag
-from agent.executor.fault_injection import Pretences
+from agent.executor.fault_injection import FaultInjector
 from recovery_kits.contract import Check, Kit, KitError, Unanswered, WorksInPart
 from recovery_kits.linux.exhaustion import is_shortage
 
@@ -84,12 +84,12 @@ class Actions:
         *,
         idle: Callable[[Tag], Awaitable[None]] = _at_once,
         ended: Callable[[Tag], None] = _ended,
-        pretences: Pretences | None = None,
+        pretences: FaultInjector | None = None,
     ) -> None:
         self._group, self._clock_ms, self._finished = group, clock_ms, finished
         self._idle = idle  # returns when nothing else is done for a resource
         self._ended = ended  # is told of each action that has been performed
-        self._pretences = pretences or Pretences()
+        self._pretences = pretences or FaultInjector()
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._in_progress: dict[ActionId, _Doing] = {}
         self._latest: dict[Tag, _Doing] = {}  # of these, the one begun last for each resource

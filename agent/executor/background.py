@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from enum import Enum
 from typing import Any
 
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.enums import Action
 from agent.core.ids import Tag
 from agent.core.resources.machine import HierarchyMachine
@@ -41,7 +41,7 @@ class Duty(Enum):
 _OUT_OF_SERVICE = frozenset({Duty.WAIT, Duty.STAND_BY})
 
 
-class Duties:
+class BackgroundTasks:
     """One task for each resource whose kit has such duties."""
 
     def __init__(
@@ -61,7 +61,7 @@ class Duties:
         """Have the next `see` withdraw resources that stood by in the previous run and are not configured."""
         self._now |= {(tag, kit.kind): (Duty.STAND_BY, kit) for tag, kit in kits.items()}
 
-    def see(self, parts: Parts) -> None:
+    def see(self, parts: NodeContext) -> None:
         """The core has taken a step: begin and end what follows from it."""
         if not self._kits and not self._now:
             return

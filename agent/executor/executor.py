@@ -6,21 +6,21 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.events import Event, Suspected
 from agent.core.ids import Tag
 from agent.executor.actions import Actions
-from agent.executor.background import Duties
+from agent.executor.background import BackgroundTasks
 from agent.executor.controls import KitControls
-from agent.executor.exit_monitor import Deaths
-from agent.executor.fault_injection import Pretences
-from agent.executor.reachability import Reaching
+from agent.executor.exit_monitor import ExitMonitor
+from agent.executor.fault_injection import FaultInjector
+from agent.executor.reachability import ReachabilityMonitor
 from agent.executor.standby_records import StandbyRecords
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import Kit
 
 
-class KitWork:
+class KitExecutor:
     """Actions, duties between them, what operators and the core ask, and a watch over the applications."""
 
     def __init__(
@@ -30,11 +30,11 @@ class KitWork:
         duty_broke: Callable[[Tag, str], None],
         standbys: StandbyRecords,
         *,
-        pretences: Pretences | None = None,
+        pretences: FaultInjector | None = None,
     ) -> None:
         self._kits: Mapping[Tag, Kit[Any]] = {}
-        self._deaths = Deaths(lambda: self._kits, lambda tag: feed(Suspected(boottime_ms(), tag)))
-        self.duties = Duties(group, duty_broke, standbys)
+        self._deaths = ExitMonitor(lambda: self._kits, lambda tag: feed(Suspected(boottime_ms(), tag)))
+        self.duties = BackgroundTasks(group, duty_broke, standbys)
         self.actions = Actions(
             group,
             boottime_ms,
@@ -44,7 +44,7 @@ class KitWork:
             pretences=pretences,
         )
         self.controls = KitControls(group, boottime_ms, feed)
-        self._reaching = Reaching(group, feed)
+        self._reaching = ReachabilityMonitor(group, feed)
         self._deaths.open()
 
     def use(self, kits: Mapping[Tag, Kit[Any]]) -> None:
@@ -53,7 +53,7 @@ class KitWork:
         for each in (self.actions, self.duties, self.controls, self._reaching):
             each.use(kits)
 
-    def see(self, parts: Parts) -> None:
+    def see(self, parts: NodeContext) -> None:
         """The core has taken a step."""
         self.duties.see(parts)
         self._reaching.see(parts)

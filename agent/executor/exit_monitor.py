@@ -49,7 +49,7 @@ def processes_of(tag: Tag, kit: Kit[Any]) -> Collection[int]:
         return ()
 
 
-class Deaths:
+class ExitMonitor:
     """Knows the processes of each resource's application, and says when one of them is killed."""
 
     def __init__(self, kits: Callable[[], Mapping[Tag, Kit[Any]]], killed: Callable[[Tag], None]) -> None:

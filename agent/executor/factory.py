@@ -60,7 +60,7 @@ def always(_hierarchy: HierarchyId) -> int:
     return FOREVER
 
 
-class KitBox:
+class KitFactory:
     """One AWS session, one runner of commands, and the kits that use them.
 
     `time_left_ms` says for how many milliseconds this node may still act for a hierarchy; it is asked in

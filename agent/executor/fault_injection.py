@@ -12,7 +12,7 @@ from agent.core.ids import Instant, Tag
 _STARTS_OR_STOPS = frozenset({Action.RESTORE, Action.REMOVE, Action.FORCE_REMOVE})
 
 
-class Pretences:
+class FaultInjector:
     """Of one agent."""
 
     def __init__(self) -> None:

@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.events import ReachFound
 from agent.core.ids import Tag
 from agent.core.messages import Reach
@@ -26,13 +26,13 @@ WITHIN_S = 3.0
 _log = logging.getLogger(__name__)
 
 
-class Reaching:
+class ReachabilityMonitor:
     """Of one agent."""
 
     def __init__(self, group: asyncio.TaskGroup, feed: Callable[[ReachFound], None]) -> None:
         self._feed = feed
         self._kits: Mapping[Tag, Kit[Any]] = {}
-        self._parts: Parts | None = None
+        self._parts: NodeContext | None = None
         self._troubles = dict[Tag, str]()  # why kits can't tell
         self._task = group.create_task(self._run(), name="reach")
 
@@ -40,7 +40,7 @@ class Reaching:
         """From now on these kits."""
         self._kits = {tag: kit for tag, kit in kits.items() if type(kit).reach is not Kit.reach}
 
-    def see(self, parts: Parts) -> None:
+    def see(self, parts: NodeContext) -> None:
         """The core has taken a step."""
         self._parts = parts
 
@@ -55,12 +55,12 @@ class Reaching:
                 await asyncio.gather(*(self._count(parts, each) for each in concerned))
             await asyncio.sleep(EVERY_S)
 
-    def _concerns(self, parts: Parts, spec: Hierarchy) -> bool:
+    def _concerns(self, parts: NodeContext, spec: Hierarchy) -> bool:
         """Can a kit tell anything, or was something told that nobody says any more?"""
         known = parts.machines[spec.name].life.reach
         return known is not None or any(each.tag in self._kits for each in spec.resources)
 
-    async def _count(self, parts: Parts, spec: Hierarchy) -> None:
+    async def _count(self, parts: NodeContext, spec: Hierarchy) -> None:
         kits = [self._kits[each.tag] for each in spec.resources if each.tag in self._kits]
         reach = _sum(await asyncio.gather(*map(self._ask, kits)))
         machine = parts.machines.get(spec.name)  # a reload may have taken it away

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from agent.core.authority.contract import Standing
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.enums import Holds
 from agent.core.events import CopyFound, ReplicasChanged
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag
@@ -28,10 +28,10 @@ class Agreements:
         self, feed: Callable[[ReplicasChanged | CopyFound], None], clock_ms: Callable[[], Instant]
     ) -> None:
         self._feed, self._clock_ms = feed, clock_ms
-        self._parts: Parts | None = None
+        self._parts: NodeContext | None = None
         self._next_step: asyncio.Event | None = None  # while somebody waits for it
 
-    def stepped(self, parts: Parts) -> None:
+    def stepped(self, parts: NodeContext) -> None:
         """The core has taken a step: what waits looks again."""
         self._parts = parts
         if self._next_step is not None:

@@ -22,7 +22,7 @@ from agent.config.load import parse
 from agent.config.model import Config
 from agent.config.resolve.workers import seen_by
 from agent.core.ids import NodeId, Tag
-from agent.executor.factory import KitBox, KitBroken
+from agent.executor.factory import KitBroken, KitFactory
 from recovery_kits.contract import Kit
 from recovery_kits.registry import kits
 
@@ -58,7 +58,7 @@ class StandbyRecords:
         """Delete a resource's record, if there is one. A failure is only logged."""
         _delete(self._path(tag, kit.kind))
 
-    def removed_kits(self, me: NodeId, box: KitBox) -> Mapping[Tag, Kit[Any]]:
+    def removed_kits(self, me: NodeId, box: KitFactory) -> Mapping[Tag, Kit[Any]]:
         """Build the kits of the recorded resources that `box` no longer has. Delete unusable records."""
         configured = {self._path(tag, kit.kind) for tag, kit in box.made.items()}
         removed = {}

@@ -10,7 +10,7 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Cluster, Hierarchy
 from agent.core.policy.explanation import explain
 from agent.plan.incidents import ConfigReplaced, Incident, ResourceFailed
-from agent.plan.simulation import Rehearsal, Understudy
+from agent.plan.simulation import Rehearsal, SimulatedNode
 
 PATIENCE = 5  # times `runs_ms`, without news
 
@@ -86,7 +86,7 @@ def _serves(rehearsal: Rehearsal, hierarchy: Hierarchy) -> NodeId | None:
     return None
 
 
-def _having(rehearsal: Rehearsal, name: HierarchyId) -> dict[NodeId, Understudy]:
+def _having(rehearsal: Rehearsal, name: HierarchyId) -> dict[NodeId, SimulatedNode]:
     """The nodes whose configuration has it: one may lack what another has got already."""
     return {node: each for node, each in rehearsal.nodes.items() if name in each.node.parts.machines}
 

@@ -82,7 +82,7 @@ class Snapshot:
 
 
 @dataclass(eq=False)
-class Understudy:
+class SimulatedNode:
     """One node's copy, as it goes on."""
 
     name: NodeId
@@ -109,7 +109,7 @@ class Rehearsal:
         self._agenda: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self._sequence = 0
         self.nodes = {name: _understudy(name, each) for name, each in snapshots.items()}
-        self.left = dict[NodeId, Understudy]()  # whose agents have ended cleanly; what they ran goes on
+        self.left = dict[NodeId, SimulatedNode]()  # whose agents have ended cleanly; what they ran goes on
         self.notices: list[tuple[int, NodeId, Notice]] = []
         self.refused = ""  # why a command was
         self.news_at = 0
@@ -167,10 +167,10 @@ class Rehearsal:
         self._sequence += 1
         heapq.heappush(self._agenda, (self.now + max(ms, 0), self._sequence, what, args))
 
-    def _answer(self, ms: int, to: Understudy, kind: Callable[..., Event], *args: Any) -> None:
+    def _answer(self, ms: int, to: SimulatedNode, kind: Callable[..., Event], *args: Any) -> None:
         self._later(ms, self._tell, to, kind, *args)
 
-    def _tell(self, to: Understudy, kind: Callable[..., Event], *args: Any) -> None:
+    def _tell(self, to: SimulatedNode, kind: Callable[..., Event], *args: Any) -> None:
         """Nothing reaches a node that is dead."""
         if self.nodes.get(to.name) is not to:
             return
@@ -178,7 +178,7 @@ class Rehearsal:
             self._carry_out(to, effect)
         to.due = max(self.now + 1, to.node.next_deadline() - to.began)
 
-    def _carry_out(self, by: Understudy, effect: Effect) -> None:  # noqa: C901, PLR0912 (one case each)
+    def _carry_out(self, by: SimulatedNode, effect: Effect) -> None:  # noqa: C901, PLR0912 (one case each)
         match effect:
             case Persist(serial):
                 if why := by.node.state.ownership.store_failed:
@@ -222,23 +222,23 @@ class Rehearsal:
 
     # Between nodes
 
-    def _beat(self, by: Understudy) -> None:
+    def _beat(self, by: SimulatedNode) -> None:
         if self.nodes.get(by.name) is by:
             self._speak(by)
             self._later(by.node.state.cluster.heartbeat.interval_ms, self._beat, by)
 
-    def _speak(self, by: Understudy) -> None:
+    def _speak(self, by: SimulatedNode) -> None:
         by.spoke_at = self.now
         for peer in self.nodes.values():
             if peer is not by and by.name in peer.node.state.peers:
                 for path in self._ways(by, peer):
                     self._later(WAY_MS, self._hear, peer, by, path, peer.clock(peer.spoke_at))
 
-    def _ways(self, by: Understudy, to: Understudy) -> list[PathId]:
+    def _ways(self, by: SimulatedNode, to: SimulatedNode) -> list[PathId]:
         paths = (path.name for path in to.node.state.cluster.paths)
         return [path for path in paths if path not in self._cut and (path, by.name) not in to.deaf_to]
 
-    def _hear(self, by: Understudy, sender: Understudy, path: PathId, answers: Instant) -> None:
+    def _hear(self, by: SimulatedNode, sender: SimulatedNode, path: PathId, answers: Instant) -> None:
         state = sender.node.state
         said, life = state.published, sender.incarnation
         revision = said.revision if said is not None else None
@@ -248,14 +248,14 @@ class Rehearsal:
         if said is not None and (known is None or known.revision < said.revision):
             self._tell(by, ReportHeard, sender.name, life, said)
 
-    def _send(self, by: Understudy, to: NodeId, message: Message) -> None:
+    def _send(self, by: SimulatedNode, to: NodeId, message: Message) -> None:
         peer = self.nodes.get(to)
         if peer is not None and self._ways(by, peer):
             self._answer(WAY_MS, peer, MessageHeard, by.name, message)
 
     # Outside
 
-    def _ask_arbiter(self, by: Understudy, asked: AskArbiter) -> None:
+    def _ask_arbiter(self, by: SimulatedNode, asked: AskArbiter) -> None:
         """A store that replaces a record only on condition."""
         seat = by.node.state.quorum.seats[asked.hierarchy]
         if seat.arbiter.trouble:
@@ -272,23 +272,23 @@ class Rehearsal:
             record, version = self._store[asked.hierarchy] = asked.write, f"plan {self._sequence}"
         self._answer(ARBITER_MS, by, ArbiterAnswered, asked.request, outcome, record, version)
 
-    def _probe(self, by: Understudy) -> None:
+    def _probe(self, by: SimulatedNode) -> None:
         reached = 0 if by.node.state.outside.cut_off else 1
         self._answer(PROBE_MS, by, OutsideProbed, reached, 1)
 
-    def _fence(self, by: Understudy, node: NodeId) -> None:
+    def _fence(self, by: SimulatedNode, node: NodeId) -> None:
         self.nodes.pop(node, None)
         self._tell(by, FencingEnded, node, True, "it is off")
 
     # Kits
 
-    def _start(self, by: Understudy, start: StartAction) -> None:
+    def _start(self, by: SimulatedNode, start: StartAction) -> None:
         by.actions[start.id] = start.tag, start.action
         if start.action not in (Action.CHECK, Action.REASSERT, Action.RESTORE):
             by.working.discard(start.tag)
         self._later(self._lengths.of(by.name, start.tag, start.action).ms, self._end, by, start.id)
 
-    def _end(self, by: Understudy, action: ActionId, outcome: Outcome | None = None) -> None:
+    def _end(self, by: SimulatedNode, action: ActionId, outcome: Outcome | None = None) -> None:
         if action not in by.actions:
             return
         tag, kind = by.actions.pop(action)
@@ -298,7 +298,7 @@ class Rehearsal:
         why = "as planned" if outcome is Outcome.FAILED else ""
         self._tell(by, ActionFinished, action, outcome, why)
 
-    def _outcome(self, by: Understudy, tag: Tag, action: Action) -> Outcome:
+    def _outcome(self, by: SimulatedNode, tag: Tag, action: Action) -> Outcome:
         """Well, but for what is broken; a check that couldn't tell can't tell now."""
         if (by.name, tag) in self.broken and action in UNMENDABLE:
             return Outcome.FAILED
@@ -321,7 +321,7 @@ class Rehearsal:
                     interval_ms = machine.spec_of(tag).check_interval_ms
                     life.check_at = later(each.began, self.now + interval_ms // 2)
 
-    def _replace(self, by: Understudy, new: ConfigReplaced) -> None:
+    def _replace(self, by: SimulatedNode, new: ConfigReplaced) -> None:
         """Once nobody runs any more what another configuration changes."""
         gone = (*new.replaced, *new.removed)
         if any(each.node.parts.resource_is_active(tag) for each in self.nodes.values() for tag in gone):
@@ -332,7 +332,7 @@ class Rehearsal:
 
     # The beginning
 
-    def _take_up(self, by: Understudy) -> None:
+    def _take_up(self, by: SimulatedNode) -> None:
         """What was under way when the copy was made ends here, too."""
         state = by.node.state
         if state.ownership.durable_serial < state.ownership.serial and not state.ownership.store_failed:
@@ -353,15 +353,15 @@ class Rehearsal:
                 if resource.running is not None:
                     self._go_on(by, tag, resource.running)
 
-    def _go_on(self, by: Understudy, tag: Tag, running: RunningAction) -> None:
+    def _go_on(self, by: SimulatedNode, tag: Tag, running: RunningAction) -> None:
         by.actions[running.id] = tag, running.action
         left_ms = self._lengths.of(by.name, tag, running.action).ms - (by.began - running.since)
         self._later(left_ms, self._end, by, running.id, Outcome.CANCELLED if running.cancelled else None)
 
 
-def _understudy(name: NodeId, copy: Snapshot) -> Understudy:
+def _understudy(name: NodeId, copy: Snapshot) -> SimulatedNode:
     lives = [life for each in copy.state.hierarchies.values() for life in each.resources.items()]
-    return Understudy(
+    return SimulatedNode(
         name,
         Node(copy.state),
         copy.incarnation,
@@ -379,7 +379,7 @@ def _understudy(name: NodeId, copy: Snapshot) -> Understudy:
 Held = tuple[ArbiterRecord, str] | tuple[None, None]
 
 
-def _known_records(nodes: Iterable[Understudy]) -> dict[HierarchyId, Held]:
+def _known_records(nodes: Iterable[SimulatedNode]) -> dict[HierarchyId, Held]:
     """What the arbiter holds, as the node knows that read it last."""
     found = dict[HierarchyId, tuple[int, Held]]()
     for each in nodes:

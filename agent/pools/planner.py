@@ -19,7 +19,7 @@ from functools import partial
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import Phrase, Words, say
 from agent.pools.model import InstanceState, Mode, PoolSpec, Worker
-from agent.pools.state import Page
+from agent.pools.state import PoolState
 
 BUSY, BUSY_FOR_MS = 0.8, 60_000  # of what the instances can do
 IDLE, IDLE_FOR_MS = 0.6, 600_000  # that they would have with one fewer
@@ -91,18 +91,18 @@ class View:
     trends: Mapping[HierarchyId, Trend] = field(default_factory=dict)
 
 
-def changes(specs: Sequence[PoolSpec], pages: Mapping[HierarchyId, Page], view: View) -> list[Change]:
+def changes(specs: Sequence[PoolSpec], pages: Mapping[HierarchyId, PoolState], view: View) -> list[Change]:
     """What to change now, by the file's order; whoever is to agree has yet to be asked."""
     promised = Counter[NodeId]()  # memory in MiB, to what hasn't started yet
     for spec in specs:
-        for node in pages.get(spec.name, Page()).runs:
+        for node in pages.get(spec.name, PoolState()).runs:
             worker = view.workers.get(node)
             if worker is not None and worker.instances.get(spec.name) is not InstanceState.UP:
                 promised[node] += spec.memory_mib
     found = list[Change]()
     moving = any(page.leaving in page.runs for page in pages.values())
     for spec in specs:
-        page = pages.get(spec.name, Page())
+        page = pages.get(spec.name, PoolState())
         refused = {matter for matter, until_ms in page.denied if view.at_ms < until_ms}
         for change in _Pool(spec, page, view, promised).changes():
             if change.matter in refused:
@@ -117,12 +117,12 @@ def changes(specs: Sequence[PoolSpec], pages: Mapping[HierarchyId, Page], view: 
     return found
 
 
-def free_nodes(spec: PoolSpec, page: Page, view: View) -> list[NodeId]:
+def free_nodes(spec: PoolSpec, page: PoolState, view: View) -> list[NodeId]:
     """Those that could take an instance more, the best first."""
     return _Pool(spec, page, view, Counter()).free()
 
 
-def shortage(spec: PoolSpec, page: Page, view: View) -> Phrase | None:
+def shortage(spec: PoolSpec, page: PoolState, view: View) -> Phrase | None:
     """Why too few instances are there, though nothing is to change; None: enough are, or soon will be."""
     pool, is_manual = _Pool(spec, page, view, Counter()), page.mode_at(spec, view.at_ms) is Mode.MANUAL
     least, there = len(page.runs) if is_manual else spec.least, len(pool.working)
@@ -136,12 +136,12 @@ def shortage(spec: PoolSpec, page: Page, view: View) -> Phrase | None:
     )
 
 
-def lost(spec: PoolSpec, page: Page, view: View) -> list[NodeId]:
+def lost(spec: PoolSpec, page: PoolState, view: View) -> list[NodeId]:
     """Where an instance belongs and is none, nor about to be."""
     return [*_Pool(spec, page, view, Counter()).broken]
 
 
-def meet(spec: PoolSpec, page: Page, workers: Mapping[NodeId, Worker]) -> Page:
+def meet(spec: PoolSpec, page: PoolState, workers: Mapping[NodeId, Worker]) -> PoolState:
     """With what ran on workers before they were first heard of it: it goes on."""
     states = {
         node: workers[node].instances.get(spec.name, InstanceState.UNKNOWN)
@@ -155,7 +155,7 @@ def meet(spec: PoolSpec, page: Page, workers: Mapping[NodeId, Worker]) -> Page:
 
 
 def still_needed(
-    spec: PoolSpec, page: Page, workers: Mapping[NodeId, Worker], as_served: Callable[[Worker], Worker]
+    spec: PoolSpec, page: PoolState, workers: Mapping[NodeId, Worker], as_served: Callable[[Worker], Worker]
 ) -> list[NodeId]:
     """Where one is up that has been replaced, and goes on until enough others have clients.
 
@@ -178,13 +178,13 @@ def _is_up(spec: PoolSpec, worker: Worker) -> bool:
     return worker.heard and worker.instances.get(spec.name) is InstanceState.UP
 
 
-def denied(page: Page, change: Change, until_ms: int) -> Page:
+def denied(page: PoolState, change: Change, until_ms: int) -> PoolState:
     """The page without that change: until then nobody is asked about it again."""
     others = (each for each in page.denied if each[0] != change.matter)
     return replace(page, denied=(*others, (change.matter, until_ms)))
 
 
-def carried_out(page: Page, change: Change, at_ms: int) -> Page:
+def carried_out(page: PoolState, change: Change, at_ms: int) -> PoolState:
     """The page with that change."""
     moves = change.why is Why.BALANCE and change.start is not None  # the old one goes once the new one is up
     runs = [node for node in page.runs if moves or node != change.stop]
@@ -208,7 +208,7 @@ def carried_out(page: Page, change: Change, at_ms: int) -> Page:
 class _Pool:
     """One pool, and the nodes as they are for it."""
 
-    def __init__(self, spec: PoolSpec, page: Page, view: View, promised: Mapping[NodeId, int]) -> None:
+    def __init__(self, spec: PoolSpec, page: PoolState, view: View, promised: Mapping[NodeId, int]) -> None:
         self._spec, self._page, self._view, self._promised = spec, page, view, promised
         self._placed = [node for node in page.runs if node in spec.nodes]
         self.broken = {node: why for node in self._placed if (why := self._why_lost(node))}

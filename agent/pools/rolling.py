@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from agent.core.ids import NodeId
 from agent.core.phrases import Phrase, say
 from agent.pools.model import InstanceState, PoolSpec, Worker
-from agent.pools.state import Page, Roll, Step
+from agent.pools.state import PoolState, Roll, Step
 
 AWAY_FOR_MS = 900_000  # a worker that isn't heard for so long amid its turn: its program may restart it
 STARTS_WITHIN_MS = 3_600_000
@@ -35,16 +35,16 @@ class Look:
 class Halt:
     """The change can't continue."""
 
-    page: Page
+    page: PoolState
     roll: Roll
     why: Phrase
 
-    def noted(self, why: str) -> Page:
+    def noted(self, why: str) -> PoolState:
         """The page from then on; `why`: in English, as every version reads it."""
         return replace(self.page, roll=replace(self.roll, halted=why))
 
 
-def go_on(spec: PoolSpec, page: Page, look: Look) -> Page | Halt:
+def go_on(spec: PoolSpec, page: PoolState, look: Look) -> PoolState | Halt:
     """The next thing to do, if it is time for one."""
     roll = page.roll
     if roll is None or roll.halted:
@@ -68,7 +68,7 @@ def go_on(spec: PoolSpec, page: Page, look: Look) -> Page | Halt:
     return _next_step(page, roll, state, look.at_ms)
 
 
-def _next_step(page: Page, roll: Roll, state: InstanceState, at_ms: int) -> Page:
+def _next_step(page: PoolState, roll: Roll, state: InstanceState, at_ms: int) -> PoolState:
     match roll.step, state:
         case Step.STOP, InstanceState.DOWN:
             return _step(page, roll, Step.RUN, at_ms) if roll.program else _start(page, roll, at_ms)
@@ -81,7 +81,7 @@ def _next_step(page: Page, roll: Roll, state: InstanceState, at_ms: int) -> Page
     return page
 
 
-def ran(page: Page, node: NodeId, trouble: str, at_ms: int) -> Page | Halt:
+def ran(page: PoolState, node: NodeId, trouble: str, at_ms: int) -> PoolState | Halt:
     """The program has ended on a node."""
     roll = page.roll
     if roll is None or roll.now != node or roll.step is not Step.RUN or roll.halted:
@@ -91,7 +91,7 @@ def ran(page: Page, node: NodeId, trouble: str, at_ms: int) -> Page | Halt:
     return _turn_over(page, roll) if roll.is_spare else _start(page, roll, at_ms)
 
 
-def _next_turn(spec: PoolSpec, page: Page, roll: Roll, look: Look) -> Page | Halt:
+def _next_turn(spec: PoolSpec, page: PoolState, roll: Roll, look: Look) -> PoolState | Halt:
     roll = replace(roll, left=tuple(node for node in roll.left if node in page.runs or roll.program))
     turns = [node for node in roll.left if node in page.runs and node != roll.extra]
     if not turns:
@@ -117,7 +117,7 @@ def _next_turn(spec: PoolSpec, page: Page, roll: Roll, look: Look) -> Page | Hal
     return Halt(page, roll, say("halt-no-room", least=spec.least, remedy=cure))
 
 
-def _next_spare(page: Page, roll: Roll, look: Look) -> Page | Halt:
+def _next_spare(page: PoolState, roll: Roll, look: Look) -> PoolState | Halt:
     """All instances are changed, and the one that ran meanwhile goes: the program alone is left to run."""
     page = replace(page, runs=tuple(node for node in page.runs if node != roll.extra))
     left = [node for node in roll.left if node not in page.runs]
@@ -132,15 +132,15 @@ def _next_spare(page: Page, roll: Roll, look: Look) -> Page | Halt:
     return _step(page, replace(roll, now=heard[0], extra=None, is_spare=True), Step.STOP, look.at_ms)
 
 
-def _step(page: Page, roll: Roll, step: Step, at_ms: int) -> Page:
+def _step(page: PoolState, roll: Roll, step: Step, at_ms: int) -> PoolState:
     return replace(page, roll=replace(roll, step=step, since_ms=at_ms))
 
 
-def _turn_over(page: Page, roll: Roll) -> Page:
+def _turn_over(page: PoolState, roll: Roll) -> PoolState:
     left = tuple(node for node in roll.left if node != roll.now)
     return replace(page, roll=replace(roll, now=None, left=left, is_spare=False))
 
 
-def _start(page: Page, roll: Roll, at_ms: int) -> Page:
+def _start(page: PoolState, roll: Roll, at_ms: int) -> PoolState:
     assert roll.now is not None, roll
     return _step(replace(page, runs=(*page.runs, roll.now)), roll, Step.START, at_ms)

@@ -36,7 +36,7 @@ class Roll:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Page:
+class PoolState:
     """What is agreed about one pool; of two pages the newer book's holds."""
 
     runs: tuple[NodeId, ...] = ()  # where its instances belong
@@ -54,7 +54,7 @@ class Page:
     denied: tuple[tuple[str, int], ...] = ()  # what operators refused (`Change.matter`), and until when
     roll: Roll | None = None  # a change that goes through it
 
-    def within(self, nodes: Collection[NodeId], at_ms: int) -> Page:
+    def within(self, nodes: Collection[NodeId], at_ms: int) -> PoolState:
         """Without what is over, and without nodes that may run it no more."""
         roll = self.roll
         if roll is not None and not {*roll.left} <= {*nodes}:

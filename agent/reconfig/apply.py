@@ -18,17 +18,17 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from agent.comm.rpc import Method, Silent, json_of
-from agent.config.edit import CantEdit
+from agent.comm.rpc import Method, PeerUnavailableError, json_of
 from agent.config.resolve.workers import is_worker
+from agent.config.toml.editor import ConfigEditError
 from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId
 from agent.core.messages import Question
 from agent.core.phrases import Phrase, Words, say
 from agent.core.protocol_version import KINDS
-from agent.reconfig.arbiter_migration import Succession
-from agent.reconfig.drift import Differences, InForce, Unlike, describe
+from agent.reconfig.arbiter_migration import ArbiterMigration
+from agent.reconfig.drift import DriftDetector, InForce, Unlike, describe
 from agent.reconfig.history import Expected, Version
 from agent.reconfig.reload import CHECK_LIMIT_S, Reloader
 from agent.runtime.context import ServiceContext
@@ -77,7 +77,7 @@ class _Untaken(NamedTuple):
     again_at: float = 0.0
 
 
-class Applying:
+class ConfigCoordinator:
     """Of one agent."""
 
     def __init__(self, context: ServiceContext, reloader: Reloader, unlike: Unlike) -> None:
@@ -86,10 +86,12 @@ class Applying:
         self.versions = self._book.versions
         self._busy: tuple[str, float] = "", 0.0  # whose change is under way here, and until when at most
         self._untaken = _Untaken()
-        self._differences = Differences(context.config.cluster.nodes, context.me)
+        self._differences = DriftDetector(context.config.cluster.nodes, context.me)
         self._unlike = unlike
         self._ask_all_s = 0.0
-        self._succession = Succession(context, reloader.judge, lambda text: self.apply(text, dry_run=False))
+        self._succession = ArbiterMigration(
+            context, reloader.judge, lambda text: self.apply(text, dry_run=False)
+        )
         context.rpc.register(CONFIGURATION, self._tell)
 
     async def run(self) -> None:
@@ -129,7 +131,7 @@ class Applying:
             number = 0 if self._is_everywhere(text, checks) else self._next_number(checks)
             asked = _Asked("apply", me, number, text, user=user)
             own, taken = await self._everywhere(heard, asked, self._take(asked), TAKE_S)
-        except CantEdit as error:
+        except ConfigEditError as error:
             return Result.rejected(str(error))
         finally:
             self._busy = "", 0.0
@@ -155,7 +157,7 @@ class Applying:
             return self._context.config.text
         try:
             return (await self._ask(node, _Asked("text"), TELL_S)).text
-        except Silent as silent:
+        except PeerUnavailableError as silent:
             return Rejection(say("about", what=node, why=str(silent)))
 
     def _heard(self) -> list[NodeId]:
@@ -224,7 +226,7 @@ class Applying:
         return own, {self._context.me: mine, **{peer: replies[peer] for peer in peers}}
 
     async def _ask(self, peer: NodeId, asked: _Asked, within_s: float) -> _Told:
-        """Raises Silent."""
+        """Raises PeerUnavailableError."""
         return await self._context.rpc.call(peer, CONFIGURATION, asked, timeout_s=within_s)
 
     async def _tell(self, asked: _Asked) -> _Told:
@@ -305,7 +307,7 @@ class Applying:
         """What a node that is apart goes by; people are told if nobody has."""
         try:
             told = await self._ask(peer, _Asked("text"), TELL_S)
-        except Silent:
+        except PeerUnavailableError:
             return
         await self._unlike.hear(peer, told.digest, told.text)
         newest = self.versions.newest
@@ -331,7 +333,7 @@ class Applying:
             if told.digest == mine and newest is not None and newest.text != self._context.config.text:
                 return  # comments were written here, and are in no version yet
             text = (await self._ask(peer, _Asked("text"), TELL_S)).text
-        except Silent:
+        except PeerUnavailableError:
             return
         result = await self._reloader.preview(text)
         if result.accepted:

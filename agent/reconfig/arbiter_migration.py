@@ -12,14 +12,15 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing
 
 from agent.arbiters.factory import open_arbiter
-from agent.config.edit import CantEdit, with_former_arbiter, without_former_arbiter
+from agent.config.edit import with_former_arbiter, without_former_arbiter
 from agent.config.model import Config
 from agent.config.resolve.membership import arbiter_mark
 from agent.config.schema.arbiter import ArbiterParameters
+from agent.config.toml.editor import ConfigEditError
 from agent.core.effects import Kind, Severity
 from agent.core.ids import NodeId
 from agent.core.phrases import say
-from agent.reconfig.validation import Judge, Refusal
+from agent.reconfig.validation import ChangeValidator, Refusal
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Rejection, Result, rejection_of
 
@@ -27,11 +28,11 @@ TELL_AFTER_S = 60.0
 TRY_S = 7.0  # within what a node has for its answer
 
 
-class Succession:
+class ArbiterMigration:
     """Seen from one agent."""
 
     def __init__(
-        self, context: ServiceContext, judge: Judge, apply: Callable[[str], Awaitable[Result]]
+        self, context: ServiceContext, judge: ChangeValidator, apply: Callable[[str], Awaitable[Result]]
     ) -> None:
         """`apply`: to all nodes."""
         self._context, self._judge, self._apply = context, judge, apply
@@ -39,7 +40,7 @@ class Succession:
         self._told = ""
 
     async def with_former(self, text: str, name: str) -> str:
-        """What to apply instead, where another arbiter votes by that text; raises CantEdit."""
+        """What to apply instead, where another arbiter votes by that text; raises ConfigEditError."""
         before = self._context.config
         try:
             cluster = (await self._judge.read(text, name)).cluster
@@ -60,7 +61,7 @@ class Succession:
             self._since_s = at_s if self._since_s is None else self._since_s
             try:
                 result = await self._apply(without_former_arbiter(config.text))
-            except CantEdit as error:
+            except ConfigEditError as error:
                 result = Result.rejected(str(error))
             if not result.accepted and at_s - self._since_s > TELL_AFTER_S and result.text != self._told:
                 self._told = result.text

@@ -39,7 +39,7 @@ class InForce:
     since_time: float
 
 
-class Differences:
+class DriftDetector:
     """As one node sees them."""
 
     def __init__(self, nodes: Sequence[NodeId], me: NodeId) -> None:

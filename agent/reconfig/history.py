@@ -120,7 +120,7 @@ def awaited(state_dir: Path, text: str) -> Expected | None:
     return expected if expected.version.text == text else None
 
 
-class VersionBook:
+class ConfigHistory:
     """Has each configuration that comes into force entered, and on disk soon after."""
 
     def __init__(self, path: Path, me: NodeId) -> None:

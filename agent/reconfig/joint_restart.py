@@ -17,8 +17,8 @@ from enum import Enum
 from functools import partial
 from typing import Protocol, TypeVar
 
-from agent.comm.rpc import EMPTY, TEXT, Codec, Method, Silent
-from agent.core.context import Parts
+from agent.comm.rpc import EMPTY, TEXT, Codec, Method, PeerUnavailableError
+from agent.core.context import NodeContext
 from agent.core.effects import Kind, Severity
 from agent.core.enums import PeerStanding, Quorum
 from agent.core.ids import HierarchyId, NodeId
@@ -58,10 +58,10 @@ class Shutdown(Protocol):
         """Stop the agent, but keep voting until `before_goodbye` returns."""
 
 
-class Company:
+class JointRestart:
     """Of one agent, as a voter and as an owner."""
 
-    def __init__(self, context: ServiceContext, parts: Parts, shutdown: Shutdown) -> None:
+    def __init__(self, context: ServiceContext, parts: NodeContext, shutdown: Shutdown) -> None:
         self._context, self._parts, self._shutdown = context, parts, shutdown
         self.follows: NodeId | None = None  # the voter for which this agent restarts
         self.has_failed = False  # an owner that was to end with this agent didn't answer
@@ -76,7 +76,7 @@ class Company:
         owners = [peer for peer in _alive(parts) if is_voter and _owned(parts, peer)]
         try:
             needs = await self._ask(owners, NEED)
-        except Silent as silent:
+        except PeerUnavailableError as silent:
             return Rejection(say("may-need-vote", why=str(silent)))
         if unable := [peer for peer in owners if needs[peer] is VoteNeed.CANT_STOP]:
             return Rejection(say("needs-vote", node=unable[0]))
@@ -89,7 +89,7 @@ class Company:
     async def _take_along(self, owners: list[NodeId]) -> None:
         try:
             await self._ask(owners, STOP)
-        except Silent as silent:
+        except PeerUnavailableError as silent:
             self.has_failed = True
             self._context.emit(Kind.UNGUARDED, Severity.ALARM, say("may-need-vote", why=str(silent)))
 
@@ -97,7 +97,9 @@ class Company:
         """Call all `peers`. Raise Silent unless each of them replies."""
         replies, failures = await self._context.rpc.call_all(peers, method, self._context.me)
         if failures:
-            raise Silent("; ".join(sorted(f"{peer}: {failure}" for peer, failure in failures.items())))
+            raise PeerUnavailableError(
+                "; ".join(sorted(f"{peer}: {failure}" for peer, failure in failures.items()))
+            )
         return replies
 
     async def _tell_need(self, voter: str) -> VoteNeed:
@@ -122,7 +124,7 @@ class Company:
                     await asyncio.sleep(LOOK_S)
 
 
-def need_of(parts: Parts, voter: NodeId) -> VoteNeed:
+def need_of(parts: NodeContext, voter: NodeId) -> VoteNeed:
     """Does all that this node owns keep a majority without that vote?"""
     state = parts.state
     if all(2 * _votes_without(parts, name, voter) > state.cluster.voters for name in _owned(parts, state.me)):
@@ -131,12 +133,12 @@ def need_of(parts: Parts, voter: NodeId) -> VoteNeed:
     return VoteNeed.CANT_STOP if cannot_stop else VoteNeed.NEEDS_IT
 
 
-def _owned(parts: Parts, node: NodeId) -> list[HierarchyId]:
+def _owned(parts: NodeContext, node: NodeId) -> list[HierarchyId]:
     specs = (spec for spec in parts.state.cluster.hierarchies if spec.resources)
     return [spec.name for spec in specs if parts.authority.register(spec.name).owner == node]
 
 
-def _votes_without(parts: Parts, name: HierarchyId, voter: NodeId) -> int:
+def _votes_without(parts: NodeContext, name: HierarchyId, voter: NodeId) -> int:
     state = parts.state
     reports = (parts.reported(peer, name) for peer in _alive(parts) if peer != voter)
     votes = (each.stance.vote for each in reports if each is not None and each.stance is not None)
@@ -144,5 +146,5 @@ def _votes_without(parts: Parts, name: HierarchyId, voter: NodeId) -> int:
     return 1 + of_peers + (state.cluster.arbiter and name not in arbiter_troubles(state))
 
 
-def _alive(parts: Parts) -> list[NodeId]:
+def _alive(parts: NodeContext) -> list[NodeId]:
     return [name for name, peer in parts.state.peers.items() if peer.standing is PeerStanding.ALIVE]

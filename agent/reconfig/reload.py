@@ -32,13 +32,13 @@ from agent.core.phrases import Phrase, Words, say
 from agent.core.state import Activity
 from agent.fencing.secretfiles import all_exposed
 from agent.reconfig.active import KEYS, KeptDamaged, keep, read_kept, replace_source
-from agent.reconfig.history import VersionBook, forget_restart
+from agent.reconfig.history import ConfigHistory, forget_restart
 from agent.reconfig.impact import altered, ended_by, moved_by
 from agent.reconfig.key_reload import KeyFile
 from agent.reconfig.rejected_file import FileRefused, tell_refused
-from agent.reconfig.rolling_restart import Renewal
-from agent.reconfig.startup import Beginning
-from agent.reconfig.validation import Judge, NeedsRestart, Refusal
+from agent.reconfig.rolling_restart import RollingRestart
+from agent.reconfig.startup import StartupConfig
+from agent.reconfig.validation import ChangeValidator, NeedsRestart, Refusal
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result, Status, join_lines
 from agent.system.blocking import Disk
@@ -86,11 +86,11 @@ class Reloader:
         target: ConfigTarget,
         disk: Disk,
         *,
-        judge: Judge,
+        judge: ChangeValidator,
         key_file: KeyFile,
-        renewal: Renewal,
-        book: VersionBook,
-        beginning: Beginning | None,
+        renewal: RollingRestart,
+        book: ConfigHistory,
+        beginning: StartupConfig | None,
     ) -> None:
         self._context, self._target, self._disk, self._source = context, target, disk, context.config.source
         self.judge, self.key_file, self.renewal, self.book = judge, key_file, renewal, book

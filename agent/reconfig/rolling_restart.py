@@ -27,9 +27,9 @@ from agent.core.phrases import say
 from agent.core.policy import preconditions
 from agent.reconfig.active import keep
 from agent.reconfig.arbiter_migration import check_new_arbiters
-from agent.reconfig.history import VersionBook, await_restart, awaited, forget_restart
+from agent.reconfig.history import ConfigHistory, await_restart, awaited, forget_restart
 from agent.reconfig.impact import in_service
-from agent.reconfig.joint_restart import Company
+from agent.reconfig.joint_restart import JointRestart
 from agent.reconfig.startup import harm_of_a_restart
 from agent.reconfig.validation import NeedsRestart
 from agent.runtime.context import ServiceContext
@@ -42,10 +42,12 @@ REST_GRANTS = 2  # times dead_after, for a peer that is back to have its arbiter
 _log = logging.getLogger(__name__)
 
 
-class Renewal:
+class RollingRestart:
     """Of one agent."""
 
-    def __init__(self, context: ServiceContext, node: Node, company: Company, book: VersionBook) -> None:
+    def __init__(
+        self, context: ServiceContext, node: Node, company: JointRestart, book: ConfigHistory
+    ) -> None:
         self._context, self._node, self._company, self._book = context, node, company, book
         self.next: Config | None = None  # what this agent's next life begins with
         self._others = tuple[NodeId, ...]()

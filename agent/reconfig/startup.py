@@ -46,7 +46,7 @@ class Contradiction(Exception):
 
 
 @dataclass(frozen=True)
-class Beginning:
+class StartupConfig:
     """What to begin with."""
 
     config: Config
@@ -54,7 +54,9 @@ class Beginning:
     refused_digest: str = ""  # of that file, if it could be read
 
 
-def begin_with(path: Path, state_dir: Path, version: str, seen: Seen = lambda config: config) -> Beginning:
+def begin_with(
+    path: Path, state_dir: Path, version: str, seen: Seen = lambda config: config
+) -> StartupConfig:
     """The configuration accepted last, or the file where it may be taken up at a start; as `seen` from here.
 
     Raises ConfigError, Contradiction, StoreError and OSError.
@@ -64,16 +66,16 @@ def begin_with(path: Path, state_dir: Path, version: str, seen: Seen = lambda co
         forget(state_dir)
     before = _accepted(path, state_dir, known, seen)
     if before is None:
-        return Beginning(_first(path, known, seen))
+        return StartupConfig(_first(path, known, seen))
     try:
         new = seen(load(path, kits(), before.borne))
     except ConfigError as error:
-        return Beginning(before, str(error))
+        return StartupConfig(before, str(error))
     if new.digest == before.digest:
-        return Beginning(new)
+        return StartupConfig(new)
     alone = plan(before, new, {})
     if not (alone.restarts or alone.stops) or awaited(state_dir, new.text):
-        return Beginning(before)  # the running agent takes it up, or ends for it when its turn comes
+        return StartupConfig(before)  # the running agent takes it up, or ends for it when its turn comes
     running = _owned(known.durable.registers, before)
     reasons = [*harm_of_a_restart(before, new, running, _here(before)), *_voted_out(before, new, state_dir)]
     if running:
@@ -83,8 +85,8 @@ def begin_with(path: Path, state_dir: Path, version: str, seen: Seen = lambda co
     if reasons and owners and not mistakes and _go_by(owners, new, state_dir):
         reasons.clear()
     if reasons := [*reasons, *mistakes]:
-        return Beginning(before, "\n".join(reasons), new.digest)
-    return Beginning(new)
+        return StartupConfig(before, "\n".join(reasons), new.digest)
+    return StartupConfig(new)
 
 
 def begin_with_keys(config: Config, state_dir: Path) -> Keyring:

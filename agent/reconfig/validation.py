@@ -21,7 +21,7 @@ from agent.fencing.secretfiles import exposed_by
 from agent.i18n import in_english
 from agent.plan.incidents import ConfigReplaced
 from agent.reconfig.impact import altered, ended_by, hurt_by, in_service, moved_by, stranded_by
-from agent.reconfig.startup import Beginning, cut_off_by
+from agent.reconfig.startup import StartupConfig, cut_off_by
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import join_lines
 from agent.storage.notice_log import LoggedNotice
@@ -53,7 +53,7 @@ class NeedsRestart(Refusal):
         self.config, self.touched, self.harm = config, touched, harm
 
 
-class Judge:
+class ChangeValidator:
     """Holds configurations against the one in force, this host, and what runs anywhere."""
 
     def __init__(
@@ -62,7 +62,7 @@ class Judge:
         node: Node,
         disk: Disk,
         *,
-        beginning: Beginning | None,
+        beginning: StartupConfig | None,
         build_kits: Callable[[Config], Mapping[Tag, Kit[Any]]],
         notices: Callable[[], Iterable[LoggedNotice]],
     ) -> None:

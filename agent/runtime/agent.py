@@ -19,9 +19,9 @@ from typing import Any, NamedTuple
 
 from agent.comm.comm import Comm
 from agent.comm.keys import Keyring
-from agent.comm.rpc import Colleagues
+from agent.comm.rpc import PeerRpc
 from agent.config.model import Config
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.effects import (
     Answer,
     AskArbiter,
@@ -46,9 +46,9 @@ from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, Tag
 from agent.core.messages import Command
 from agent.core.node import Node
 from agent.core.phrases import Words, say
-from agent.executor.executor import KitWork
-from agent.executor.factory import KitBox
-from agent.executor.fault_injection import Pretences
+from agent.executor.executor import KitExecutor
+from agent.executor.factory import KitFactory
+from agent.executor.fault_injection import FaultInjector
 from agent.executor.replicas import Agreements
 from agent.executor.standby_records import StandbyRecords
 from agent.executor.usage import Consumption
@@ -56,18 +56,18 @@ from agent.fencing.self_fence import fence_myself
 from agent.notify.notifier import Notifier
 from agent.runtime import downtime
 from agent.runtime.context import ServiceContext
-from agent.runtime.driver import AGREE_LIMIT_S, Requests, Steps
+from agent.runtime.driver import AGREE_LIMIT_S, CoreDriver, Requests
 from agent.runtime.external import Outside
 from agent.runtime.gauges import figures
 from agent.runtime.machine_identity import machine_id, watch_addresses
 from agent.runtime.notice_replication import History
 from agent.runtime.readiness import Readiness
-from agent.runtime.self_fencing import Lifeline
+from agent.runtime.self_fencing import SelfFenceTimers
 from agent.runtime.supervisor import Job, Supervisor, critical, restartable
 from agent.runtime.view import ClusterView
 from agent.storage.journal import Journal
 from agent.storage.notice_log import NoticeLog
-from agent.storage.state import Loaded, StateKeeper, Store, StoreError
+from agent.storage.state import Loaded, StateWriter, Store, StoreError
 from agent.system.clock import Clock, boot_id, boottime_ms, tell_time
 from recovery_kits.contract import Kit
 
@@ -123,7 +123,7 @@ class Agent:
         self._store, self.notices, self._ran_until = stored.store, stored.notices, stored.ran_until
         self.comm = self._make_comm()
         self.supervisor = Supervisor(self.tell)
-        self.colleagues = Colleagues(self.comm, self.supervisor.report)
+        self.colleagues = PeerRpc(self.comm, self.supervisor.report)
         self.history = History(
             me,
             [each for each in config.cluster.nodes if each != me],
@@ -133,20 +133,20 @@ class Agent:
         )
         self._notifier: Notifier | None = None  # while it runs
         self.notices.on_add = self._noticed
-        self.pretences = Pretences()
+        self.pretences = FaultInjector()
         self._agreements = Agreements(self.feed, boottime_ms)
         self._kits = self._make_kits(runtime_dir)
         self._standbys = StandbyRecords(runtime_dir / "standby", lambda: self.config)
         self.outside = Outside(me, config, boottime_ms, self.feed)
-        self.lifeline = Lifeline(config, runtime_dir, boottime_ms, self.tell)
+        self.lifeline = SelfFenceTimers(config, runtime_dir, boottime_ms, self.tell)
         self._may_act_until: dict[HierarchyId, Instant] = {}
         self._journal = Journal(state_dir / "journal", version)
-        self._steps = Steps(self._journal, self._stepped, self.stop)
+        self._steps = CoreDriver(self._journal, self._stepped, self.stop)
         self._boot_id = boot_id()
         self.running, self._stop, self._goodbye = asyncio.Event(), asyncio.Event(), asyncio.Event()
-        self._keeper = StateKeeper(self._store, self._boot_id, boottime_ms, self.feed)
+        self._keeper = StateWriter(self._store, self._boot_id, boottime_ms, self.feed)
         self._requests = Requests(f"{me}-{self.comm.incarnation:x}", self.feed)
-        self._work: KitWork | None = None  # while it runs
+        self._work: KitExecutor | None = None  # while it runs
         self.consumption = Consumption(
             lambda: self._kits.made, lambda: self._work.actions.checked_ms if self._work is not None else {}
         )
@@ -194,8 +194,8 @@ class Agent:
         comm.text_digest = config.text_digest
         return comm
 
-    def _make_kits(self, runtime_dir: Path) -> KitBox:
-        return KitBox(
+    def _make_kits(self, runtime_dir: Path) -> KitFactory:
+        return KitFactory(
             self.me,
             self.config,
             runtime_dir,
@@ -226,7 +226,9 @@ class Agent:
             async with asyncio.TaskGroup() as group:
                 self._tasks = group
                 warn = partial(self._warn_of, Kind.DUTY_BROKE)
-                self._work = work = KitWork(group, self.feed, warn, self._standbys, pretences=self.pretences)
+                self._work = work = KitExecutor(
+                    group, self.feed, warn, self._standbys, pretences=self.pretences
+                )
                 work.use(self._kits.made)
                 work.duties.withdraw_removed(self._standbys.removed_kits(self.me, self._kits))
                 self._steps.begin(self.node)
@@ -368,7 +370,7 @@ class Agent:
         """A line that a kit or its script printed."""
         _log.info("%s: %s", tag, line)
 
-    def _stepped(self, parts: Parts, effects: list[Effect]) -> None:
+    def _stepped(self, parts: NodeContext, effects: list[Effect]) -> None:
         assert self._work is not None
         self._say_how_long(parts)
         self._work.see(parts)
@@ -376,7 +378,7 @@ class Agent:
         for effect in effects:
             self._perform(effect)
 
-    def _say_how_long(self, parts: Parts) -> None:
+    def _say_how_long(self, parts: NodeContext) -> None:
         """Before anything is done: by when this node must be harmless, and until when its kits may act."""
         self.lifeline.follow(parts)
         for name in parts.machines:

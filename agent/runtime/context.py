@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from agent.comm.rpc import Colleagues
+from agent.comm.rpc import PeerRpc
 from agent.config.model import Config
 from agent.core.effects import Answer, Kind, Severity
 from agent.core.ids import NodeId
@@ -37,7 +37,7 @@ class ServiceContext:
     me: NodeId
     state_dir: Path
     clock: Clock
-    rpc: Colleagues
+    rpc: PeerRpc
     cluster: ClusterView
     emit: Emit  # adds a notice to this node's event log
     submit: Submit

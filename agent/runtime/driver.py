@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from itertools import count
 
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.effects import Answer, Effect
 from agent.core.events import ActionFinished, CommandGiven, Event, Tick
 from agent.core.ids import NEVER, RequestId, later
@@ -25,13 +25,13 @@ from agent.system.clock import boottime_ms
 AGREE_LIMIT_S = 2.0  # for peers to know what stays in service here when the agent stops
 
 
-class Steps:
+class CoreDriver:
     """Gives the core of one agent what happens, and passes on what it answers."""
 
     def __init__(
         self,
         journal: Journal,
-        perform: Callable[[Parts, list[Effect]], None],
+        perform: Callable[[NodeContext, list[Effect]], None],
         broken: Callable[[], None],
     ) -> None:
         self._journal, self._perform, self._broken = journal, perform, broken

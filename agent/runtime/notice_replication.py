@@ -20,7 +20,7 @@ from pathlib import Path
 
 import msgspec
 
-from agent.comm.rpc import DECODE_ERRORS, Colleagues, Method, Silent, UnreadableReplyError, json_of
+from agent.comm.rpc import DECODE_ERRORS, Method, PeerRpc, PeerUnavailableError, UnreadableReplyError, json_of
 from agent.core.ids import NodeId
 from agent.storage.notice_log import LoggedNotice, NoticeLog, decode_notice, encode_notice
 
@@ -63,7 +63,7 @@ class History:
     """The notices of all nodes, as far as this one can know them."""
 
     def __init__(
-        self, me: NodeId, peers: Iterable[NodeId], own: NoticeLog, *, colleagues: Colleagues, path: Path
+        self, me: NodeId, peers: Iterable[NodeId], own: NoticeLog, *, colleagues: PeerRpc, path: Path
     ) -> None:
         self._me, self._peers, self._own, self._colleagues = me, tuple(peers), own, colleagues
         self._copies = NoticeLog(path, me)
@@ -116,7 +116,7 @@ class History:
         while True:
             try:
                 await self._fetch(peer, wait_s=WAIT_S, within_s=WAIT_S + FRESH_WITHIN_S)
-            except Silent:
+            except PeerUnavailableError:
                 await asyncio.sleep(RETRY_S)
             else:
                 await asyncio.sleep(PAUSE_S)
@@ -128,7 +128,7 @@ class History:
                 news, ahead_s = await self._fetch(peer, wait_s=0, within_s=until - time.monotonic())
                 if not news.more:
                     return NodeSource(peer, ahead_s=ahead_s)
-        except Silent as silent:
+        except PeerUnavailableError as silent:
             return NodeSource(
                 peer, trouble=str(silent) if ahead_s is None else "some events haven't arrived yet"
             )

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from agent.comm.rpc import EMPTY, Colleagues, Method, Silent, json_of
+from agent.comm.rpc import EMPTY, Method, PeerRpc, PeerUnavailableError, json_of
 from agent.core.effects import Kind, Notice, Severity, notify
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Hierarchy
@@ -99,7 +99,7 @@ class Readiness:
         files: Callable[[HierarchyId], Sequence[Path]],  # that the configuration wants compared
         *,
         run: Run,
-        colleagues: Colleagues,
+        colleagues: PeerRpc,
         state_dir: Path,
         emit: Callable[[Notice], None],
     ) -> None:
@@ -138,7 +138,7 @@ class Readiness:
             return list(self._looks.values())
 
     async def ask(self, node: NodeId) -> list[StandbyLook]:
-        """What another node finds on itself; raises Silent."""
+        """What another node finds on itself; raises PeerUnavailableError."""
         return await self._colleagues.call(node, LOOKED, None)
 
     async def _look(self, node: Node, spec: Hierarchy, owner: NodeId | None) -> StandbyLook:
@@ -168,7 +168,7 @@ class Readiness:
 
         try:
             shortfalls += await self._compare(owner, spec.name, elsewhere)
-        except Silent as silent:
+        except PeerUnavailableError as silent:
             why_not = f"nothing could be compared with {owner}: {silent}"
             return StandbyLook(spec.name, time.time(), shortfalls, why_not=why_not)
         return StandbyLook(spec.name, time.time(), shortfalls, compared_with=owner)

@@ -22,7 +22,7 @@ import msgspec
 
 from agent.config.model import Config
 from agent.config.schema.watchdog import SHORTEST_MS, SLACK_MS, timeouts_for
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Quorum
 from agent.core.events import LifelineReady
@@ -40,7 +40,7 @@ AGAIN_S = 5.0
 _log = logging.getLogger(__name__)
 
 
-class Lifeline:
+class SelfFenceTimers:
     """The guardian and the watchdog of one agent; in mode `none` there is neither."""
 
     def __init__(
@@ -90,7 +90,7 @@ class Lifeline:
             if self._watchdog is None or self._watchdog.trouble:
                 await self._open_watchdog()
 
-    def follow(self, parts: Parts) -> None:
+    def follow(self, parts: NodeContext) -> None:
         """After each step, before its effects."""
         self.set(parts.harmless_by(), remembers=parts.state.quorum.learning is None)
         self._left.note(left_running(parts) if self._guard is not None else ())

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import msgspec
 
 from agent.comm.stats import PeerInfo
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.enums import PeerStanding, Phase, Reason
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import Maintenance, Register
@@ -47,7 +47,7 @@ class ClusterView:
         self._node, self._peer_info = node, peer_info
 
     @property
-    def _parts(self) -> Parts:
+    def _parts(self) -> NodeContext:
         return self._node.parts
 
     def peer_status(self, node: NodeId) -> PeerStanding | None:

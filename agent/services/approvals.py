@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.comm.rpc import EMPTY, Method, Silent, json_of
+from agent.comm.rpc import EMPTY, Method, PeerUnavailableError, json_of
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import Confirm
@@ -94,7 +94,7 @@ class Tasks:
             return await self._take(given)
         try:
             return await self._context.rpc.call(node, ANSWER, given)
-        except Silent as silence:
+        except PeerUnavailableError as silence:
             return Result.rejected(say("task-node-unavailable", node=node, why=str(silence)))
 
     async def _list(self, _request: None) -> list[Task]:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from agent.comm.rpc import Method, Silent, json_of
+from agent.comm.rpc import Method, PeerUnavailableError, json_of
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Phase
 from agent.core.events import Departing
@@ -93,7 +93,7 @@ class Drilling:
             return await self._begin(asked)
         try:
             return await self._context.rpc.call(node, DRILL, asked)
-        except Silent as silent:
+        except PeerUnavailableError as silent:
             return Rejection(say("drill-node-unavailable", node=node, why=str(silent)))
 
     async def _begin(self, asked: _DrillRequest) -> Rejection | None:

@@ -6,7 +6,7 @@ import asyncio
 
 import msgspec
 
-from agent.comm.rpc import TEXT, Method, Silent, json_of
+from agent.comm.rpc import TEXT, Method, PeerUnavailableError, json_of
 from agent.core.ids import FOREVER, HierarchyId, NodeId
 from agent.runtime.context import ServiceContext
 
@@ -43,7 +43,7 @@ class Explaining:
             return self._here(name)
         try:
             return await self._context.rpc.call(node, EXPLAIN, name)
-        except Silent as silent:
+        except PeerUnavailableError as silent:
             return Explanation(node=node, why=str(silent))
 
     async def _tell(self, name: str) -> Explanation:

@@ -146,7 +146,7 @@ def _damaged(path: Path, why: str) -> str:
     )
 
 
-class StateKeeper:
+class StateWriter:
     """Writes to one store for one boot of the machine."""
 
     def __init__(

@@ -30,11 +30,11 @@ from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.sysfs import FROZEN
 from recovery_kits.mirror.operator_settings import OperatorSettings
 from recovery_kits.mirror.parameters import MirrorParameters
-from recovery_kits.mirror.replication.leg_controller import Keeper
+from recovery_kits.mirror.replication.leg_controller import LegController
 from recovery_kits.mirror.replication.leg_policy import Member
 from recovery_kits.mirror.resize import Growth
 from recovery_kits.mirror.source import Source
-from recovery_kits.mirror.spec import Place
+from recovery_kits.mirror.spec import MirrorSpec
 from recovery_kits.mirror.target import Target
 
 _LOOK_S = 1.0
@@ -49,7 +49,7 @@ class Controls:
     def __init__(
         self,
         parameters: MirrorParameters,
-        place: Place,
+        place: MirrorSpec,
         array: Array,
         *,
         tools: Tools,
@@ -352,7 +352,7 @@ class Controls:
         if self.jobs.running:
             raise self._refusal(verb, f"{self.jobs.running} is still under way")
 
-    def _keeper(self, verb: str, arguments: Arguments) -> tuple[Source, Keeper]:
+    def _keeper(self, verb: str, arguments: Arguments) -> tuple[Source, LegController]:
         source, node = self._require_source(verb), arguments.get("node", "")
         if node not in source.keepers:
             what = f"{node} is the source: " if node == self._tools.node else ""

@@ -9,7 +9,7 @@ from recovery_kits.contract import CommandFailed, Run
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.holders import users
 from recovery_kits.mirror.md.array import Array
-from recovery_kits.mirror.spec import Place
+from recovery_kits.mirror.spec import MirrorSpec
 
 _MKFS = {"xfs": ("mkfs.xfs", "-q", "-f"), "ext4": ("mkfs.ext4", "-q", "-F")}
 _PACKAGES = {"xfs": "xfsprogs", "ext4": "e2fsprogs"}
@@ -20,13 +20,13 @@ class Occupied(Exception):
     """The disk must not be touched, and why."""
 
 
-def require_unused(place: Place) -> None:
+def require_unused(place: MirrorSpec) -> None:
     """Raise Occupied if anything here uses the disk."""
     if using := users(place.disk_name):
         raise Occupied(f"{place.disk} is in use: {', '.join(using)}; unmount or release it first")
 
 
-def require_blank(place: Place, disk: FoundDisk, *, overwrite: bool) -> None:
+def require_blank(place: MirrorSpec, disk: FoundDisk, *, overwrite: bool) -> None:
     """Raise Occupied for a disk that holds anything, unless that is of no use any more."""
     if disk.holds is DiskContent.UNREADABLE:
         raise Occupied(disk.why)
@@ -50,7 +50,7 @@ async def erase(disk: str, run: Run) -> None:
 
 
 async def create(
-    array: Array, place: Place, *, chunk_kib: int | None, filesystem: str | None, run: Run
+    array: Array, place: MirrorSpec, *, chunk_kib: int | None, filesystem: str | None, run: Run
 ) -> str:
     """Make the array on a blank disk, with a filesystem if asked; it doesn't run afterwards.
 

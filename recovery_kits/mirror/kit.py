@@ -49,7 +49,7 @@ from recovery_kits.mirror.relay.launcher import Relays
 from recovery_kits.mirror.replication.link import Link, former_peers
 from recovery_kits.mirror.replication.unsent import Unsent
 from recovery_kits.mirror.source import HUNG_MS, Source
-from recovery_kits.mirror.spec import Place
+from recovery_kits.mirror.spec import MirrorSpec
 from recovery_kits.mirror.target import Target, Unfit
 
 _MODULES = (("md-mod",), ("raid1",), ("nbd", "nbds_max=0"))  # its devices are made as they are needed
@@ -69,7 +69,7 @@ class MirrorKit(Kit[MirrorParameters]):
 
     def __init__(self, parameters: MirrorParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
-        self._place = Place.of(parameters, tools)
+        self._place = MirrorSpec.of(parameters, tools)
         place = self._place
         self._disk = Remembered(tools.site.state_dir / "disks" / tools.tag, tools.log)
         # Apart: what hangs on the disk must not keep the array from being changed.

@@ -16,7 +16,7 @@ from recovery_kits.mirror.job import Tell
 from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.md.sysfs import FROZEN, IDLE
 from recovery_kits.mirror.mounted_filesystem import ROUNDING_BYTES, find_filesystem
-from recovery_kits.mirror.replication.leg_controller import Keeper
+from recovery_kits.mirror.replication.leg_controller import LegController
 from recovery_kits.mirror.source import Source
 
 _LOOK_S = 0.5
@@ -92,7 +92,7 @@ class Growth:
             await asyncio.sleep(_LOOK_S)
         return state
 
-    async def _see_size(self, keeper: Keeper) -> None:
+    async def _see_size(self, keeper: LegController) -> None:
         """By a new connection: one that stands keeps the size that the disk had."""
         keeper.copy_afresh(full=False)
         try:

@@ -27,12 +27,12 @@ from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.operator_settings import OperatorSettings
 from recovery_kits.mirror.relay.launcher import Relays
 from recovery_kits.mirror.replication.in_sync_set import AgreedCopies
-from recovery_kits.mirror.replication.leg_controller import Hands, Keeper
+from recovery_kits.mirror.replication.leg_controller import Hands, LegController
 from recovery_kits.mirror.replication.leg_health import LONGEST_GAP_MS, POLL_S
 from recovery_kits.mirror.replication.link import former_peers
 from recovery_kits.mirror.replication.resync_queue import CopyQueue
 from recovery_kits.mirror.replication.unsent import Unsent
-from recovery_kits.mirror.spec import Place
+from recovery_kits.mirror.spec import MirrorSpec
 
 _TRY_S = 2.0
 HUNG_MS = 10_000  # a local disk that answers nothing for so long counts as failed
@@ -48,7 +48,7 @@ class Source:
 
     def __init__(
         self,
-        place: Place,
+        place: MirrorSpec,
         array: Array,
         tools: Tools,
         *,
@@ -81,8 +81,8 @@ class Source:
             unsent=unsent,
             disk_ms=self._disk_ms,
         )
-        self.keepers: Mapping[str, Keeper] = {node: Keeper(node, hands) for node in place.peers}
-        self._former = [Keeper(node, hands) for node in former_peers(place)]
+        self.keepers: Mapping[str, LegController] = {node: LegController(node, hands) for node in place.peers}
+        self._former = [LegController(node, hands) for node in former_peers(place)]
         self._disk_stall = Stall(LONGEST_GAP_MS)
         self._unanswered_ms = 0  # for how long the disk hasn't answered our own reading
         self._own = own
@@ -265,12 +265,12 @@ class Source:
             whole.add(self._place.node)
         self._copies.whole(whole)
 
-    async def _keep(self, keeper: Keeper) -> None:
+    async def _keep(self, keeper: LegController) -> None:
         """Step by step, whenever there is something new."""
         while True:
             await self._step(keeper)
 
-    async def _let_go(self, keeper: Keeper) -> None:
+    async def _let_go(self, keeper: LegController) -> None:
         """Of a node that has left the hierarchy."""
         keeper.paused = True
         while keeper.link.index is not None:
@@ -279,7 +279,7 @@ class Source:
         if not self._former:
             await self._make_room()
 
-    async def _step(self, keeper: Keeper) -> None:
+    async def _step(self, keeper: LegController) -> None:
         stirred = self._stirred
         if await keeper.step():
             await self._look()  # what has come of it

@@ -15,7 +15,7 @@ from recovery_kits.mirror.parameters import MirrorParameters
 
 
 @dataclass(frozen=True, kw_only=True)
-class Place:
+class MirrorSpec:
     """Where a mirror is, and between whom."""
 
     tag: str
@@ -35,7 +35,7 @@ class Place:
     preferred_path: int = 0  # the index, in each node's addresses, of the comm path for replication
 
     @classmethod
-    def of(cls, parameters: MirrorParameters, tools: Tools) -> Place:
+    def of(cls, parameters: MirrorParameters, tools: Tools) -> MirrorSpec:
         """What the kit was given, put together."""
         site, path = tools.site, parameters.comm_path
         return cls(

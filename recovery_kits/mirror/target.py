@@ -23,7 +23,7 @@ from recovery_kits.mirror.md.array import Array, ArrayState
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.leg_server import Server, has_client, stop
-from recovery_kits.mirror.spec import Place
+from recovery_kits.mirror.spec import MirrorSpec
 
 _SERVABLE = frozenset({DiskContent.LEG, DiskContent.BLANK})
 _LOOK_S = 1.0
@@ -37,7 +37,7 @@ class Target:
 
     def __init__(
         self,
-        place: Place,
+        place: MirrorSpec,
         array: Array,
         tools: Tools,
         *,

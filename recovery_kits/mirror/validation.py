@@ -17,7 +17,7 @@ from recovery_kits.mirror.convert.mapping import DMSETUP_PACKAGE
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.holders import users
 from recovery_kits.mirror.md.sysfs import device_size_bytes
-from recovery_kits.mirror.spec import Place
+from recovery_kits.mirror.spec import MirrorSpec
 
 _PROGRAMS = {"mdadm": "mdadm", "wipefs": "util-linux", "dd": "coreutils"}
 _MODULES = ("md-mod", "raid1", "nbd")
@@ -29,7 +29,7 @@ _NAME_MOST = 32  # characters; mdadm(8)
 
 
 async def findings(
-    place: Place,
+    place: MirrorSpec,
     tools: Tools,
     look: Callable[[], Awaitable[FoundDisk]],
     configurations: tuple[Path, ...] = _CONFIGURATIONS,
@@ -68,7 +68,7 @@ async def _module_findings(tools: Tools) -> list[Finding]:
 
 
 async def _disk_findings(
-    place: Place, look: Callable[[], Awaitable[FoundDisk]], chunk_kib: int | None, *, mirror_exists: bool
+    place: MirrorSpec, look: Callable[[], Awaitable[FoundDisk]], chunk_kib: int | None, *, mirror_exists: bool
 ) -> list[Finding]:
     path = place.disk
     if not _is_block_device(path):
@@ -97,7 +97,7 @@ async def _disk_findings(
     return findings
 
 
-def _filesystem_finding(place: Place, problem: str, filesystem: Filesystem) -> Finding:
+def _filesystem_finding(place: MirrorSpec, problem: str, filesystem: Filesystem) -> Finding:
     """Report a filesystem. Once its disk is enlarged this is a note, so that the mirror can be configured."""
     advice = filesystem.enlargement_advice(device_size_bytes(Path(place.disk)))
     first = f" (first {advice})" if advice else ""
@@ -108,7 +108,7 @@ def _is_block_device(path: str) -> bool:
     return Path(path).is_block_device()  # below /dev, which never hangs
 
 
-def _network_findings(place: Place) -> list[Finding]:
+def _network_findings(place: MirrorSpec) -> list[Finding]:
     """A port that anybody has whose server isn't ours; ours holds it while this node stands by."""
     if not place.own_addresses or not all(place.peers.values()) or not place.peers:
         return [Finding("a node of the hierarchy has no address, or there is only one", "name two nodes")]

@@ -23,7 +23,7 @@ from agent.core.reporting import OUTDATED
 from agent.daemon import build_backend, build_reloader, build_services
 from agent.runtime.agent import Agent
 from agent.runtime.readiness import NO_ARBITER
-from agent.runtime.self_fencing import Lifeline
+from agent.runtime.self_fencing import SelfFenceTimers
 from agent.system.clock import boottime_ms
 from tests.runtime.inside import ME, NAME, make_agent, make_backend, read_config, write_config
 from tests.simulated.world import World
@@ -215,7 +215,7 @@ def test_the_arbiters_vote_is_told_like_a_nodes(agent: Agent) -> None:
 
 
 def test_what_does_not_guard_this_node_is_a_warning(agent: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Lifeline, "troubles", ["watchdog: no such device"])
+    monkeypatch.setattr(SelfFenceTimers, "troubles", ["watchdog: no such device"])
     warnings = make_backend(agent).reports.status().warnings
     assert "a protection of this node is missing: watchdog: no such device" in warnings
 

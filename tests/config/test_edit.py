@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.config.edit import (
-    CantEdit,
+    ConfigEditError,
     own_settings,
     with_former_arbiter,
     with_machine,
@@ -99,7 +99,7 @@ def test_what_is_one_nodes_own_is_changed_where_it_stands_or_added_to_its_table(
     assert with_own_settings(OWN, "b", {"stop.action": "reboot"}).endswith(
         'node.b]\ninstance = "i-2"\naction = "reboot"\n'
     )
-    with pytest.raises(CantEdit, match=r"dta\.disk: name one .* there are: data, stop"):
+    with pytest.raises(ConfigEditError, match=r"dta\.disk: name one .* there are: data, stop"):
         with_own_settings(OWN, "b", {"dta.disk": "/dev/new"})
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from agent.api.transport.responses import HttpError
 from agent.console import login
-from agent.console.login import MOST_FAILURES, Credentials, Doorkeeper
+from agent.console.login import MOST_FAILURES, Credentials, LoginLimiter
 from tests.console.conftest import GUEST, PASSWORD, Node, Secured
 from tests.console.windows import opened
 
@@ -41,7 +41,7 @@ def test_after_some_failures_an_address_waits_whichever_names_it_tries(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def tries() -> list[int]:
-        keeper, found = Doorkeeper(), list[int]()
+        keeper, found = LoginLimiter(), list[int]()
         guesses = [
             keeper.admit(Credentials(user=f"u{n}", password="x"), [GUEST], "10.0.0.9")
             for n in range(2 * MOST_FAILURES)

@@ -21,7 +21,7 @@ from agent.cli.main import main
 from agent.config.load import load
 from agent.config.model import Config
 from agent.core.ids import NodeId
-from agent.executor.factory import KitBox
+from agent.executor.factory import KitFactory
 from agent.fencing.factory import open_levels
 from agent.fencing.levels import NotFenced
 from recovery_kits.attachment import move
@@ -84,7 +84,7 @@ def enforced(
     aws_server.control.enforce_iam(enforced=False)
 
 
-def kit_of(box: KitBox, config: Config, machine: Machine) -> Kit[Any]:
+def kit_of(box: KitFactory, config: Config, machine: Machine) -> Kit[Any]:
     (kit,) = box.make(config).values()
     kit.tools = replace(kit.tools, run=machine)
     if isinstance(kit, EniKit):
@@ -120,7 +120,7 @@ def test_a_kit_works_with_the_policy_and_can_touch_nothing_else(
     machine = Machine(tmp_path / "machine", scene.mac)
 
     async def act() -> None:
-        with closing(KitBox(DB_01, own, tmp_path)) as box:
+        with closing(KitFactory(DB_01, own, tmp_path)) as box:
             await use(kit_of(box, own, machine))
             assert iam.denied == []  # not even what a kit takes in its stride
             with pytest.raises(KitError, match=DENIED):
@@ -199,7 +199,7 @@ def test_fencing_works_with_the_policy_and_reaches_no_other_instance(
     enforced.begin(enforced.policy(text, "--node", "db-01"))
 
     async def act() -> None:
-        with closing(KitBox(DB_01, config, enforced.folder)) as box:
+        with closing(KitFactory(DB_01, config, enforced.folder)) as box:
             ec2 = box._aws.ec2
             fenced = await open_levels(config.fencing_levels, DB_01, ec2).fence(DB_02)
             assert fenced.evidence.endswith("and starts again" if action == "reboot" else "is stopped")

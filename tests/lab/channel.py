@@ -48,7 +48,9 @@ class Channel:
         self._thread.start()
 
     def ask(self, do: str, limit_s: float, **what: Any) -> Message:
-        """The guest's answer to one request (see `inside`); raises Silent after `limit_s` seconds."""
+        """The guest's answer to one request (see `inside`); raises PeerUnavailableError after `limit_s`
+        seconds.
+        """
         number, answer = next(self._numbers), queue.Queue[Message](1)
         line = json.dumps({"id": number, "do": do, **what}) + "\n"
         with self._lock:

@@ -16,7 +16,7 @@ from agent.core.enums import Phase
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.messages import AskKit
 from agent.pools.model import InstanceState, Worker
-from agent.pools.state import Page
+from agent.pools.state import PoolState
 from agent.runtime.view import ClusterView
 from agent.services.pools import balancers
 from agent.services.pools.balancers import LEAVES_WITHIN_S, Balancers
@@ -65,7 +65,7 @@ class Balanced:
         """A second later, with an instance of that state on each worker."""
         self.now_s += 1
         workers = {node: Worker(node=node, instances={SHOP: state}) for node in AT}
-        asyncio.run(self.all.look({SHOP: Page(runs=runs, met=met)}, workers))
+        asyncio.run(self.all.look({SHOP: PoolState(runs=runs, met=met)}, workers))
 
 
 @pytest.mark.parametrize("by_rule", [False, True])

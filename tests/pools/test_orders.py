@@ -11,64 +11,64 @@ from agent.core.model import Hierarchy
 from agent.i18n import in_english
 from agent.pools.model import Mode, PoolSpec
 from agent.pools.reports import Order
-from agent.pools.state import Page, Roll, Step
+from agent.pools.state import PoolState, Roll, Step
 from agent.services.pools.commands import ordered, progress
 
 ONE, TWO, THREE = NODES = tuple(NodeId(f"app-0{i}") for i in (1, 2, 3))
 SPEC = PoolSpec(hierarchy=Hierarchy(name=HierarchyId("shop"), resources=(), nodes=NODES), least=1, most=2)
 
 
-def said(page: Page, do: str, at_ms: int = 1_000, **more: object) -> tuple[Page | None, str]:
+def said(page: PoolState, do: str, at_ms: int = 1_000, **more: object) -> tuple[PoolState | None, str]:
     after, what = ordered(SPEC, page, Order(pool="shop", do=do, **more), at_ms)
     return after, in_english(what)
 
 
 def test_what_was_stopped_stays_stopped_until_it_is_started() -> None:
-    page, text = said(Page(runs=(ONE, TWO)), "stop")
-    assert page == Page(stopped=True)
+    page, text = said(PoolState(runs=(ONE, TWO)), "stop")
+    assert page == PoolState(stopped=True)
     assert text == "shop stops on every node, and stays stopped"
-    assert said(Page(stopped=True), "start")[0] == Page()
+    assert said(PoolState(stopped=True), "start")[0] == PoolState()
 
 
 def test_what_stops_with_everything_else_is_back_where_it_was_also_in_manual_mode() -> None:
-    manual = Page(runs=(ONE, TWO), mode=Mode.MANUAL)
+    manual = PoolState(runs=(ONE, TWO), mode=Mode.MANUAL)
     stopped, _ = said(manual, "stop", with_all=True)
     assert stopped is not None
     assert (stopped.stopped, stopped.runs) == (True, ())
     assert said(stopped, "stop", with_all=True)[0] == stopped, "asked again, it forgets nothing"
     assert said(stopped, "start")[0] == manual
-    alone, _ = said(Page(runs=(ONE,)), "stop")
+    alone, _ = said(PoolState(runs=(ONE,)), "stop")
     assert alone is not None
     again, _ = said(alone, "stop", with_all=True)
     assert again == alone, "an operator had stopped it before"
 
 
 def test_one_instance_is_stopped_and_started_alone() -> None:
-    page, _ = said(Page(runs=(ONE, TWO)), "stop", node=TWO)
-    assert page == Page(runs=(ONE,), not_on=(TWO,))
-    assert said(page, "start", node=TWO)[0] == Page(runs=(ONE, TWO))
-    assert said(Page(runs=(ONE, TWO)), "start", node=THREE) == (
+    page, _ = said(PoolState(runs=(ONE, TWO)), "stop", node=TWO)
+    assert page == PoolState(runs=(ONE,), not_on=(TWO,))
+    assert said(page, "start", node=TWO)[0] == PoolState(runs=(ONE, TWO))
+    assert said(PoolState(runs=(ONE, TWO)), "start", node=THREE) == (
         None,
         "2 instances run already, the most: stop one first, or raise `most`",
     )
 
 
 def test_a_node_is_free_again_also_while_the_most_run() -> None:
-    page, text = said(Page(runs=(ONE, TWO), not_on=(THREE,)), "start", node=THREE)
-    assert page == Page(runs=(ONE, TWO))
+    page, text = said(PoolState(runs=(ONE, TWO), not_on=(THREE,)), "start", node=THREE)
+    assert page == PoolState(runs=(ONE, TWO))
     assert text == "shop may run on app-03 again; 2 instances run already, the most"
-    assert "but not on app-03" in said(Page(not_on=(THREE,)), "start")[1]
+    assert "but not on app-03" in said(PoolState(not_on=(THREE,)), "start")[1]
 
 
 def test_an_instance_that_is_lost_does_not_count_as_one_that_runs() -> None:
     order = Order(pool="shop", do="start", node=THREE)
-    page, text = ordered(SPEC, Page(runs=(ONE, TWO)), order, 1_000, lost=[TWO])
-    assert page == Page(runs=(ONE, THREE))
+    page, text = ordered(SPEC, PoolState(runs=(ONE, TWO)), order, 1_000, lost=[TWO])
+    assert page == PoolState(runs=(ONE, THREE))
     assert in_english(text) == "shop starts on app-03, in the place of the one on app-02, which isn't there"
 
 
 def test_a_mode_may_end_by_itself() -> None:
-    page, _ = said(Page(), "mode", mode="manual", for_s=60.0)
+    page, _ = said(PoolState(), "mode", mode="manual", for_s=60.0)
     assert page is not None
     assert [page.mode_at(SPEC, at_ms) for at_ms in (60_999, 61_000)] == [Mode.MANUAL, Mode.AUTOMATIC]
     assert said(page, "start") == (None, "shop is manual: say where, by --node")
@@ -76,21 +76,21 @@ def test_a_mode_may_end_by_itself() -> None:
 
 @pytest.mark.parametrize("program", ["upgrade", "'/opt/upgrade", "''", " "])
 def test_a_program_that_nobody_could_run_is_refused(program: str) -> None:
-    page, text = said(Page(runs=(ONE,)), "roll", program=program)
+    page, text = said(PoolState(runs=(ONE,)), "roll", program=program)
     assert page is None
     assert "absolute path" in text
 
 
 def test_one_rolling_change_at_a_time() -> None:
-    page, text = said(Page(runs=(ONE, TWO)), "roll", program="/opt/upgrade 2.1", settle_s=5.0)
+    page, text = said(PoolState(runs=(ONE, TWO)), "roll", program="/opt/upgrade 2.1", settle_s=5.0)
     assert page is not None
     assert page.roll == Roll(number=1_000, left=NODES, program="/opt/upgrade 2.1", settle_ms=5_000)
     rest = "then the program runs on app-03, without an instance"
     assert text == f"shop changes on app-01, then app-02; {rest}"
-    assert said(Page(runs=(ONE, TWO)), "roll")[1] == "shop changes on app-01, then app-02"
+    assert said(PoolState(runs=(ONE, TWO)), "roll")[1] == "shop changes on app-01, then app-02"
     assert said(page, "roll")[0] is None
-    assert said(page, "end-roll")[0] == Page(runs=(ONE, TWO))
-    assert said(Page(runs=(ONE,)), "end-roll") == (None, "no rolling change runs in shop")
+    assert said(page, "end-roll")[0] == PoolState(runs=(ONE, TWO))
+    assert said(PoolState(runs=(ONE,)), "end-roll") == (None, "no rolling change runs in shop")
     running = replace(page, roll=replace(page.roll, now=ONE, step=Step.RUN))
     assert progress(running) == "run on app-01, 3 left"
     assert progress(running, [ONE]) == "app-01 isn't heard: waits for it at run, 3 left"

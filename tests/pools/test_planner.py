@@ -8,7 +8,7 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
 from agent.pools.model import InstanceState, Mode, PoolSpec, Worker
 from agent.pools.planner import Change, Trend, View, Why, carried_out, changes, meet, still_needed
-from agent.pools.state import Page
+from agent.pools.state import PoolState
 
 SHOP, MINUTE_MS = HierarchyId("shop"), 60_000
 ONE, TWO, THREE = (NodeId(f"app-0{i}") for i in (1, 2, 3))
@@ -26,19 +26,19 @@ def view(
     return View(at_ms=at_ms, workers=workers, trends={SHOP: trend})
 
 
-def only(page: Page, seen: View, spec: PoolSpec = SPEC) -> list[Change]:
+def only(page: PoolState, seen: View, spec: PoolSpec = SPEC) -> list[Change]:
     return changes([spec], {SHOP: page}, seen)
 
 
 def test_a_new_pool_gets_its_least_number_at_once() -> None:
-    assert only(Page(), view()) == [
+    assert only(PoolState(), view()) == [
         Change(SHOP, Why.MISSING, start=ONE),
         Change(SHOP, Why.MISSING, start=TWO),
     ]
 
 
 def test_the_instance_of_a_lost_node_is_started_elsewhere_and_stays_there_when_the_node_returns() -> None:
-    page = Page(runs=(ONE, TWO))
+    page = PoolState(runs=(ONE, TWO))
     (change,) = only(page, view(ONE, gone=Worker(node=TWO, heard=False, instances=UP)))
     assert change == Change(SHOP, Why.LOST, start=THREE, stop=TWO)
     just_now = replace(page, changed_ms=10**12)  # by load: that has no part in this
@@ -50,9 +50,9 @@ def test_the_instance_of_a_lost_node_is_started_elsewhere_and_stays_there_when_t
 
 def test_what_failed_on_a_node_is_tried_elsewhere_and_not_there() -> None:
     failed = Worker(node=TWO, instances={SHOP: InstanceState.FAILED})
-    (change,) = only(Page(runs=(ONE, TWO)), view(ONE, failed=failed))
+    (change,) = only(PoolState(runs=(ONE, TWO)), view(ONE, failed=failed))
     assert (change.start, change.stop) == (THREE, TWO)
-    after = carried_out(Page(runs=(ONE, TWO)), change, 0)
+    after = carried_out(PoolState(runs=(ONE, TWO)), change, 0)
     until_ms = 10**12 + SPEC.hierarchy.failure_timeout_ms
     assert after.failed_on == ((TWO, until_ms),)
     gone = view(ONE, lost=Worker(node=THREE, heard=False))
@@ -60,7 +60,7 @@ def test_what_failed_on_a_node_is_tried_elsewhere_and_not_there() -> None:
 
 
 def test_below_the_least_number_a_node_where_it_failed_a_while_ago_is_better_than_none() -> None:
-    spec, page = replace(SPEC, least=1, most=1), Page(runs=(TWO,), failed_on=((ONE, 10**12 + 1),))
+    spec, page = replace(SPEC, least=1, most=1), PoolState(runs=(TWO,), failed_on=((ONE, 10**12 + 1),))
     off, silent = Worker(node=THREE, heard=False), Worker(node=TWO, heard=False)
     (change,) = only(page, view(off=off, silent=silent), spec)
     assert (change.start, change.stop) == (ONE, TWO)
@@ -75,12 +75,13 @@ def test_below_the_least_number_a_node_where_it_failed_a_while_ago_is_better_tha
 def test_with_no_node_left_the_lost_one_keeps_its_place() -> None:
     spec = replace(SPEC, least=3)
     assert (
-        only(Page(runs=(ONE, TWO, THREE)), view(ONE, TWO, gone=Worker(node=THREE, heard=False)), spec) == []
+        only(PoolState(runs=(ONE, TWO, THREE)), view(ONE, TWO, gone=Worker(node=THREE, heard=False)), spec)
+        == []
     )
 
 
 def test_load_changes_a_pool_only_when_it_lasts_and_the_last_change_is_long_ago() -> None:
-    page = Page(runs=(ONE, TWO))
+    page = PoolState(runs=(ONE, TWO))
     busy = {"load": 0.9, "for_ms": MINUTE_MS}
     assert only(page, view(ONE, TWO, load=0.9, for_ms=MINUTE_MS - 1)) == []
     (change,) = only(page, view(ONE, TWO, **busy))
@@ -100,13 +101,13 @@ def test_load_changes_a_pool_only_when_it_lasts_and_the_last_change_is_long_ago(
 def test_a_class_of_requests_that_misses_its_goal_gets_one_instance_more_and_keeps_those_there_are() -> None:
     since = Trend().after(0.1, 2, 10**12 - 20 * MINUTE_MS, is_late=True)
     late = replace(view(ONE, TWO), trends={SHOP: since.after(0.1, 2, 10**12, is_late=True)})
-    assert only(Page(runs=(ONE, TWO)), late) == [Change(SHOP, Why.LATE, start=THREE)]
+    assert only(PoolState(runs=(ONE, TWO)), late) == [Change(SHOP, Why.LATE, start=THREE)]
     most = replace(SPEC, least=1, most=2)
-    assert only(Page(runs=(ONE, TWO)), late, most) == []
+    assert only(PoolState(runs=(ONE, TWO)), late, most) == []
 
 
 def test_one_instance_is_stopped_when_the_others_would_be_enough_and_never_below_the_least() -> None:
-    page, idle = Page(runs=(ONE, TWO, THREE)), {"load": 0.3, "for_ms": 10 * MINUTE_MS}
+    page, idle = PoolState(runs=(ONE, TWO, THREE)), {"load": 0.3, "for_ms": 10 * MINUTE_MS}
     (change,) = only(page, view(ONE, TWO, THREE, **idle))
     assert (change.why, change.start, change.stop) == (Why.IDLE, None, THREE)
     assert only(carried_out(page, change, 0), view(ONE, TWO, **idle)) == []
@@ -123,9 +124,9 @@ def test_an_instance_goes_to_the_emptiest_zone_and_then_to_the_least_busy_node()
         "two": Worker(node=TWO, zone=a, cpu=0.1, instances=DOWN),
         "three": Worker(node=THREE, zone=b, cpu=0.7, instances=DOWN),
     }
-    assert only(Page(runs=(ONE,)), view(**workers))[0].start == THREE
+    assert only(PoolState(runs=(ONE,)), view(**workers))[0].start == THREE
     workers["three"] = replace(workers["three"], zone=a)
-    assert only(Page(runs=(ONE,)), view(**workers))[0].start == TWO
+    assert only(PoolState(runs=(ONE,)), view(**workers))[0].start == TWO
 
 
 def test_memory_that_is_promised_to_one_pool_is_not_given_to_another() -> None:
@@ -142,45 +143,45 @@ def test_memory_that_is_promised_to_one_pool_is_not_given_to_another() -> None:
 
 def test_a_node_in_maintenance_gets_none_and_keeps_what_it_has() -> None:
     resting = Worker(node=ONE, resting=True, instances=UP)
-    assert only(Page(runs=(ONE, TWO)), view(TWO, resting=resting)) == []
-    assert only(Page(runs=(TWO,)), view(TWO, resting=resting))[0].start == THREE
+    assert only(PoolState(runs=(ONE, TWO)), view(TWO, resting=resting)) == []
+    assert only(PoolState(runs=(TWO,)), view(TWO, resting=resting))[0].start == THREE
     rebooted = Worker(node=ONE, resting=True, instances={SHOP: InstanceState.DOWN})
-    assert only(Page(runs=(ONE, TWO)), view(TWO, resting=rebooted))[0].start == THREE
+    assert only(PoolState(runs=(ONE, TWO)), view(TWO, resting=rebooted))[0].start == THREE
 
 
 def test_an_operators_word_holds() -> None:
-    assert only(Page(stopped=True), view()) == []
-    assert only(Page(mode=Mode.MANUAL), view()) == []
-    assert only(Page(mode=Mode.MANUAL, mode_until_ms=10**12), view()), "its time is over"
-    assert only(Page(runs=(ONE, TWO), not_on=(TWO,)), view(ONE, TWO))[0].start == THREE
+    assert only(PoolState(stopped=True), view()) == []
+    assert only(PoolState(mode=Mode.MANUAL), view()) == []
+    assert only(PoolState(mode=Mode.MANUAL, mode_until_ms=10**12), view()), "its time is over"
+    assert only(PoolState(runs=(ONE, TWO), not_on=(TWO,)), view(ONE, TWO))[0].start == THREE
 
 
 def test_a_pool_waits_for_the_hierarchies_that_it_comes_after() -> None:
     database = HierarchyId("database")
     spec = replace(SPEC, after=(database,))
-    assert only(Page(), view(), spec) == []
-    assert len(only(Page(), replace(view(), in_service=frozenset({database})), spec)) == 2
+    assert only(PoolState(), view(), spec) == []
+    assert len(only(PoolState(), replace(view(), in_service=frozenset({database})), spec)) == 2
 
 
 def test_a_worker_that_does_not_know_the_pool_gets_no_instance() -> None:
     refuses = Worker(node=ONE, cpu=0.0)
-    assert [each.start for each in only(Page(), view(refuses=refuses))] == [TWO, THREE]
-    assert only(Page(runs=(ONE, TWO)), view(TWO, refuses=refuses)) == [
+    assert [each.start for each in only(PoolState(), view(refuses=refuses))] == [TWO, THREE]
+    assert only(PoolState(runs=(ONE, TWO)), view(TWO, refuses=refuses)) == [
         Change(SHOP, Why.LOST, start=THREE, stop=ONE)
     ]
     looks = replace(refuses, instances={SHOP: InstanceState.UNKNOWN})
-    assert [each.start for each in only(Page(), view(looks=looks))] == [TWO, THREE]
-    assert only(Page(runs=(ONE, TWO)), view(TWO, looks=looks)) == [], "it may run there"
+    assert [each.start for each in only(PoolState(), view(looks=looks))] == [TWO, THREE]
+    assert only(PoolState(runs=(ONE, TWO)), view(TWO, looks=looks)) == [], "it may run there"
 
 
 def test_what_ran_before_it_was_a_pool_goes_on() -> None:
     workers = view(ONE, TWO, THREE).workers
-    page = meet(SPEC, Page(), workers)
+    page = meet(SPEC, PoolState(), workers)
     assert (page.runs, page.met) == ((ONE, TWO, THREE), (ONE, TWO, THREE))
     given_up = replace(page, runs=(ONE, TWO))
     assert meet(SPEC, given_up, workers) == given_up
-    assert meet(SPEC, Page(stopped=True), workers).runs == ()
-    assert still_needed(SPEC, Page(runs=(ONE, TWO)), workers, lambda each: each) == [THREE], (
+    assert meet(SPEC, PoolState(stopped=True), workers).runs == ()
+    assert still_needed(SPEC, PoolState(runs=(ONE, TWO)), workers, lambda each: each) == [THREE], (
         "until it is on the page"
     )
     assert still_needed(SPEC, given_up, workers, lambda each: each) == []

@@ -12,7 +12,7 @@ from agent.i18n import in_english
 from agent.pools import rolling
 from agent.pools.model import InstanceState, PoolSpec, Worker
 from agent.pools.rolling import AWAY_FOR_MS, Halt, Look
-from agent.pools.state import Page, Roll, Step
+from agent.pools.state import PoolState, Roll, Step
 from agent.services.pools.commands import progress
 
 SHOP = HierarchyId("shop")
@@ -20,16 +20,16 @@ ONE, TWO, THREE = NODES = tuple(NodeId(f"app-0{i}") for i in (1, 2, 3))
 SPEC = PoolSpec(hierarchy=Hierarchy(name=SHOP, resources=(), nodes=NODES), least=2, most=3)
 
 
-def noted(after: Page | Halt) -> Page:
+def noted(after: PoolState | Halt) -> PoolState:
     """As the coordinator writes it down."""
     return after.noted(in_english(after.why)) if isinstance(after, Halt) else after
 
 
-def go_on(spec: PoolSpec, page: Page, look: Look) -> Page:
+def go_on(spec: PoolSpec, page: PoolState, look: Look) -> PoolState:
     return noted(rolling.go_on(spec, page, look))
 
 
-def ran(page: Page, node: NodeId, trouble: str, at_ms: int) -> Page:
+def ran(page: PoolState, node: NodeId, trouble: str, at_ms: int) -> PoolState:
     return noted(rolling.ran(page, node, trouble, at_ms))
 
 
@@ -37,7 +37,7 @@ class Shop:
     """Workers that do what the plan says; on those that are `broken` a new instance fails."""
 
     def __init__(self, roll: Roll, *runs: NodeId, broken: tuple[NodeId, ...] = ()) -> None:
-        self.page, self.at_ms, self.broken = Page(runs=runs, roll=roll), 0, broken
+        self.page, self.at_ms, self.broken = PoolState(runs=runs, roll=roll), 0, broken
         self.least_up, self.stopped, self.programs = len(runs), list[NodeId](), list[NodeId]()
         self.workers = {node: self._worker(node) for node in NODES}
 
@@ -85,7 +85,7 @@ def test_a_program_runs_at_last_on_nodes_without_an_instance_and_starts_none_the
 
 
 def test_a_spare_node_that_is_off_is_named_once_all_others_have_changed() -> None:
-    page = Page(runs=(ONE,), not_on=(TWO,), roll=Roll(number=1, left=(TWO, THREE), program="upgrade"))
+    page = PoolState(runs=(ONE,), not_on=(TWO,), roll=Roll(number=1, left=(TWO, THREE), program="upgrade"))
     off, idle = Worker(node=TWO, heard=False), Worker(node=THREE, instances={SHOP: InstanceState.DOWN})
     workers = {TWO: off, THREE: idle}
     for _ in range(2):
@@ -99,7 +99,7 @@ def test_a_spare_node_that_is_off_is_named_once_all_others_have_changed() -> Non
     for _ in range(2):
         page = go_on(SPEC, page, Look(at_ms=0, workers=back, free=()))
     page = go_on(SPEC, ran(page, TWO, "", 0), Look(at_ms=0, workers=back, free=()))
-    assert page == Page(runs=(ONE,), not_on=(TWO,)), "where an operator stopped it, too"
+    assert page == PoolState(runs=(ONE,), not_on=(TWO,)), "where an operator stopped it, too"
 
 
 def test_a_version_that_is_broken_stops_at_the_first_node() -> None:
@@ -111,10 +111,10 @@ def test_a_version_that_is_broken_stops_at_the_first_node() -> None:
 
 
 def test_an_instance_that_fails_its_balancers_check_has_its_turn_first() -> None:
-    page = Page(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE, TWO)))
+    page = PoolState(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE, TWO)))
     up, ill = ({SHOP: state} for state in (InstanceState.UP, InstanceState.STARTING))
 
-    def after(page: Page, first: Worker, *down: NodeId, heard: bool = True) -> tuple[NodeId, ...]:
+    def after(page: PoolState, first: Worker, *down: NodeId, heard: bool = True) -> tuple[NodeId, ...]:
         workers = {ONE: first, TWO: Worker(node=TWO, instances=ill, heard=heard)}
         return go_on(SPEC, page, Look(at_ms=0, workers=workers, free=(), down=down)).runs
 
@@ -129,7 +129,7 @@ def test_an_instance_that_fails_its_balancers_check_has_its_turn_first() -> None
 
 
 def test_a_program_that_fails_halts_it_and_one_whose_turn_it_isnt_changes_nothing() -> None:
-    page = Page(runs=(TWO, THREE), roll=Roll(number=1, left=(ONE, TWO), now=ONE, step=Step.RUN))
+    page = PoolState(runs=(TWO, THREE), roll=Roll(number=1, left=(ONE, TWO), now=ONE, step=Step.RUN))
     after = ran(page, ONE, "exit 1", 0)
     assert after.runs == page.runs
     assert after.roll is not None
@@ -141,7 +141,7 @@ def test_where_no_node_is_free_it_says_how_to_free_one() -> None:
     look = Look(
         at_ms=0, workers={n: Worker(node=n, instances={SHOP: InstanceState.UP}) for n in NODES}, free=()
     )
-    page = Page(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE, TWO)))
+    page = PoolState(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE, TWO)))
     for not_on, cure in (((), "add one to `nodes`"), ((THREE,), f"`kage pool start shop --node {THREE}`")):
         roll = go_on(SPEC, replace(page, not_on=not_on), look).roll
         assert roll is not None
@@ -153,20 +153,20 @@ def test_a_node_that_was_replaced_amid_its_turn_holds_up_no_other(step: Step) ->
     roll = Roll(number=1, left=(ONE, TWO), now=ONE, step=step)
     workers = {node: Worker(node=node, instances={SHOP: InstanceState.UP}) for node in (TWO, THREE)}
     workers[ONE] = Worker(node=ONE, instances={SHOP: InstanceState.DOWN})
-    after = go_on(SPEC, Page(runs=(TWO, THREE), roll=roll), Look(at_ms=0, workers=workers, free=()))
+    after = go_on(SPEC, PoolState(runs=(TWO, THREE), roll=roll), Look(at_ms=0, workers=workers, free=()))
     assert after.roll == Roll(number=1, left=(TWO,), step=step)
 
 
 def test_without_a_free_node_it_says_what_is_missing() -> None:
     up = {node: Worker(node=node, instances={SHOP: InstanceState.UP}) for node in (ONE, TWO)}
-    page = Page(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE,)))
+    page = PoolState(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE,)))
     after = go_on(SPEC, page, Look(at_ms=0, workers=up, free=()))
     assert after.runs == page.runs
     assert after.roll is not None
     assert "no other node is free" in after.roll.halted
 
 
-def halted(page: Page, *workers: Worker, at_ms: int = 0) -> str:
+def halted(page: PoolState, *workers: Worker, at_ms: int = 0) -> str:
     """Why a change stops there; "" where it goes on."""
     roll = go_on(SPEC, page, Look(at_ms=at_ms, workers={each.node: each for each in workers}, free=())).roll
     assert roll is not None
@@ -174,7 +174,7 @@ def halted(page: Page, *workers: Worker, at_ms: int = 0) -> str:
 
 
 def test_a_worker_that_is_lost_amid_its_turn_halts_it_after_a_while() -> None:
-    page = Page(runs=(TWO, THREE), roll=Roll(number=1, left=(ONE,), now=ONE))
+    page = PoolState(runs=(TWO, THREE), roll=Roll(number=1, left=(ONE,), now=ONE))
     assert halted(page, Worker(node=ONE, heard=False, silent_ms=AWAY_FOR_MS)) == ""
     assert halted(page, Worker(node=ONE, heard=False, silent_ms=AWAY_FOR_MS + 1)) == f"{ONE} is lost"
     unknown = Worker(node=ONE, heard=False)  # to whoever has planned since it was lost
@@ -182,7 +182,7 @@ def test_a_worker_that_is_lost_amid_its_turn_halts_it_after_a_while() -> None:
 
 
 def test_no_program_runs_beneath_an_instance_that_cant_be_stopped() -> None:
-    page = Page(runs=(TWO, THREE), roll=Roll(number=1, left=(ONE,), program="upgrade", now=ONE))
+    page = PoolState(runs=(TWO, THREE), roll=Roll(number=1, left=(ONE,), program="upgrade", now=ONE))
     stuck = Worker(node=ONE, instances={SHOP: InstanceState.FAILED})
     assert halted(page, stuck) == f"it can't be stopped on {ONE}"
 
@@ -191,29 +191,31 @@ def test_what_would_make_it_wait_for_ever_halts_it() -> None:
     ill = Worker(node=TWO, instances={SHOP: InstanceState.FAILED})
     well = Worker(node=ONE, instances={SHOP: InstanceState.UP})
     assert (
-        halted(Page(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE,))), ill, well)
+        halted(PoolState(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE,))), ill, well)
         == f"it has failed on {TWO}"
     )
-    stopped = Page(runs=(TWO,), not_on=(ONE,), roll=Roll(number=1, left=(ONE,), now=ONE, step=Step.START))
+    stopped = PoolState(
+        runs=(TWO,), not_on=(ONE,), roll=Roll(number=1, left=(ONE,), now=ONE, step=Step.START)
+    )
     assert halted(stopped, well) == f"it was stopped on {ONE}"
 
 
 def test_an_instance_that_is_repaired_while_it_settles_has_to_settle_anew() -> None:
     roll = Roll(number=1, left=(ONE,), now=ONE, step=Step.SETTLE, settle_ms=10)
     repaired = {ONE: Worker(node=ONE, instances={SHOP: InstanceState.STARTING})}
-    after = go_on(SPEC, Page(runs=(ONE,), roll=roll), Look(at_ms=11, workers=repaired, free=())).roll
+    after = go_on(SPEC, PoolState(runs=(ONE,), roll=roll), Look(at_ms=11, workers=repaired, free=())).roll
     assert after is not None
     assert after.step is Step.START
 
 
 def test_a_node_that_may_run_it_no_more_is_forgotten_whatever_it_was_about_to_do() -> None:
-    page = Page(
+    page = PoolState(
         runs=(ONE, TWO),
         leaving=ONE,
         not_on=(ONE, THREE),
         failed_on=((ONE, 9), (TWO, 4), (THREE, 9)),
         roll=Roll(number=1, left=(ONE, TWO), now=ONE),
     )
-    assert page.within((TWO, THREE), 5) == Page(
+    assert page.within((TWO, THREE), 5) == PoolState(
         runs=(TWO,), not_on=(THREE,), failed_on=((THREE, 9),), roll=Roll(number=1, left=(TWO,))
     )

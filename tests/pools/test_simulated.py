@@ -12,7 +12,7 @@ from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
 from agent.pools.model import InstanceState, PoolSpec, Worker
 from agent.pools.planner import Trend, View, carried_out, changes
-from agent.pools.state import Page
+from agent.pools.state import PoolState
 
 STEP_MS, HOUR_MS = 30_000, 3_600_000
 
@@ -26,7 +26,7 @@ class Farm:
     least: int = 1
     noise: float = 0.0
     random: Random = field(default_factory=lambda: Random(1))
-    pages: dict[HierarchyId, Page] = field(default_factory=dict)
+    pages: dict[HierarchyId, PoolState] = field(default_factory=dict)
     trends: dict[HierarchyId, Trend] = field(default_factory=dict)
     at_ms: int = 10**12
     changed: int = 0
@@ -76,7 +76,9 @@ class Farm:
         view = View(at_ms=self.at_ms, workers=workers, loads=loads, trends=self.trends)
         for change in changes(self.specs, self.pages, view):
             self.changed += 1
-            self.pages[change.pool] = carried_out(self.pages.get(change.pool, Page()), change, self.at_ms)
+            self.pages[change.pool] = carried_out(
+                self.pages.get(change.pool, PoolState()), change, self.at_ms
+            )
 
 
 def best(needs: list[float], nodes: int) -> float:

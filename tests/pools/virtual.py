@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from agent.comm.rpc import Colleagues, Silent, _Handler
+from agent.comm.rpc import PeerRpc, PeerUnavailableError, _Handler
 from agent.config.model import Config
 from agent.config.schema.health import HealthSetup
 from agent.core.effects import Kind, Severity
@@ -91,7 +91,7 @@ class _View(ClusterView):
         }
 
 
-class _Rpc(Colleagues):
+class _Rpc(PeerRpc):
     """The RPC of one node, over the farm's network."""
 
     def __init__(self, farm: Farm, me: NodeId) -> None:
@@ -311,4 +311,4 @@ class Farm:
                 if not {me, peer} & self.silent.keys():
                     return told
             await asyncio.sleep(timeout_s)
-        raise Silent("no answer")
+        raise PeerUnavailableError("no answer")

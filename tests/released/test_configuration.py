@@ -14,13 +14,13 @@ from agent.api.views.drills import Drills
 from agent.arbiters import documents
 from agent.cli.setup.bundle import read_bundle
 from agent.comm import keys
-from agent.comm.rpc import Colleagues
+from agent.comm.rpc import PeerRpc
 from agent.core.ids import HierarchyId
 from agent.reconfig import active
 from agent.reconfig import history as versions
 from agent.runtime.context import ServiceContext
 from agent.services.drill_store import DrillBook
-from agent.services.pools.replication import Agreement
+from agent.services.pools.replication import StateReplicator
 from agent.storage.state import Store
 from tests.released.checkout import LATER_RELEASES, recorded
 from tests.released.plain import missing
@@ -45,7 +45,7 @@ def losses(loaded: object, document: bytes) -> list[str]:
 
 def single_node(state: Path) -> ServiceContext:
     """Return as much of a context without peers as the services need to read their files."""
-    return make_context("a", state_dir=state, rpc=Colleagues(Unavailable(), reraise))
+    return make_context("a", state_dir=state, rpc=PeerRpc(Unavailable(), reraise))
 
 
 def test_active_configuration_and_keys_load(commit: str, state: Path) -> None:
@@ -68,7 +68,7 @@ def test_pending_restart_is_restored(commit: str, state: Path) -> None:
 
 def test_pool_state_loads(state: Path) -> None:
     async def load() -> object:
-        replicator = Agreement(single_node(state))
+        replicator = StateReplicator(single_node(state))
         await replicator.load()
         return replicator.book
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Literal
 
-from agent.comm.rpc import Colleagues, Silent
+from agent.comm.rpc import PeerRpc, PeerUnavailableError
 from agent.config.model import AwsSetup
 from agent.core.effects import Answer, Kind, Severity
 from agent.core.ids import NodeId
@@ -16,7 +16,7 @@ from tests.services import SimulatedView, Unavailable, make_config, make_context
 from tests.simulated.world import World
 
 
-class _DirectRpc(Colleagues):
+class _DirectRpc(PeerRpc):
     """Calls a peer's handler directly."""
 
     def __init__(self, world: World, desks: dict[NodeId, Desk]) -> None:
@@ -25,7 +25,7 @@ class _DirectRpc(Colleagues):
 
     async def _exchange(self, peer: NodeId, topic: str, body: bytes, timeout_s: float) -> bytes:
         if peer not in self._desks or self._world.machines[peer].agent is None:
-            raise Silent("it doesn't answer")
+            raise PeerUnavailableError("it doesn't answer")
         return await self._desks[peer].context.rpc._handlers[topic].handle(body)
 
 

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from agent.api.views.services import Services
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.enums import Phase
 from agent.core.ids import NodeId
 from agent.daemon import build_reloader, build_services
-from agent.reconfig.apply import Applying
+from agent.reconfig.apply import ConfigCoordinator
 from agent.reconfig.reload import Reloader
 from agent.runtime.agent import Agent
 from tests.runtime.inside import ME, NAME, PEER, make_agent, read_config, running, told, write_config
@@ -38,7 +38,7 @@ class Member:
 
     agent: Agent
     reloader: Reloader
-    applying: Applying
+    applying: ConfigCoordinator
     file: Path
     services: Services
 
@@ -47,7 +47,7 @@ class Member:
         return self.agent.config.digest
 
     @property
-    def parts(self) -> Parts:
+    def parts(self) -> NodeContext:
         return self.agent.node.parts
 
 

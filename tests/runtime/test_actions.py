@@ -16,7 +16,7 @@ from agent.core.enums import Action, Outcome
 from agent.core.ids import ActionId, HierarchyId, Instant, Tag
 from agent.executor import actions as module
 from agent.executor.actions import Actions
-from agent.executor.fault_injection import Pretences
+from agent.executor.fault_injection import FaultInjector
 from agent.process.runner import Runner
 from recovery_kits.contract import Check, KitError, Unanswered
 from tests.runtime.kit_world import TAG, Behaviour, FakeKit, World, forever, raising, returning, world
@@ -334,7 +334,7 @@ def test_a_failure_that_a_drill_pretends_ends_when_the_resource_is_stopped_or_by
     def order(action: Action) -> StartAction:
         return StartAction(ActionId(1), HierarchyId("h"), TAG, action, limit_ms=1_000)
 
-    pretences = Pretences()
+    pretences = FaultInjector()
     for end in (Action.REMOVE, None):
         pretences.fail(TAG, Instant(1_000), "a drill")
         assert pretences.why_failed(order(Action.CHECK), Instant(999)) == "a drill"

@@ -15,9 +15,9 @@ from agent.comm.comm import Comm
 from agent.comm.rpc import (
     TEXT,
     Codec,
-    Colleagues,
     Method,
-    Silent,
+    PeerRpc,
+    PeerUnavailableError,
     UnreadableReplyError,
     compressed,
     json_of,
@@ -49,11 +49,11 @@ class Wire:
 
 
 @asynccontextmanager
-async def two() -> AsyncIterator[tuple[Wire, Colleagues, Wire, Colleagues]]:
+async def two() -> AsyncIterator[tuple[Wire, PeerRpc, Wire, PeerRpc]]:
     """Both nodes, with their colleagues at work."""
     wires = Wire(A), Wire(B)
     wires[0].other, wires[1].other = wires[1], wires[0]
-    a, b = (Colleagues(cast(Comm, wire), reraise) for wire in wires)
+    a, b = (PeerRpc(cast(Comm, wire), reraise) for wire in wires)
     tasks = [asyncio.create_task(each.run()) for each in (a, b)]
     await asyncio.sleep(0)
     try:
@@ -118,14 +118,14 @@ async def test_what_takes_long_is_done_once_and_its_end_is_waited_for(
 async def test_a_peer_that_never_answers_is_given_up_in_time() -> None:
     async with two() as (one, a, _, _):
         one.loses = lambda _aside: True
-        with pytest.raises(Silent, match=r"no answer within 0\.1 s"):
+        with pytest.raises(PeerUnavailableError, match=r"no answer within 0\.1 s"):
             await a.call(B, WORD, "x", timeout_s=0.1)
 
 
 @on_loop
 async def test_a_peer_that_has_just_started_is_not_taken_for_another_version() -> None:
     async with two() as (_, a, _, _):
-        with pytest.raises(Silent, match="it has just started, or is another version"):
+        with pytest.raises(PeerUnavailableError, match="it has just started, or is another version"):
             await a.call(B, WORD, "x", timeout_s=5)
 
 

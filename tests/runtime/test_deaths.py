@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from agent.core.ids import Tag
-from agent.executor.exit_monitor import Deaths
+from agent.executor.exit_monitor import ExitMonitor
 from agent.fencing.reset_scope import FIRST
 from agent.process.app_cgroup import Apart
 from tests.control_groups import apps
@@ -47,7 +47,7 @@ class Applications:
         self.processes = {tag: subprocess.Popen(["sleep", "600"]) for tag in (WEB, DB)}
         self.killed = list[Tag]()
         kits = {tag: SimpleNamespace(processes=lambda tag=tag: (self.pid(tag),)) for tag in self.processes}
-        self.deaths = Deaths(lambda: kits, self.killed.append)
+        self.deaths = ExitMonitor(lambda: kits, self.killed.append)
 
     def pid(self, tag: Tag) -> int:
         return self.processes[tag].pid

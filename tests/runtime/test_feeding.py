@@ -40,7 +40,7 @@ class Owner(Machine):
     def __init__(self, time: VirtualTime, beat: Heartbeat) -> None:
         super().__init__()
         self._time, self.beat, self.harmless_by = time, beat, Instant(0)
-        self.lifeline: self_fencing.Lifeline
+        self.lifeline: self_fencing.SelfFenceTimers
         self.watchdog_ms = 0  # as its core is told
 
     def clock(self) -> Instant:
@@ -75,7 +75,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
         config = replace(config, cluster=cluster, watchdog=WatchdogSetup(device=tmp_path / "none"))
         monkeypatch.setattr(watchdog, "ThreadPoolExecutor", lambda *_: AtOnce())
         monkeypatch.setattr(self_fencing, "Watchdog", partial(watchdog.Watchdog, opener=owner.open))
-        owner.lifeline = self_fencing.Lifeline(config, tmp_path, owner.clock, lambda *_: None)
+        owner.lifeline = self_fencing.SelfFenceTimers(config, tmp_path, owner.clock, lambda *_: None)
         with asyncio.Runner(loop_factory=time.loop) as runner:
             owner.clock()
             owner.watchdog_ms = runner.run(owner.lifeline.start()).watchdog_ms

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from agent.comm import comm
-from agent.comm.rpc import Colleagues
+from agent.comm.rpc import PeerRpc
 from agent.core.effects import Kind, Notice, Severity
 from agent.core.ids import Instant, NodeId
 from agent.core.messages import Aside, Told
@@ -34,7 +34,7 @@ class Node:
         (state := home / me).mkdir(exist_ok=True)
         self.comm = Agent(me, two_paths(port, NODES)).comm
         self.log = NoticeLog(state / "events.jsonl", me)
-        self.colleagues = Colleagues(self.comm, reraise)
+        self.colleagues = PeerRpc(self.comm, reraise)
         others = [each for each in NODES if each != me]
         self.history = History(
             me, others, self.log, colleagues=self.colleagues, path=state / "events-of-others.jsonl"

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from agent.core.ids import Tag
-from agent.executor.factory import KitBox
+from agent.executor.factory import KitFactory
 from agent.executor.preflight import doubles, objections
 from recovery_kits.contract import Kit
 from recovery_kits.filesystem import FilesystemKit
@@ -72,7 +72,7 @@ depends_on = ["program"]
 @on_loop
 async def test_a_standby_objects_to_all_but_what_only_the_active_node_has(tmp_path: Path) -> None:
     config = read_config(write_config(tmp_path, more=STACK))
-    made = KitBox(ME, config, tmp_path).build(config)
+    made = KitFactory(ME, config, tmp_path).build(config)
     changed = [Tag("data"), Tag("program"), Tag("vip")]
 
     async def objected(*active: str) -> list[str]:

@@ -15,7 +15,7 @@ from agent.config.model import Config
 from agent.core.enums import Quorum
 from agent.core.ids import FOREVER, HierarchyId, Tag
 from agent.core.model import Heartbeat, Limits
-from agent.executor.factory import KitBox, connect_timeout_ms
+from agent.executor.factory import KitFactory, connect_timeout_ms
 from recovery_kits.contract import Service
 from recovery_kits.generic import GenericKit
 from tests.runtime.inside import ME, read_config, write_config
@@ -40,7 +40,7 @@ def config(tmp_path: Path) -> Config:
 
 def test_each_kit_asks_for_the_authority_over_its_own_hierarchy(config: Config, tmp_path: Path) -> None:
     left_ms = {HierarchyId("app"): 700, HierarchyId("other"): -3}
-    with closing(KitBox(ME, config, tmp_path, time_left_ms=left_ms.__getitem__)) as box:
+    with closing(KitFactory(ME, config, tmp_path, time_left_ms=left_ms.__getitem__)) as box:
         made = box.make(config)
         assert {tag: kit.tools.authority.ms_left() for tag, kit in made.items()} == {"db": 700, "web": -3}
         left_ms[HierarchyId("app")] = 0
@@ -48,13 +48,13 @@ def test_each_kit_asks_for_the_authority_over_its_own_hierarchy(config: Config, 
 
 
 def test_without_a_quorum_it_never_runs_out(config: Config, tmp_path: Path) -> None:
-    with closing(KitBox(ME, config, tmp_path)) as box:
+    with closing(KitFactory(ME, config, tmp_path)) as box:
         assert {kit.tools.authority.ms_left() for kit in box.make(config).values()} == {FOREVER}
 
 
 def test_a_changed_file_costs_no_unchanged_resource_what_its_kit_knows(tmp_path: Path) -> None:
     path = write_config(tmp_path, port=7365, more=OTHER)
-    with closing(KitBox(ME, read_config(path), tmp_path)) as box:
+    with closing(KitFactory(ME, read_config(path), tmp_path)) as box:
         before = box.make(read_config(path))
 
         def kept(old: str, new: str) -> list[str]:
@@ -72,7 +72,7 @@ def test_a_kit_that_plans_by_its_limits_is_made_anew_when_they_change(
     path = write_config(tmp_path, port=7365, more=OTHER)
     for by_limits in (False, True):
         monkeypatch.setattr(GenericKit, "by_limits", by_limits)
-        with closing(KitBox(ME, read_config(path), tmp_path)) as box:
+        with closing(KitFactory(ME, read_config(path), tmp_path)) as box:
             before = box.make(read_config(path))[Tag("web")]
             path.write_text(path.read_text() + f'limits = {{ remove = "{7 + by_limits}s" }}\n')
             after = box.make(read_config(path))[Tag("web")]
@@ -107,7 +107,7 @@ async def test_a_client_that_cannot_be_loaded_when_the_agent_starts_is_loaded_be
     monkeypatch.setattr(AwsSession, "warm_up", away_at_first)
     monkeypatch.setattr(GenericKit, "aws_services", ("ec2",))
     monkeypatch.setattr("agent.executor.factory.WARM_UP_PAUSES_S", (0.01,))
-    with closing(KitBox(ME, config, tmp_path)) as box:
+    with closing(KitFactory(ME, config, tmp_path)) as box:
         box.make(config)
         await box.warm_up()
     assert tries == ["ec2"] * 3
@@ -123,7 +123,7 @@ async def test_just_the_clients_of_the_configured_kits_are_loaded_also_of_a_conf
         loaded.append(services)
 
     monkeypatch.setattr(AwsSession, "warm_up", load)
-    with closing(KitBox(ME, config, tmp_path)) as box:
+    with closing(KitFactory(ME, config, tmp_path)) as box:
         keeping = asyncio.create_task(box.keep_warm())
         try:
             box.make(config)  # none of its kits calls AWS

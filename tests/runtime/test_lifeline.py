@@ -13,7 +13,7 @@ from agent.core.enums import Quorum
 from agent.core.ids import FOREVER, Instant, later
 from agent.fencing import reset_scope
 from agent.fencing.reset_scope import ResetScope
-from agent.runtime.self_fencing import Lifeline
+from agent.runtime.self_fencing import SelfFenceTimers
 from agent.system.clock import boottime_ms
 from tests.runtime.inside import read_config, write_config
 from tests.runtime.waiting import on_loop
@@ -29,7 +29,7 @@ async def test_where_there_is_nothing_to_guard_it_sleeps(
     def tell(kind: Kind, severity: Severity, text: str) -> None:
         said.append(f"{kind.value} {severity.value} {text}")
 
-    lifeline = Lifeline(read_config(write_config(tmp_path)), tmp_path, boottime_ms, tell)
+    lifeline = SelfFenceTimers(read_config(write_config(tmp_path)), tmp_path, boottime_ms, tell)
     sleep = asyncio.sleep
 
     async def counted(delay_s: float) -> None:
@@ -59,7 +59,7 @@ async def test_a_node_that_would_take_its_machine_along_says_so_when_it_starts(
         ResetScope.UNKNOWN: 0,
     }.items():
         monkeypatch.setattr(reset_scope, "look", lambda setup, found=found: found)
-        lifeline = Lifeline(config, tmp_path, boottime_ms, lambda *notice: said.append(notice))
+        lifeline = SelfFenceTimers(config, tmp_path, boottime_ms, lambda *notice: said.append(notice))
         await lifeline.start()
         assert said == [(Kind.UNGUARDED, Severity.ALARM, found.value)] * alarms
         assert lifeline.troubles == [found.value] * alarms
@@ -72,7 +72,7 @@ async def test_a_starting_agent_learns_whether_a_guardian_counts_for_the_one_bef
     config = replace(config, cluster=replace(config.cluster, quorum=Quorum.MAJORITY))
     found = list[bool]()
     for harmless_by in (later(boottime_ms(), 600_000), FOREVER, FOREVER):
-        lifeline = Lifeline(config, tmp_path, boottime_ms, lambda *_: None)
+        lifeline = SelfFenceTimers(config, tmp_path, boottime_ms, lambda *_: None)
         found.append((await lifeline.start()).is_counting)
         lifeline.set(harmless_by)
         await lifeline.close(disarm=False)
@@ -89,7 +89,7 @@ async def test_it_learns_what_a_majority_agreed_to_leave_running(tmp_path: Path,
     scene.stop(OWNER)
     scene.run(GRANT_MS)
     for _ in range(2):
-        lifeline = Lifeline(config, tmp_path, boottime_ms, lambda *_: None)
+        lifeline = SelfFenceTimers(config, tmp_path, boottime_ms, lambda *_: None)
         found = await lifeline.start()
         lifeline.follow(parts)
         await lifeline.close(disarm=True)
@@ -107,7 +107,7 @@ class Told:
 
 
 def test_an_agent_whose_state_is_lost_calls_off_no_guardian(tmp_path: Path) -> None:
-    lifeline = Lifeline(read_config(write_config(tmp_path)), tmp_path, boottime_ms, lambda *_: None)
+    lifeline = SelfFenceTimers(read_config(write_config(tmp_path)), tmp_path, boottime_ms, lambda *_: None)
     lifeline._guard = told = Told()  # type: ignore[assignment]
     lifeline.set(FOREVER, remembers=False)
     assert told.said == []

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.effects import Durable, Effect, Publish, StartAction
 from agent.core.enums import Outcome
 from agent.core.events import ActionFinished, Tick
@@ -16,7 +16,7 @@ from agent.core.ids import Instant, Tag
 from agent.core.model import Resource
 from agent.core.node import Node
 from agent.executor.actions import MANY_ENDS, Actions
-from agent.runtime.driver import Steps
+from agent.runtime.driver import CoreDriver
 from agent.storage.journal import Journal
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import Check
@@ -39,14 +39,14 @@ def journal(tmp_path: Path) -> Iterator[Journal]:
 async def test_hundreds_of_ends_at_once_make_few_reports_and_the_last_tells_all(journal: Journal) -> None:
     reports = list[Publish]()
 
-    def perform(_parts: Parts, effects: list[Effect]) -> None:
+    def perform(_parts: NodeContext, effects: list[Effect]) -> None:
         reports.extend(each for each in effects if isinstance(each, Publish))
         for each in effects:
             if isinstance(each, StartAction):
                 actions.start(each)
 
     at = boottime_ms() + 3_600_000  # its clock stands still, and no tick comes
-    steps = Steps(journal, perform, lambda: None)
+    steps = CoreDriver(journal, perform, lambda: None)
     steps.begin(Node.starting(ME, CLUSTER, Durable(), Instant(at), same_boot=False))
     async with asyncio.TaskGroup() as group:
         actions = Actions(group, boottime_ms, steps.feed)
@@ -62,7 +62,7 @@ async def test_hundreds_of_ends_at_once_make_few_reports_and_the_last_tells_all(
 @on_loop
 async def test_what_is_due_does_not_wait_for_more_ends(journal: Journal) -> None:
     done = list[list[Effect]]()
-    steps = Steps(journal, lambda _parts, effects: done.append(effects), lambda: None)
+    steps = CoreDriver(journal, lambda _parts, effects: done.append(effects), lambda: None)
     node = Node.starting(ME, CLUSTER, Durable(), Instant(0), same_boot=False)
     steps.begin(node)
     steps.feed(Tick(Instant(0)))

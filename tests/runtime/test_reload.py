@@ -21,7 +21,7 @@ from agent.reconfig import reload as module
 from agent.reconfig import validation
 from agent.reconfig.active import KEYS, keep, read_kept
 from agent.reconfig.reload import Reloader
-from agent.reconfig.startup import Beginning
+from agent.reconfig.startup import StartupConfig
 from agent.runtime.result import Result, Status
 from agent.system.clock import boottime_ms
 from recovery_kits.registry import kits
@@ -303,7 +303,7 @@ async def test_the_last_word_counts_while_a_restart_waits_also_after_one_that_ca
     before = agent.config.text
     slower = before.replace('dead_after = "500ms"', 'dead_after = "900ms"')
     refused_digest = parse(slower, agent.config.source, kits()).digest
-    reloader = build_reloader(agent, Beginning(agent.config, "not by a restart alone", refused_digest))
+    reloader = build_reloader(agent, StartupConfig(agent.config, "not by a restart alone", refused_digest))
     async with running(agent):
         for later in (before, f"{before}# another word", before + WEB):
             assert (await reloader.apply(slower)) == Result(Status.PENDING, say("restart-for-config"))

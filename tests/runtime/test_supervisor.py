@@ -14,25 +14,25 @@ from agent import daemon
 from agent.api import server
 from agent.api.client import AgentClient
 from agent.comm.comm import Comm
-from agent.comm.rpc import Silent
+from agent.comm.rpc import PeerUnavailableError
 from agent.core.effects import Severity
 from agent.core.enums import PeerStanding
-from agent.executor.factory import KitBox
+from agent.executor.factory import KitFactory
 from agent.notify.notifier import Notifier
-from agent.reconfig.apply import Applying
-from agent.reconfig.rolling_restart import Renewal
+from agent.reconfig.apply import ConfigCoordinator
+from agent.reconfig.rolling_restart import RollingRestart
 from agent.runtime import supervisor
 from agent.runtime.external import Outside
 from agent.runtime.notice_replication import History
 from agent.runtime.readiness import Readiness
-from agent.runtime.self_fencing import Lifeline
+from agent.runtime.self_fencing import SelfFenceTimers
 from agent.runtime.supervisor import Job, Supervisor, restartable
 from agent.services.health_policies import HierarchyHealth
 from agent.services.name_collision import OnlyCluster
 from agent.services.pools.coordinator import Coordinator
 from agent.services.scheduled_events import Announcements
 from agent.storage.notice_log import NoticeLog
-from agent.storage.state import StateKeeper
+from agent.storage.state import StateWriter
 from tests.api.fake_agent import until_it_listens
 from tests.runtime.inside import ME, PEER, make_agent, read_config, running, told, write_config
 from tests.runtime.members import DEAD_AFTER, both
@@ -45,14 +45,14 @@ RESTARTABLE: dict[str, tuple[object, str]] = {
     "notify": (Notifier, "run"),
     "history": (History, "run"),
     "readiness": (Readiness, "run"),
-    "aws": (KitBox, "keep_warm"),
+    "aws": (KitFactory, "keep_warm"),
     "arbiter": (Outside, "warm_up"),
     "reload": (daemon, "_reload_on_change"),
-    "rolling restart": (Renewal, "run"),
+    "rolling restart": (RollingRestart, "run"),
     "services": (daemon, "_serve"),
     "api": (server, "serve"),
     "console api": (server, "serve_console"),
-    "configurations": (Applying, "run"),
+    "configurations": (ConfigCoordinator, "run"),
     "announcements": (Announcements, "run"),
     "only cluster": (OnlyCluster, "run"),
     "pools": (Coordinator, "run"),
@@ -123,7 +123,7 @@ async def test_failed_restartable_task_raises_alarm_and_misses_no_heartbeat(
             await process
 
 
-@pytest.mark.parametrize("owner", [Comm, StateKeeper, Lifeline])
+@pytest.mark.parametrize("owner", [Comm, StateWriter, SelfFenceTimers])
 @on_loop
 async def test_failed_critical_task_ends_agent(
     owner: type, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -148,7 +148,7 @@ async def test_failed_rpc_handler_raises_alarm_and_later_requests_are_served(
     async with both(tmp_path, write_config(tmp_path, dead_after=DEAD_AFTER).read_text()) as (a, b):
         with monkeypatch.context() as patched:
             patched.setattr(b.agent.readiness, "look", fail)
-            with pytest.raises(Silent):
+            with pytest.raises(PeerUnavailableError):
                 await a.agent.readiness.ask(PEER)
         (alarm,) = told(b.agent, "duty-broke")
         assert alarm.notice.phrase["task"] == "rpc readiness"

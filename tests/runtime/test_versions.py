@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.reconfig.history import MOST, Version, VersionBook, Versions
+from agent.reconfig.history import MOST, ConfigHistory, Version, Versions
 from tests.runtime.inside import ME, read_config, write_config
 from tests.runtime.members import text
 from tests.runtime.waiting import on_loop
@@ -18,7 +18,7 @@ __all__ = ["text"]
 async def test_nothing_is_written_over_earlier_versions_that_a_slow_disk_hasnt_shown_yet(
     tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    book = VersionBook(tmp_path / "configurations.json", ME)
+    book = ConfigHistory(tmp_path / "configurations.json", ME)
     before = Versions(book.versions.path)
     before.load()
     before.add(version(7))

@@ -11,10 +11,10 @@ from agent.core import initial_state, node
 from agent.core.authority import arbiter_vote, election, extended_lease, owner, quorum, vote_requests, voter
 from agent.core.authority import candidate as campaign
 from agent.core.authority.contract import Standing
-from agent.core.authority.election import ARBITER, Seat, Table
+from agent.core.authority.election import ARBITER, Election, ElectionContext
 from agent.core.authority.lease import Lease
 from agent.core.authority.state import Claim, LeaseLife, SeatLife, Stage, VoterLife
-from agent.core.blocker import Wait
+from agent.core.blocker import Blocker
 from agent.core.effects import AskArbiter
 from agent.core.enums import PeerStanding
 from agent.core.events import HeartbeatHeard
@@ -41,13 +41,13 @@ def mutant(make: Callable[[], list[Patch]]) -> Callable[[], list[Patch]]:
 @mutant
 def registers_are_kept_before_they_are_on_disk() -> list[Patch]:
     """A voter says that a register is durable as soon as it knows it."""
-    return [(Seat, "register_is_durable", True)]
+    return [(Election, "register_is_durable", True)]
 
 
 @mutant
 def votes_are_told_before_they_are_on_disk() -> list[Patch]:
     """On heartbeats, and in answers to candidates."""
-    return [(Seat, "told_vote", property(lambda self: self.voter.vote))]
+    return [(Election, "told_vote", property(lambda self: self.voter.vote))]
 
 
 @mutant
@@ -118,7 +118,7 @@ def no_margin() -> list[Patch]:
 @mutant
 def a_voter_knows_no_times_but_its_own() -> list[Patch]:
     """An owner of another version, or with another file, may run for longer."""
-    return [(Table, "binds_ms", lambda self, _candidate: voter.binds_ms(self.cluster.runs_ms))]
+    return [(ElectionContext, "binds_ms", lambda self, _candidate: voter.binds_ms(self.cluster.runs_ms))]
 
 
 @mutant
@@ -180,11 +180,11 @@ def a_long_vote_counts_to_its_end() -> list[Patch]:
 def a_guardian_waits_as_long_as_the_vote() -> list[Patch]:
     """What ends a node whose agent hangs is told the end of the arbiter's long vote."""
 
-    def late(self: parts.Parts) -> Instant:
+    def late(self: parts.NodeContext) -> Instant:
         names = [name for name in self.machines if self.runs_on_authority(name)]
         return min((self.authority.safe_until(name) for name in names), default=FOREVER)
 
-    return [(parts.Parts, "harmless_by", late)]
+    return [(parts.NodeContext, "harmless_by", late)]
 
 
 @mutant
@@ -232,15 +232,15 @@ def the_arbiters_vote_counts_from_the_answer() -> list[Patch]:
 @mutant
 def releases_keep_the_claim() -> list[Patch]:
     """Says that it gave its term up, so that its voters are free, and goes on counting it."""
-    withdraw = Seat.withdraw
+    withdraw = Election.withdraw
 
-    def half_hearted(self: Seat, at: Instant, until_term: int = 0) -> None:
+    def half_hearted(self: Election, at: Instant, until_term: int = 0) -> None:
         claim = self.life.claim
         withdraw(self, at, until_term)
         if claim is not None and claim.stage is Stage.OWNING and self.lease(claim).holds(at):
             self.life.claim = claim
 
-    return [(Seat, "withdraw", half_hearted)]
+    return [(Election, "withdraw", half_hearted)]
 
 
 @mutant
@@ -248,7 +248,7 @@ def an_owner_votes_while_it_owns() -> list[Patch]:
     """Its own vote for another, and its claim goes on."""
     may_vote = vote_requests._may_vote
 
-    def generous(self: Seat, candidate: NodeId, term: int, at: Instant) -> bool:
+    def generous(self: Election, candidate: NodeId, term: int, at: Instant) -> bool:
         claim = self.life.claim
         if claim is not None and claim.stage is Stage.OWNING:
             return self.voter.may_vote(candidate, term, at)
@@ -312,7 +312,7 @@ def votes_bring_no_register() -> list[Patch]:
 
     return [
         (quorum.QuorumBased, "_answered", ignorant),
-        (parts.Parts, "hear_registers", lambda self, report, at: []),
+        (parts.NodeContext, "hear_registers", lambda self, report, at: []),
     ]
 
 
@@ -330,7 +330,7 @@ def a_stopped_agents_services_are_taken_over() -> list[Patch]:
     def regardless(newest: Register, claim: Claim, me: NodeId) -> Phrase | None:
         return forbidden(replace(newest, unattended=False), claim, me)
 
-    def soon(view: placement.PlacementView) -> Wait | None:
+    def soon(view: placement.PlacementView) -> Blocker | None:
         lost = PeerStanding.LOST if view.owner_standing is PeerStanding.LEFT else view.owner_standing
         unaware = replace(view, register=replace(view.register, unattended=False), owner_standing=lost)
         return why_not_ours(unaware)
@@ -341,7 +341,7 @@ def a_stopped_agents_services_are_taken_over() -> list[Patch]:
 @mutant
 def nobody_fences_itself() -> list[Patch]:
     """What runs goes on without authority."""
-    return [(parts.Parts, "runs_on_authority", lambda self, name: False)]
+    return [(parts.NodeContext, "runs_on_authority", lambda self, name: False)]
 
 
 @mutant
@@ -371,13 +371,13 @@ def expiry_is_not_looked_at() -> list[Patch]:
 @mutant
 def maintenance_outranks_authority() -> list[Patch]:
     """What is in maintenance goes on without any."""
-    runs, decide = parts.Parts.runs_on_authority, node.reconcile
+    runs, decide = parts.NodeContext.runs_on_authority, node.reconcile
 
-    def unbound(self: parts.Parts, name: HierarchyId) -> bool:
+    def unbound(self: parts.NodeContext, name: HierarchyId) -> bool:
         return runs(self, name) and not self.machines[name].life.hands_off
 
-    def let_it_run(parts: parts.Parts, name: HierarchyId, at: Instant) -> Any:
+    def let_it_run(parts: parts.NodeContext, name: HierarchyId, at: Instant) -> Any:
         machine = parts.machines[name]
         return machine.advance(at) if machine.life.hands_off else decide(parts, name, at)
 
-    return [(parts.Parts, "runs_on_authority", unbound), (node, "reconcile", let_it_run)]
+    return [(parts.NodeContext, "runs_on_authority", unbound), (node, "reconcile", let_it_run)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.policy import shutdown
 from agent.core.resources.machine import HierarchyMachine
 from tests.simulation.breakages import Patch, mutant
@@ -13,19 +13,19 @@ from tests.simulation.breakages import Patch, mutant
 @mutant
 def a_service_begins_on_any_grant() -> list[Patch]:
     """Also on one that ends sooner than a watchdog can count."""
-    return [(Parts, "is_late_to_begin", lambda self, name, at: False)]
+    return [(NodeContext, "is_late_to_begin", lambda self, name, at: False)]
 
 
 @mutant
 def what_was_left_running_waits_for_grants() -> list[Patch]:
     """Until it has some, the guardian's instant isn't renewed for any other hierarchy."""
-    return [(Parts, "is_left_alone", lambda self, name: False)]
+    return [(NodeContext, "is_left_alone", lambda self, name: False)]
 
 
 @mutant
 def whatever_was_left_running_was_agreed() -> list[Patch]:
     """An agent that starts calls off the guardian of one that ended without a goodbye."""
-    return [(Parts, "is_left_alone", Parts.was_left_running)]
+    return [(NodeContext, "is_left_alone", NodeContext.was_left_running)]
 
 
 @mutant

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.events import ReachFound
 from agent.core.ids import HierarchyId, Instant, NodeId
 from agent.core.messages import Reach
@@ -17,7 +17,7 @@ from tests.simulation.breakages import Patch, mutant
 def a_moments_lead_is_enough() -> list[Patch]:
     """The owner gives it away as soon as another node reaches more."""
 
-    def at_once(parts: Parts, name: HierarchyId, at: Instant) -> NodeId | None:
+    def at_once(parts: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
         return next(iter(parts.machines[name].life.outreached), None)
 
     return [(reachability, "better", at_once)]
@@ -28,7 +28,7 @@ def a_break_is_none() -> list[Patch]:
     """Who has reached more once goes on doing so."""
     compare = reachability.compare
 
-    def stubborn(parts: Parts, name: HierarchyId, fit: Collection[NodeId], at: Instant) -> None:
+    def stubborn(parts: NodeContext, name: HierarchyId, fit: Collection[NodeId], at: Instant) -> None:
         life = parts.machines[name].life
         before = life.outreached
         compare(parts, name, fit, at)
@@ -42,7 +42,7 @@ def what_isnt_known_is_nothing() -> list[Patch]:
     """A node that can't tell what it reaches reaches nothing."""
     found = reachability.found
 
-    def none_found(parts: Parts, event: ReachFound) -> None:
+    def none_found(parts: NodeContext, event: ReachFound) -> None:
         found(parts, replace(event, reach=event.reach or Reach(reached=0, asked=1, mark="")))
 
     return [(reachability, "found", none_found)]
@@ -53,7 +53,7 @@ def it_comes_back_at_once() -> list[Patch]:
     """Nobody minds that it was moved."""
     better = reachability.better
 
-    def forgetful(parts: Parts, name: HierarchyId, at: Instant) -> NodeId | None:
+    def forgetful(parts: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
         failures, parts.state.failures = parts.state.failures, []
         try:
             return better(parts, name, at)

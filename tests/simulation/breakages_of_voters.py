@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from agent.core import initial_state
 from agent.core.authority import arbiter_vote, joint_arbiter, membership_change, quorum, rejoin
-from agent.core.authority.election import Seat
+from agent.core.authority.election import Election
 from agent.core.ids import Instant
 from agent.core.messages import Register
 from agent.core.model import Cluster
@@ -104,5 +104,5 @@ def an_owner_may_go() -> list[Patch]:
 
     return [
         (quorum.QuorumBased, "why_no_change", regardless),
-        (Seat, "_is_unclaimed", property(lambda self: self.register.owner is None)),
+        (Election, "_is_unclaimed", property(lambda self: self.register.owner is None)),
     ]

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.core.blocker import Wait
+from agent.core.blocker import Blocker
 from agent.core.enums import Quorum, Reason
 from agent.core.ids import FOREVER, NodeId
 from agent.core.model import Confirmation
@@ -26,7 +26,7 @@ def voting() -> World:
     return world
 
 
-def wait(world: World, node: NodeId) -> Wait | None:
+def wait(world: World, node: NodeId) -> Blocker | None:
     return look(world.node(node).parts, GROUPWARE, world.machines[node].clock(world.now)).wait
 
 
@@ -44,9 +44,9 @@ def test_a_node_that_is_bound_by_its_promise_waits_for_its_end_and_calls_nobody_
 
 def test_the_answer_is_the_first_thing_in_the_way_and_when_it_ends() -> None:
     world = voting()
-    assert wait(world, B) == Wait(Reason.OWNER_RUNS_IT)
+    assert wait(world, B) == Blocker(Reason.OWNER_RUNS_IT)
     world.power_off(A)
-    assert world.run_until(lambda: wait(world, B) != Wait(Reason.OWNER_RUNS_IT), within_ms=10_000)
+    assert world.run_until(lambda: wait(world, B) != Blocker(Reason.OWNER_RUNS_IT), within_ms=10_000)
     bound, third = wait(world, B), wait(world, C)
     assert bound is not None
     assert bound.reason is Reason.PROMISED
@@ -57,7 +57,7 @@ def test_the_answer_is_the_first_thing_in_the_way_and_when_it_ends() -> None:
     world.run(5_000)
     world.command(B, take_out())
     world.run(5_000)
-    assert wait(world, B) == wait(world, C) == Wait(Reason.HELD)
+    assert wait(world, B) == wait(world, C) == Blocker(Reason.HELD)
 
 
 def test_where_too_few_voters_answer_nobody_is_said_to_refuse() -> None:
@@ -65,7 +65,7 @@ def test_where_too_few_voters_answer_nobody_is_said_to_refuse() -> None:
     world.power_off(A)
     world.power_off(C)
     world.run(10_000)
-    assert wait(world, B) == Wait(Reason.UNREACHED)
+    assert wait(world, B) == Blocker(Reason.UNREACHED)
     assert world.node(B).state.hierarchies[GROUPWARE].candidacy.waits_for is Reason.UNREACHED
 
 

@@ -16,7 +16,7 @@ from agent.api.transport.caller import asker
 from agent.api.transport.responses import LARGEST_TEXT_BYTES, HttpError, decode, read_body, to_answer, to_json
 from agent.api.views.facade import Facade
 from agent.core.ids import NodeId
-from agent.reconfig.apply import Applying
+from agent.reconfig.apply import ConfigCoordinator
 from agent.reconfig.reload import Reloader
 from agent.runtime.result import Rejection
 
@@ -40,7 +40,7 @@ class PlannedText(msgspec.Struct, forbid_unknown_fields=True):
 class ConfigEndpoints:
     """One method for each route."""
 
-    def __init__(self, reports: Facade, reloader: Reloader, applying: Applying) -> None:
+    def __init__(self, reports: Facade, reloader: Reloader, applying: ConfigCoordinator) -> None:
         self._reports, self._reloader, self._applying = reports, reloader, applying
 
     def operations(self, within: Within, guard: Guard) -> tuple[Operation, ...]:

@@ -33,7 +33,7 @@ from agent.api.views.services import Services
 from agent.api.views.source import ReportSource
 from agent.api.views.upgrade_plan import plan_upgrade
 from agent.api.views.warnings import warnings
-from agent.comm.rpc import Silent
+from agent.comm.rpc import PeerUnavailableError
 from agent.config.resolve.workers import is_worker
 from agent.core.ids import NodeId
 from agent.i18n import in_english
@@ -126,7 +126,7 @@ class Facade:
             try:
                 async with asyncio.timeout(ANSWER_WITHIN_S):
                     return await (readiness.look() if node == self._agent.me else readiness.ask(node))
-            except Silent as silent:
+            except PeerUnavailableError as silent:
                 return str(silent)
             except TimeoutError:
                 return f"no result within {ANSWER_WITHIN_S:g} s"

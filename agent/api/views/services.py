@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from agent.api.views.drills import Drills
-from agent.reconfig.apply import Applying
+from agent.reconfig.apply import ConfigCoordinator
 from agent.reconfig.reload import Reloader
 from agent.services.approvals import Tasks
 from agent.services.explain import Explaining
@@ -22,7 +22,7 @@ class Services:
     """The services of one agent."""
 
     reloader: Reloader
-    applying: Applying
+    applying: ConfigCoordinator
     announcements: Announcements
     only_cluster: OnlyCluster
     pools: Coordinator | WorkerDuty

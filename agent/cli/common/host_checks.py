@@ -25,7 +25,7 @@ from agent.config.model import Config
 from agent.config.toml.host_port import HostPort
 from agent.console.ports import CONSOLE_USER, HOST, port_of
 from agent.core.ids import NodeId, Tag
-from agent.executor.factory import KitBox
+from agent.executor.factory import KitFactory
 from agent.executor.preflight import below, doubles
 from agent.fencing import watchdog
 from agent.fencing.factory import open_fence
@@ -115,7 +115,7 @@ def _console(config: Config, node: NodeId) -> Iterator[FindingView]:
 
 def _kits(config: Config, node: NodeId, stack: ExitStack) -> list[Look]:
     directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="kage-check-"))
-    box = stack.enter_context(closing(KitBox(node, config, Path(directory))))
+    box = stack.enter_context(closing(KitFactory(node, config, Path(directory))))
     made = box.make(config)
 
     async def find_doubles() -> list[Finding]:

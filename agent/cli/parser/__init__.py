@@ -16,7 +16,7 @@ from typing import NoReturn
 
 from agent import version
 from agent.cli.parser import admin, mirrors, operate, plan, setup, show
-from agent.cli.parser.builder import CONFIG, EXITS, KEY_FILE, SOCKET, STATE_DIR, Menu
+from agent.cli.parser.builder import CONFIG, EXITS, KEY_FILE, SOCKET, STATE_DIR, CommandGroup
 from agent.cli.parser.values import Default
 
 __all__ = ["CONFIG", "KEY_FILE", "SOCKET", "STATE_DIR", "Default", "build_parser"]
@@ -66,7 +66,7 @@ def build_parser() -> ArgumentParser:
         parents=[defaults],
     )
     parser.add_argument("--version", action=_ShowVersion, nargs=0, help="show the version and exit")
-    menu = Menu(parser.add_subparsers(title="verbs", metavar="VERB", required=True), shared)
+    menu = CommandGroup(parser.add_subparsers(title="verbs", metavar="VERB", required=True), shared)
     for subject in SUBJECTS:
         for add_verb in subject.VERBS:
             add_verb(menu)

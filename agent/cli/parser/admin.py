@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from agent.cli.parser.builder import Menu, add_node, add_package, add_state_dir
+from agent.cli.parser.builder import CommandGroup, add_node, add_package, add_state_dir
 
 
-def _replay(menu: Menu) -> None:
+def _replay(menu: CommandGroup) -> None:
     verb = menu.add("replay", "tools.offline:walk_again", "replay a journal, decision by decision")
     verb.add_argument("file", type=Path, metavar="FILE", help="the journal; journal-0.jsonl is the newest")
 
 
-def _version(menu: Menu) -> None:
+def _version(menu: CommandGroup) -> None:
     menu.add("version", "tools.offline:show_version", "print the version")
 
 
-def _help(menu: Menu) -> None:
+def _help(menu: CommandGroup) -> None:
     verb = menu.add("help", "tools.help:show_help", "explain a verb, or name them all")
     verb.add_argument("verb", nargs="*", metavar="VERB", help="such as in-service, or mirror create")
 
 
-def _completion(menu: Menu) -> None:
+def _completion(menu: CommandGroup) -> None:
     verb = menu.add(
         "completion",
         "tools.completion:show_script",
@@ -30,7 +30,7 @@ def _completion(menu: Menu) -> None:
     verb.add_argument("shell", choices=("bash", "zsh"), help="whose script")
 
 
-def _support(menu: Menu) -> None:
+def _support(menu: CommandGroup) -> None:
     verb = menu.add(
         "support", "show.support:make_bundle", "collect diagnostic information in one file, without secrets"
     )
@@ -44,7 +44,7 @@ def _support(menu: Menu) -> None:
     add_state_dir(verb)
 
 
-def _backup(menu: Menu) -> None:
+def _backup(menu: CommandGroup) -> None:
     verb = menu.add(
         "backup", "setup.backup:create", "keep the configuration and the cluster's key in one file"
     )
@@ -63,7 +63,7 @@ def _backup(menu: Menu) -> None:
     add_state_dir(restore)
 
 
-def _upgrade(menu: Menu) -> None:
+def _upgrade(menu: CommandGroup) -> None:
     verb = menu.add(
         "upgrade", "setup.upgrade:show_plan", "print the commands that upgrade the cluster, in order"
     )
@@ -71,7 +71,7 @@ def _upgrade(menu: Menu) -> None:
     add_package(verb, "package")
 
 
-def _import_lifekeeper(menu: Menu) -> None:
+def _import_lifekeeper(menu: CommandGroup) -> None:
     verb = menu.add(
         "import-lifekeeper", "setup.import_lifekeeper:convert", "turn what lcdstatus prints into cluster.toml"
     )

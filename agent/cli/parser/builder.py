@@ -22,7 +22,7 @@ EXITS = (
 )
 
 
-class Menu:
+class CommandGroup:
     """The verbs of `kage`, or the actions of one verb; each takes the `shared` options."""
 
     def __init__(self, entries: _SubParsersAction[ArgumentParser], shared: ArgumentParser) -> None:
@@ -36,9 +36,11 @@ class Menu:
         added.set_defaults(run=run)
         return added
 
-    def of(self, verb: ArgumentParser, *, required: bool = True) -> Menu:
+    def of(self, verb: ArgumentParser, *, required: bool = True) -> CommandGroup:
         """The actions of a verb."""
-        return Menu(verb.add_subparsers(title="actions", metavar="ACTION", required=required), self._shared)
+        return CommandGroup(
+            verb.add_subparsers(title="actions", metavar="ACTION", required=required), self._shared
+        )
 
 
 def add_hierarchy(verb: ArgumentParser) -> None:

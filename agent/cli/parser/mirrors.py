@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from argparse import ArgumentParser
 
-from agent.cli.parser.builder import Menu, add_dry_run, add_timeout, add_waiting
+from agent.cli.parser.builder import CommandGroup, add_dry_run, add_timeout, add_waiting
 from agent.cli.parser.snapshots import add_snapshot
 from agent.cli.parser.values import rate
 
 
-def _mirror(menu: Menu) -> None:
+def _mirror(menu: CommandGroup) -> None:
     actions = menu.of(menu.add("mirror", "operate.mirror:show", "show or control replicated data"))
     status = actions.add(
         "status", "operate.mirror:show", "show every copy: its state, what is in progress, what to do"
@@ -44,7 +44,7 @@ def _mirror(menu: Menu) -> None:
     _force(actions)
 
 
-def _create(actions: Menu) -> None:
+def _create(actions: CommandGroup) -> None:
     action = actions.add(
         "create", "operate.mirror_destructive:create", "make the first copy, and bring it in service"
     )
@@ -59,7 +59,7 @@ def _create(actions: Menu) -> None:
     add_timeout(action, "10min")
 
 
-def _convert(actions: Menu) -> None:
+def _convert(actions: CommandGroup) -> None:
     action = actions.add(
         "convert",
         "operate.mirror_convert:convert",
@@ -73,7 +73,7 @@ def _convert(actions: Menu) -> None:
     add_timeout(action, "10min")
 
 
-def _unconvert(actions: Menu) -> None:
+def _unconvert(actions: CommandGroup) -> None:
     action = actions.add(
         "unconvert", "operate.mirror_convert:unconvert", "make a converted disk a plain filesystem again"
     )
@@ -82,7 +82,7 @@ def _unconvert(actions: Menu) -> None:
     add_timeout(action, "1min")
 
 
-def _wipe(actions: Menu) -> None:
+def _wipe(actions: CommandGroup) -> None:
     action = actions.add(
         "wipe", "operate.mirror_destructive:wipe", "erase a node's disk, so that it can be filled again"
     )
@@ -90,7 +90,7 @@ def _wipe(actions: Menu) -> None:
     action.add_argument("--lose-copy-of", metavar="NODE", help="confirm the loss without asking")
 
 
-def _force(actions: Menu) -> None:
+def _force(actions: CommandGroup) -> None:
     action = actions.add(
         "force", "operate.mirror_destructive:force", "use a copy that lacks writes, when the others are lost"
     )

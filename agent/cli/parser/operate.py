@@ -4,11 +4,17 @@ from __future__ import annotations
 
 from argparse import ArgumentParser
 
-from agent.cli.parser.builder import Menu, add_hierarchy, add_hierarchy_or_all, add_timeout, add_waiting
+from agent.cli.parser.builder import (
+    CommandGroup,
+    add_hierarchy,
+    add_hierarchy_or_all,
+    add_timeout,
+    add_waiting,
+)
 from agent.cli.parser.values import long_duration_ms, task_number
 
 
-def _in_service(menu: Menu) -> None:
+def _in_service(menu: CommandGroup) -> None:
     verb = menu.add(
         "in-service", "operate.service:bring_in_service", "start a hierarchy, or move it to another node"
     )
@@ -23,7 +29,7 @@ def _in_service(menu: Menu) -> None:
     add_waiting(verb)
 
 
-def _out_of_service(menu: Menu) -> None:
+def _out_of_service(menu: CommandGroup) -> None:
     verb = menu.add(
         "out-of-service",
         "operate.service:take_out_of_service",
@@ -33,7 +39,7 @@ def _out_of_service(menu: Menu) -> None:
     add_waiting(verb)
 
 
-def _stop(menu: Menu) -> None:
+def _stop(menu: CommandGroup) -> None:
     verb = menu.add(
         "stop", "operate.service:stop_alone", "stop one resource; the rest of its hierarchy keeps running"
     )
@@ -42,13 +48,13 @@ def _stop(menu: Menu) -> None:
     add_waiting(verb)
 
 
-def _start(menu: Menu) -> None:
+def _start(menu: CommandGroup) -> None:
     verb = menu.add("start", "operate.service:start_alone", "start a resource again that was stopped alone")
     verb.add_argument("name", metavar="TAG", help="the resource; what it depends on starts, too")
     add_waiting(verb)
 
 
-def _recover(menu: Menu) -> None:
+def _recover(menu: CommandGroup) -> None:
     verb = menu.add(
         "recover", "operate.service:recover", "repair a resource, and clear its hierarchy's failures"
     )
@@ -56,7 +62,7 @@ def _recover(menu: Menu) -> None:
     add_waiting(verb)
 
 
-def _confirm(menu: Menu) -> None:
+def _confirm(menu: CommandGroup) -> None:
     verb = menu.add(
         "confirm", "operate.service:confirm", "answer whether to take over a lost node's hierarchy"
     )
@@ -65,14 +71,14 @@ def _confirm(menu: Menu) -> None:
     add_waiting(verb)
 
 
-def _leave(menu: Menu) -> None:
+def _leave(menu: CommandGroup) -> None:
     verb = menu.add(
         "leave", "operate.leave:leave", "hand over everything that runs here, before this machine stops"
     )
     add_timeout(verb, "5min")
 
 
-def _maintenance(menu: Menu) -> None:
+def _maintenance(menu: CommandGroup) -> None:
     verb = menu.add(
         "maintenance", "operate.maintenance:begin", "suspend all automatic actions for a hierarchy or a node"
     )
@@ -96,7 +102,7 @@ def _maintenance(menu: Menu) -> None:
     add_timeout(begin, "60s")
 
 
-def _drain(menu: Menu) -> None:
+def _drain(menu: CommandGroup) -> None:
     verb = menu.add(
         "drain", "operate.balancers:drain", "send no new clients to a server behind a load balancer"
     )
@@ -114,7 +120,7 @@ def _drain(menu: Menu) -> None:
     )
 
 
-def _pool(menu: Menu) -> None:
+def _pool(menu: CommandGroup) -> None:
     actions = menu.of(menu.add("pool", "operate.pools:show", "start, stop and change instances of pools"))
 
     def add(do: str, summary: str) -> ArgumentParser:
@@ -154,7 +160,7 @@ def _pool(menu: Menu) -> None:
     add("end-roll", "cancel the rolling change; instances stay as they are")
 
 
-def _rule(menu: Menu) -> None:
+def _rule(menu: CommandGroup) -> None:
     verb = menu.add("rule", "operate.balancers:switch_rule", "switch a rule of the load balancers on or off")
     verb.add_argument("name", metavar="NAME", help="of [rule.NAME]")
     verb.add_argument("state", choices=("on", "off"), help="the rule's new state")
@@ -167,15 +173,15 @@ def _rule(menu: Menu) -> None:
     )
 
 
-def _tasks(menu: Menu) -> None:
+def _tasks(menu: CommandGroup) -> None:
     menu.add("tasks", "operate.tasks:show_tasks", "show what waits for your answer")
 
 
-def _accept(menu: Menu) -> None:
+def _accept(menu: CommandGroup) -> None:
     _add_number(menu.add("accept", "operate.tasks:accept", "answer a task with yes"))
 
 
-def _deny(menu: Menu) -> None:
+def _deny(menu: CommandGroup) -> None:
     _add_number(menu.add("deny", "operate.tasks:deny", "answer a task with no"))
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from agent.cli.parser.builder import Menu, add_file, add_package, add_timeout
+from agent.cli.parser.builder import CommandGroup, add_file, add_package, add_timeout
 from agent.cli.parser.values import host_port
 
 
-def _plan(menu: Menu) -> None:
+def _plan(menu: CommandGroup) -> None:
     summary = "show what would happen, step by step, and change nothing"
     events = menu.of(menu.add("plan", "operate.plan:show_plan", summary))
     for name, metavar, what in (
@@ -34,7 +34,7 @@ def _plan(menu: Menu) -> None:
     )
 
 
-def _drill(menu: Menu) -> None:
+def _drill(menu: CommandGroup) -> None:
     summary = "do for real what kage plan shows, measure it, and undo it"
     events = menu.of(menu.add("drill", "operate.drill:drill", summary))
     for name, metavar, what in (

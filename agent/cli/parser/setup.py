@@ -8,7 +8,7 @@ from pathlib import Path
 from agent.cli.parser.builder import (
     KEY_FILE,
     RUNTIME_DIR,
-    Menu,
+    CommandGroup,
     add_dry_run,
     add_file,
     add_hierarchy,
@@ -19,7 +19,7 @@ from agent.cli.parser.builder import (
 from agent.cli.parser.values import account, own_setting, path_address, region
 
 
-def _agent(menu: Menu) -> None:
+def _agent(menu: CommandGroup) -> None:
     verb = menu.add(
         "agent", "tools.offline:run_agent", "run this node's agent (what the service unit starts)"
     )
@@ -34,7 +34,7 @@ def _agent(menu: Menu) -> None:
     )
 
 
-def _check(menu: Menu) -> None:
+def _check(menu: CommandGroup) -> None:
     verb = menu.add(
         "check", "setup.check:check", "check a configuration file, and whether this node can do what it says"
     )
@@ -43,7 +43,7 @@ def _check(menu: Menu) -> None:
     verb.add_argument("--offline", action="store_true", help="check the file alone")
 
 
-def _doctor(menu: Menu) -> None:
+def _doctor(menu: CommandGroup) -> None:
     verb = menu.add(
         "doctor", "setup.doctor:show_doctor", "check the account and this machine against the configuration"
     )
@@ -51,7 +51,7 @@ def _doctor(menu: Menu) -> None:
     add_node(verb)
 
 
-def _iam_policy(menu: Menu) -> None:
+def _iam_policy(menu: CommandGroup) -> None:
     verb = menu.add(
         "iam-policy", "tools.iam_policy:show_policy", "print the least IAM policy for the configuration"
     )
@@ -68,7 +68,7 @@ def _iam_policy(menu: Menu) -> None:
     )
 
 
-def _config(menu: Menu) -> None:
+def _config(menu: CommandGroup) -> None:
     actions = menu.of(menu.add("config", "setup.config:show", "show or reload the configuration in force"))
     actions.add("show", "setup.config:show", "the configuration in force, as TOML")
     reload = actions.add("reload", "setup.config:reload", "make this node's agent read its file again")
@@ -94,7 +94,7 @@ def _config(menu: Menu) -> None:
     actions.add("path", "setup.config:path", "which file `kage` reads")
 
 
-def _extend(menu: Menu) -> None:
+def _extend(menu: CommandGroup) -> None:
     for name, summary in (
         ("extend", "let another node of the cluster run a hierarchy"),
         ("unextend", "remove a node from those that may run a hierarchy"),
@@ -119,7 +119,7 @@ def _add_own_settings(verb: ArgumentParser) -> None:
     )
 
 
-def _node(menu: Menu) -> None:
+def _node(menu: CommandGroup) -> None:
     actions = menu.of(menu.add("node", "setup.node:replace", "change which machines the cluster consists of"))
     verb = actions.add(
         "replace", "setup.node:replace", "another machine takes the place and the name of a node"
@@ -158,7 +158,7 @@ def _node(menu: Menu) -> None:
     add_timeout(verb, "30min")
 
 
-def _join(menu: Menu) -> None:
+def _join(menu: CommandGroup) -> None:
     verb = menu.add(
         "join",
         "setup.join:join",
@@ -170,7 +170,7 @@ def _join(menu: Menu) -> None:
     add_timeout(verb, "10min")
 
 
-def _notify(menu: Menu) -> None:
+def _notify(menu: CommandGroup) -> None:
     verb = menu.add("notify", "setup.notify:send_tests", "test whether notices reach their destinations")
     test = menu.of(verb).add(
         "test", "setup.notify:send_tests", "send a test notice to each destination, or to one"
@@ -179,7 +179,7 @@ def _notify(menu: Menu) -> None:
     add_node(test)
 
 
-def _keygen(menu: Menu) -> None:
+def _keygen(menu: CommandGroup) -> None:
     verb = menu.add(
         "keygen", "tools.offline:make_key", "make the cluster's key, once, on one node; or rotate it"
     )
@@ -200,7 +200,7 @@ def _keygen(menu: Menu) -> None:
         steps.add_argument(option, dest="step", action="store_const", const=step, help=summary)
 
 
-def _kit(menu: Menu) -> None:
+def _kit(menu: CommandGroup) -> None:
     actions = menu.of(
         menu.add("kit", "tools.kit:list_kits", "what can be protected, and how it is configured")
     )

@@ -5,11 +5,11 @@ from __future__ import annotations
 from argparse import ArgumentParser
 from pathlib import Path
 
-from agent.cli.parser.builder import CONSOLE_SOCKET, Menu, add_hierarchy
+from agent.cli.parser.builder import CONSOLE_SOCKET, CommandGroup, add_hierarchy
 from agent.cli.parser.values import Default, count, moment, month
 
 
-def _status(menu: Menu) -> None:
+def _status(menu: CommandGroup) -> None:
     verb = menu.add("status", "show.status:show_status", "show nodes, comm paths and hierarchies")
     verb.add_argument(
         "name", metavar="NAME", nargs="?", help="one hierarchy in full, or that of a resource (default: all)"
@@ -17,25 +17,25 @@ def _status(menu: Menu) -> None:
     verb.add_argument("--watch", action="store_true", help="follow on the terminal until Ctrl-C")
 
 
-def _nodes(menu: Menu) -> None:
+def _nodes(menu: CommandGroup) -> None:
     menu.add("nodes", "show.status:show_nodes", "show all that is known of the nodes and their comm paths")
 
 
-def _explain(menu: Menu) -> None:
+def _explain(menu: CommandGroup) -> None:
     verb = menu.add(
         "explain", "show.status:explain", "say why a hierarchy runs on a node, and not on the others"
     )
     add_hierarchy(verb)
 
 
-def _is_active(menu: Menu) -> None:
+def _is_active(menu: CommandGroup) -> None:
     verb = menu.add(
         "is-active", "show.is_active:is_active", "exit with 0 where a hierarchy is in service on this node"
     )
     add_hierarchy(verb)
 
 
-def _events(menu: Menu) -> None:
+def _events(menu: CommandGroup) -> None:
     verb = menu.add("events", "show.events:show_events", "show what happened, oldest first")
     verb.add_argument(
         "--limit",
@@ -55,7 +55,7 @@ def _events(menu: Menu) -> None:
     _add_window(verb)
 
 
-def _report(menu: Menu) -> None:
+def _report(menu: CommandGroup) -> None:
     verb = menu.add(
         "report", "show.report:show_report", "show how long hierarchies were in service, and each outage"
     )
@@ -64,18 +64,18 @@ def _report(menu: Menu) -> None:
     )
 
 
-def _ready(menu: Menu) -> None:
+def _ready(menu: CommandGroup) -> None:
     verb = menu.add("ready", "show.ready:show_ready", "show whether the standbys are ready to take over")
     verb.add_argument(
         "name", metavar="NAME", nargs="?", help="a hierarchy, or a resource in it (default: all)"
     )
 
 
-def _metrics(menu: Menu) -> None:
+def _metrics(menu: CommandGroup) -> None:
     menu.add("metrics", "show.metrics:show_metrics", "print this node's metrics in Prometheus's format")
 
 
-def _timeline(menu: Menu) -> None:
+def _timeline(menu: CommandGroup) -> None:
     verb = menu.add(
         "timeline", "show.timeline:show_timelines", "show the steps and times of the last failovers and moves"
     )
@@ -99,11 +99,11 @@ def _add_window(verb: ArgumentParser) -> None:
     verb.add_argument("--here", action="store_true", help="only what this node noticed")
 
 
-def _pools(menu: Menu) -> None:
+def _pools(menu: CommandGroup) -> None:
     menu.add("pools", "operate.balancers:show", "show the servers behind each load balancer")
 
 
-def _classes(menu: Menu) -> None:
+def _classes(menu: CommandGroup) -> None:
     menu.add(
         "classes",
         "operate.balancers:show_classes",
@@ -111,7 +111,7 @@ def _classes(menu: Menu) -> None:
     )
 
 
-def _console(menu: Menu) -> None:
+def _console(menu: CommandGroup) -> None:
     verb = menu.add(
         "console", "tools.console:show_address", "print an address that signs you in to the console"
     )

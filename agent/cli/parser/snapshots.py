@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from agent.cli.parser.builder import Menu
+from agent.cli.parser.builder import CommandGroup
 from agent.cli.parser.values import count
 
 
-def add_snapshot(actions: Menu) -> None:
+def add_snapshot(actions: CommandGroup) -> None:
     """Add the subcommand to those of `kage mirror`."""
     action = actions.add(
         "snapshot",

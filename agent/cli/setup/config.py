@@ -153,8 +153,9 @@ def unextend(options: Namespace) -> int:
 
 
 def _change_nodes(options: Namespace, change: Callable[[list[str]], list[str]]) -> int:
-    from agent.config.edit import CantEdit, with_nodes, with_own_settings  # noqa: PLC0415 (slow to load)
+    from agent.config.edit import with_nodes, with_own_settings  # noqa: PLC0415 (slow to load)
     from agent.config.load import digest_of  # noqa: PLC0415
+    from agent.config.toml.editor import ConfigEditError  # noqa: PLC0415 (slow to load)
 
     client = AgentClient(options.socket)
     status = client.status()
@@ -174,6 +175,6 @@ def _change_nodes(options: Namespace, change: Callable[[list[str]], list[str]]) 
     try:
         text = with_own_settings(with_nodes(config.text, hierarchy.name, after), options.node, settings)
         return put_in_force(options, text, digest_of(config.text), "the change")
-    except CantEdit as error:
+    except ConfigEditError as error:
         complain(str(error))
         return exits.REFUSED

@@ -43,8 +43,9 @@ def _without(text: str, node: str, _addresses: Mapping[str, str]) -> str:
 
 def _change(options: Namespace, change: Change, *, is_new: bool = False) -> int:
     """In the configuration of all nodes."""
-    from agent.config.edit import CantEdit, own_settings, with_own_settings  # noqa: PLC0415
+    from agent.config.edit import own_settings, with_own_settings  # noqa: PLC0415
     from agent.config.load import digest_of  # noqa: PLC0415
+    from agent.config.toml.editor import ConfigEditError  # noqa: PLC0415
 
     client = AgentClient(options.socket)
     node, text, addresses = options.node, client.config().text, dict(getattr(options, "addresses", ()))
@@ -58,7 +59,7 @@ def _change(options: Namespace, change: Change, *, is_new: bool = False) -> int:
     try:
         new = with_own_settings(change(text, node, addresses), node, settings)
         code = put_in_force(options, new, digest_of(text))
-    except CantEdit as error:
+    except ConfigEditError as error:
         complain(str(error))
         return exits.REFUSED
     if code != exits.OK or options.json:

@@ -26,7 +26,7 @@ from agent.core.events import ActionFinished
 from agent.core.ids import ActionId, NodeId, Tag
 from agent.core.resources.machine import limit_ms, most_ms
 from agent.executor.actions import Actions
-from agent.executor.factory import KitBox
+from agent.executor.factory import KitFactory
 from agent.system.clock import boottime_ms
 from agent.system.hostname import this_node
 from agent.system.text import one_line
@@ -84,7 +84,7 @@ async def _run(config: Config, node: NodeId, tag: Tag, action: Action) -> Action
 
     with tempfile.TemporaryDirectory(prefix="kage-try-") as directory:
         state = Path(directory) / "state"
-        box = KitBox(
+        box = KitFactory(
             node,
             config,
             Path(directory),

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Send, Severity, notify
 from agent.core.enums import Fencing, PeerStanding, Quorum, Reason, ResourceState, Trust
 from agent.core.ids import HierarchyId, Instant, NodeId, RequestId, later
@@ -68,7 +68,7 @@ class LetKitAnswer:
     command: AskKit
 
 
-def carry_out(parts: Parts, command: Command, at: Instant) -> Decision | HandOn | LetKitAnswer:
+def carry_out(parts: NodeContext, command: Command, at: Instant) -> Decision | HandOn | LetKitAnswer:
     """Do it here, or say who must."""
     if isinstance(command, Maintain):
         return _maintain(parts, command)
@@ -93,7 +93,7 @@ def carry_out(parts: Parts, command: Command, at: Instant) -> Decision | HandOn 
             return _ask_kit(parts, command)
 
 
-def _bring_in_service(parts: Parts, command: BringInService, at: Instant) -> Decision | HandOn:
+def _bring_in_service(parts: NodeContext, command: BringInService, at: Instant) -> Decision | HandOn:
     name, node = command.hierarchy, command.node
     me, spec = parts.state.me, parts.machines[name].spec
     register = parts.authority.register(name)
@@ -121,7 +121,7 @@ def _bring_in_service(parts: Parts, command: BringInService, at: Instant) -> Dec
     return _take_here(parts, name, at)
 
 
-def _take_word(parts: Parts, name: HierarchyId, off: NodeId) -> Decision | None:
+def _take_word(parts: NodeContext, name: HierarchyId, off: NodeId) -> Decision | None:
     """That a machine is off; the answer, if nothing else is done here."""
     if others := ", ".join(manual_fence.needed_elsewhere(parts, name, off)):
         text = f"{name} starts when these nodes have recorded that the former {off} is off: {others}"
@@ -132,7 +132,9 @@ def _take_word(parts: Parts, name: HierarchyId, off: NodeId) -> Decision | None:
     return None
 
 
-def _with_its_owner(parts: Parts, command: BringInService, owner: NodeId, at: Instant) -> Decision | HandOn:
+def _with_its_owner(
+    parts: NodeContext, command: BringInService, owner: NodeId, at: Instant
+) -> Decision | HandOn:
     """The owner runs it, or is about to: it alone can move it."""
     name, node, me = command.hierarchy, command.node, parts.state.me
     if owner != me and command.owner_is_off in parts.authority.register(name).suspects:
@@ -142,7 +144,7 @@ def _with_its_owner(parts: Parts, command: BringInService, owner: NodeId, at: In
     return _move_to(parts, name, node, at) if owner == me and node is not None else HandOn(owner)
 
 
-def _take_here(parts: Parts, name: HierarchyId, at: Instant) -> Decision:
+def _take_here(parts: NodeContext, name: HierarchyId, at: Instant) -> Decision:
     effects = forget_failures(parts, name, at, say("reason-asked"))
     if why_not := why_not_fit(parts, name, at):
         return _refuse(f"{parts.state.me} can't: {why_not}")
@@ -161,7 +163,7 @@ def _take_here(parts: Parts, name: HierarchyId, at: Instant) -> Decision:
     return _accept(f"bringing {name} in service on {parts.state.me}", effects)
 
 
-def _come_back(parts: Parts, name: HierarchyId, at: Instant) -> Decision:
+def _come_back(parts: NodeContext, name: HierarchyId, at: Instant) -> Decision:
     machine, me = parts.machines[name], parts.state.me
     if why := stop_failure.why_stuck(machine, me):
         return _refuse(why)
@@ -170,7 +172,7 @@ def _come_back(parts: Parts, name: HierarchyId, at: Instant) -> Decision:
     return _accept(f"bringing {name} in service on {me} again", effects)
 
 
-def _move_to(parts: Parts, name: HierarchyId, node: NodeId, at: Instant) -> Decision:
+def _move_to(parts: NodeContext, name: HierarchyId, node: NodeId, at: Instant) -> Decision:
     if why := stop_failure.why_stuck(parts.machines[name], parts.state.me):
         return _refuse(why)
     if not _alive(parts, node):
@@ -193,7 +195,7 @@ def _move_to(parts: Parts, name: HierarchyId, node: NodeId, at: Instant) -> Deci
     return _accept(text, effects)
 
 
-def _take_out(parts: Parts, name: HierarchyId, at: Instant) -> Decision | HandOn:
+def _take_out(parts: NodeContext, name: HierarchyId, at: Instant) -> Decision | HandOn:
     register = parts.authority.register(name)
     if register.owner == parts.state.me:
         if why := stop_failure.why_stuck(parts.machines[name], parts.state.me):
@@ -212,7 +214,7 @@ def _take_out(parts: Parts, name: HierarchyId, at: Instant) -> Decision | HandOn
     return _refuse(f"{register.owner} owns {name}, and {_no_answer(parts, register.owner)}")
 
 
-def _recover(parts: Parts, command: Recover, at: Instant) -> Decision | HandOn:
+def _recover(parts: NodeContext, command: Recover, at: Instant) -> Decision | HandOn:
     name, tag = command.hierarchy, command.tag
     machine, owner = parts.machines[name], parts.authority.register(name).owner
     if all(each.tag != tag for each in machine.spec.resources):
@@ -236,7 +238,7 @@ def _recover(parts: Parts, command: Recover, at: Instant) -> Decision | HandOn:
     return _accept(text, effects)
 
 
-def _confirm(parts: Parts, command: Confirm, at: Instant) -> Decision | HandOn:
+def _confirm(parts: NodeContext, command: Confirm, at: Instant) -> Decision | HandOn:
     name = command.hierarchy
     asked = parts.machines[name].life.candidacy.confirming
     if asked is None:
@@ -248,7 +250,7 @@ def _confirm(parts: Parts, command: Confirm, at: Instant) -> Decision | HandOn:
     return _accept(text, effects)
 
 
-def _trust(parts: Parts, command: TrustReplica, at: Instant) -> Decision | HandOn:
+def _trust(parts: NodeContext, command: TrustReplica, at: Instant) -> Decision | HandOn:
     name, node, me = command.hierarchy, command.node, parts.state.me
     machine, register = parts.machines[name], parts.authority.register(name)
     if not machine.spec.replicated:
@@ -273,7 +275,7 @@ def _trust(parts: Parts, command: TrustReplica, at: Instant) -> Decision | HandO
     return _accept(f"{text}; {done.text}", (told, *done.effects))
 
 
-def _against_trust(parts: Parts, register: Register, command: TrustReplica) -> str:
+def _against_trust(parts: NodeContext, register: Register, command: TrustReplica) -> str:
     """Why an operator's word on this node's copy isn't taken; empty if it is."""
     name, owner = register.hierarchy, register.owner
     if owner is not None and (owner == parts.state.me or _alive(parts, owner)):
@@ -285,7 +287,7 @@ def _against_trust(parts: Parts, register: Register, command: TrustReplica) -> s
     return next(filter(None, (copies.why_not(verb, parts.state.me, lose=lose) for copies in known)), "")
 
 
-def _maintain(parts: Parts, command: Maintain) -> Decision:
+def _maintain(parts: NodeContext, command: Maintain) -> Decision:
     word, state = command.word, parts.state
     what = word.hierarchy or word.node
     if word.hierarchy not in {None, *parts.machines} or word.node not in {None, *state.cluster.nodes}:
@@ -307,7 +309,7 @@ def _maintain(parts: Parts, command: Maintain) -> Decision:
     return _accept(text, effects)
 
 
-def _ask_kit(parts: Parts, command: AskKit) -> Decision | HandOn | LetKitAnswer:
+def _ask_kit(parts: NodeContext, command: AskKit) -> Decision | HandOn | LetKitAnswer:
     name, me = command.hierarchy, parts.state.me
     spec, owner = parts.machines[name].spec, parts.authority.register(name).owner
     if all(each.tag != command.tag for each in spec.resources):
@@ -325,7 +327,7 @@ def _ask_kit(parts: Parts, command: AskKit) -> Decision | HandOn | LetKitAnswer:
     return _refuse(why) if why else LetKitAnswer(command)
 
 
-def _alone(parts: Parts, command: AskKit) -> Decision:
+def _alone(parts: NodeContext, command: AskKit) -> Decision:
     """One resource is stopped or started, and the rest of its hierarchy is left as it is."""
     machine, tag, me = parts.machines[command.hierarchy], command.tag, parts.state.me
     if command.verb == manual_stop.START:
@@ -336,7 +338,7 @@ def _alone(parts: Parts, command: AskKit) -> Decision:
     return _refuse(why) if why else _accept(text, (parts.authority.record(),))
 
 
-def _against_asking(parts: Parts, command: AskKit) -> str:
+def _against_asking(parts: NodeContext, command: AskKit) -> str:
     """Why a kit here isn't asked to do something to a copy; empty if it is."""
     name, arguments = command.hierarchy, dict(command.arguments)
     leaving = parts.machines[name].life.leaving
@@ -353,7 +355,7 @@ def _against_asking(parts: Parts, command: AskKit) -> str:
     return in_sync_set.copies(parts, name, command.tag).why_not(command.verb, node, lose=lose)
 
 
-def _asks(parts: Parts, peer: NodeId, name: HierarchyId) -> bool:
+def _asks(parts: NodeContext, peer: NodeId, name: HierarchyId) -> bool:
     report = parts.reported(peer, name)
     return _alive(parts, peer) and report is not None and report.waits_for is Reason.CONFIRMING
 
@@ -366,19 +368,19 @@ def _refuse(text: str) -> Decision:
     return Decision(accepted=False, text=text)
 
 
-def _alive(parts: Parts, node: NodeId) -> bool:
+def _alive(parts: NodeContext, node: NodeId) -> bool:
     return parts.standing_of(node) is PeerStanding.ALIVE
 
 
-def _no_answer(parts: Parts, node: NodeId) -> str:
+def _no_answer(parts: NodeContext, node: NodeId) -> str:
     return no_answer(node, parts.standing_of(node))
 
 
-def _first_fit(parts: Parts, name: HierarchyId, at: Instant) -> NodeId | None:
+def _first_fit(parts: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
     return next((each.node for each in candidates(parts, name, at) if each.can_take), None)
 
 
-def _needs(parts: Parts, peer: NodeId, name: HierarchyId) -> bool:
+def _needs(parts: NodeContext, peer: NodeId, name: HierarchyId) -> bool:
     """Has the peer something to forget or to repair?"""
     report = parts.reported(peer, name)
     if report is None or not _alive(parts, peer):

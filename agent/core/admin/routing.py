@@ -6,7 +6,7 @@ Keeps: a command is answered once, by the node that got it, within `FORWARD_LIMI
 from __future__ import annotations
 
 from agent.core.admin.handlers import Decision, HandOn, LetKitAnswer, carry_out
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.effects import Answer, ControlKit, Effect, Kind, Send, Severity, notify
 from agent.core.events import CommandGiven, KitAnswered
 from agent.core.ids import Instant, NodeId, RequestId, later
@@ -40,7 +40,7 @@ DETAILS = "details"  # what every kit can be asked: nothing is done, so nothing 
 PLACED = "placed"  # where a pool's instances are up: whoever plans says it all the time
 
 
-def given(parts: Parts, event: CommandGiven) -> list[Effect]:
+def given(parts: NodeContext, event: CommandGiven) -> list[Effect]:
     """A command came in here from an operator."""
     request, command, user, at = event.request, event.command, event.user, event.at
     match carry_out(parts, command, at):
@@ -59,7 +59,7 @@ def given(parts: Parts, event: CommandGiven) -> list[Effect]:
             return [Send(to, onwards)]
 
 
-def forwarded(parts: Parts, sender: NodeId, message: Forward, at: Instant) -> list[Effect]:
+def forwarded(parts: NodeContext, sender: NodeId, message: Forward, at: Instant) -> list[Effect]:
     """A peer handed a command on to this node; it isn't handed on again."""
     match carry_out(parts, message.command, at):
         case Decision(accepted, text, effects):
@@ -72,7 +72,7 @@ def forwarded(parts: Parts, sender: NodeId, message: Forward, at: Instant) -> li
             return [Send(sender, Reply(request=message.request, accepted=False, text=text))]
 
 
-def kit_answered(parts: Parts, event: KitAnswered) -> list[Effect]:
+def kit_answered(parts: NodeContext, event: KitAnswered) -> list[Effect]:
     """A kit here answered an operator of this node, or of another."""
     asked = parts.state.asked_kits.pop(event.request)
     command, accepted, text = asked.command, event.accepted, event.text
@@ -82,14 +82,14 @@ def kit_answered(parts: Parts, event: KitAnswered) -> list[Effect]:
     return [*told, Send(asked.by, Reply(request=event.request, accepted=accepted, text=text))]
 
 
-def replied(parts: Parts, message: Reply) -> list[Effect]:
+def replied(parts: NodeContext, message: Reply) -> list[Effect]:
     """A peer answered; a second answer, or a late one, is nobody's any more."""
     if parts.state.forwarded.pop(message.request, None) is None:
         return []
     return [Answer(message.request, message.accepted, message.text)]
 
 
-def expire(parts: Parts, at: Instant) -> list[Effect]:
+def expire(parts: NodeContext, at: Instant) -> list[Effect]:
     """Answer for peers that didn't."""
     forwarded, deadlines = parts.state.forwarded, parts.deadlines
     late = [(request, each.to) for request, each in forwarded.items() if deadlines.passed(each.until, at)]
@@ -101,7 +101,7 @@ def expire(parts: Parts, at: Instant) -> list[Effect]:
     ]
 
 
-def _let_answer(parts: Parts, request: RequestId, asked: AskedKit) -> Effect:
+def _let_answer(parts: NodeContext, request: RequestId, asked: AskedKit) -> Effect:
     parts.state.asked_kits[request], command = asked, asked.command
     return ControlKit(request, command.tag, command.verb, command.arguments)
 

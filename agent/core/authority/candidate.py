@@ -8,10 +8,10 @@ Keeps:
 
 from __future__ import annotations
 
-from agent.core.authority.election import ARBITER, Seat
+from agent.core.authority.election import ARBITER, Election
 from agent.core.authority.registers import taken
 from agent.core.authority.state import Claim, LeaseLife, Stage
-from agent.core.blocker import Wait
+from agent.core.blocker import Blocker
 from agent.core.effects import Effect, Kind, Send, Severity
 from agent.core.enums import Fencing, Reason, Trust
 from agent.core.ids import Instant, NodeId, later
@@ -22,27 +22,27 @@ MOST_DENIALS = 4  # campaigns lost in a row; the pause before the next one grows
 MOST_REFUSALS = 5  # by then the pauses of two nodes differ by more than a slow disk takes
 
 
-def why_not(seat: Seat, at: Instant) -> Wait | None:
+def why_not(seat: Election, at: Instant) -> Blocker | None:
     """Why no campaign can begin: its vote isn't told or known, a majority is lacking, or a promise binds."""
     table = seat.table
     if seat.life.claim is not None:
-        return Wait(Reason.CAMPAIGNING)
+        return Blocker(Reason.CAMPAIGNING)
     if table.ledger.failed or table.life.learning is not None:
-        return Wait(Reason.NOT_FIT)
+        return Blocker(Reason.NOT_FIT)
     if (votes_lacking := table.votes_lacking()) > 1 or (votes_lacking > 0 and not _knows_arbiter(seat, at)):
-        return Wait(Reason.UNREACHED)
+        return Blocker(Reason.UNREACHED)
     if votes_lacking > 0 and seat.arbiter is not None and seat.arbiter.is_ahead:
-        return Wait(Reason.VOTES)
+        return Blocker(Reason.VOTES)
     if votes_lacking > 0 and seat.arbiter is not None and not _arbiter_is_free(seat, at):
-        return Wait(Reason.ARBITER_BOUND, until=seat.arbiter.free_at())
+        return Blocker(Reason.ARBITER_BOUND, until=seat.arbiter.free_at())
     if not table.deadlines.passed(seat.life.retry_at, at):  # an earlier one was lost
-        return Wait(Reason.VOTES, until=seat.life.retry_at)
+        return Blocker(Reason.VOTES, until=seat.life.retry_at)
     if not seat.voter.may_vote(table.me, _next_term(seat), at):
-        return Wait(Reason.PROMISED, until=seat.voter.free_at())
+        return Blocker(Reason.PROMISED, until=seat.voter.free_at())
     return None
 
 
-def begin(seat: Seat, at: Instant, trust: Trust) -> list[Effect]:
+def begin(seat: Election, at: Instant, trust: Trust) -> list[Effect]:
     """Begin a campaign, unless something stands against it."""
     if (wait := why_not(seat, at)) is not None:
         return _look_at_arbiter(seat, at) if wait.is_for_votes else []
@@ -58,13 +58,13 @@ def begin(seat: Seat, at: Instant, trust: Trust) -> list[Effect]:
     return [seat.cast(seat.table.me, term, at)]
 
 
-def _next_term(seat: Seat) -> int:
+def _next_term(seat: Election) -> int:
     """Above all that this node has heard of."""
     arbiters = seat.arbiter.highest_term() if seat.arbiter is not None else 0
     return max(seat.voter.vote.term, seat.register.term, seat.life.ended, arbiters) + 1
 
 
-def go_on(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
+def go_on(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
     """Win, lose, or ask once more."""
     if claim.stage is Stage.RECORDING:
         if seat.told_vote is None:
@@ -77,7 +77,7 @@ def go_on(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
     return [*_ask_peers(seat, claim, at), *_ask_arbiter(seat, claim, at)]
 
 
-def answered(seat: Seat, peer: NodeId, message: VoteReply, at: Instant) -> list[Effect]:
+def answered(seat: Election, peer: NodeId, message: VoteReply, at: Instant) -> list[Effect]:
     """A voter answered; its register is believed already."""
     claim = seat.life.claim
     if claim is None or claim.stage is not Stage.ASKING:
@@ -91,25 +91,25 @@ def answered(seat: Seat, peer: NodeId, message: VoteReply, at: Instant) -> list[
     return []
 
 
-def step_back(seat: Seat, at: Instant) -> None:
+def step_back(seat: Election, at: Instant) -> None:
     """Another's term is higher, a candidate's or an owner's: it isn't outbid at once."""
     seat.withdraw(at)
     seat.pause(at, seat.table.grant_ms // 4)
 
 
-def _knows_arbiter(seat: Seat, at: Instant) -> bool:
+def _knows_arbiter(seat: Election, at: Instant) -> bool:
     """Is its record known as it is now? An owner that reaches it has written there a moment ago."""
     return seat.arbiter is not None and seat.arbiter.knows(at, seat.table.grant_ms // 4)
 
 
-def _arbiter_is_free(seat: Seat, at: Instant) -> bool:
+def _arbiter_is_free(seat: Election, at: Instant) -> bool:
     """Would it vote for this node?"""
     arbiter = seat.arbiter
     assert arbiter is not None, seat.name
     return seat.table.deadlines.passed(arbiter.free_at(), at) or seat.arbiters_vote_is_over
 
 
-def _look_at_arbiter(seat: Seat, at: Instant) -> list[Effect]:
+def _look_at_arbiter(seat: Election, at: Instant) -> list[Effect]:
     """While its vote is needed: so that it is known as soon as this node's own promise is over."""
     arbiter, grant_ms = seat.arbiter, seat.table.grant_ms
     if seat.table.votes_lacking() <= 0 or arbiter is None or arbiter.knows(at, grant_ms // 8):
@@ -117,11 +117,11 @@ def _look_at_arbiter(seat: Seat, at: Instant) -> list[Effect]:
     return [*arbiter.read(at)]
 
 
-def _is_over(seat: Seat, claim: Claim, share: int, at: Instant) -> bool:
+def _is_over(seat: Election, claim: Claim, share: int, at: Instant) -> bool:
     return seat.table.deadlines.passed(later(claim.since, seat.table.grant_ms // share), at)
 
 
-def _ask_peers(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
+def _ask_peers(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
     deadlines, every_ms = seat.table.deadlines, seat.table.ask_every_ms
     if not deadlines.passed(later(claim.asked_at, every_ms), at):
         return []
@@ -132,7 +132,7 @@ def _ask_peers(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
     return [Send(peer, request) for peer in seat.table.alive() if deadlines.passed(lease.until(peer), at)]
 
 
-def _ask_arbiter(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
+def _ask_arbiter(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
     """Where the living peers can't be a majority, or don't answer quickly."""
     table, arbiter = seat.table, seat.arbiter
     if arbiter is None or not table.deadlines.passed(seat.lease(claim).until(ARBITER), at):
@@ -149,7 +149,7 @@ def _ask_arbiter(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
     return seat.want_arbiter(claim.lease.term, at, table.grant_ms)
 
 
-def _win(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
+def _win(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
     """A majority's votes came with every register that an earlier majority knew."""
     if why := _forbidden(seat.register, claim, seat.table.me):
         return _lose(seat, at, why)
@@ -173,7 +173,7 @@ def _forbidden(newest: Register, claim: Claim, me: NodeId) -> Phrase | None:
     return None
 
 
-def _lose(seat: Seat, at: Instant, why: Phrase) -> list[Effect]:
+def _lose(seat: Election, at: Instant, why: Phrase) -> list[Effect]:
     """The next try comes later each time, and on each node after another while."""
     seat.withdraw(at)
     denials = seat.life.denials

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from enum import Enum
 
 from agent.core.authority.persistence import Ledger
-from agent.core.blocker import Wait
+from agent.core.blocker import Blocker
 from agent.core.effects import Effect, Persist
 from agent.core.enums import Trust
 from agent.core.events import Event
@@ -51,7 +51,7 @@ class AuthorityMode(ABC):
 
     # What this node wants
 
-    def why_not(self, hierarchy: HierarchyId, at: Instant) -> Wait | None:  # noqa: ARG002
+    def why_not(self, hierarchy: HierarchyId, at: Instant) -> Blocker | None:  # noqa: ARG002
         """Why `seek` wouldn't begin: who must agree, and doesn't or can't yet."""
         return None
 

@@ -33,7 +33,7 @@ ARBITER = NodeId("(arbiter)")  # the name of its vote; no node can be called so
 
 
 @dataclass(frozen=True, kw_only=True)
-class Table:
+class ElectionContext:
     """What all seats of a node have in common."""
 
     me: NodeId
@@ -90,10 +90,10 @@ class Table:
         return self.life.request
 
 
-class Seat:
+class Election:
     """See the module."""
 
-    def __init__(self, name: HierarchyId, life: SeatLife, table: Table) -> None:
+    def __init__(self, name: HierarchyId, life: SeatLife, table: ElectionContext) -> None:
         self.name, self.life, self.table = name, life, table
         self.voter = Voter(life.voter, table.binds_ms, table.deadlines)
         self._lease: Lease | None = None

@@ -33,7 +33,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from agent.core.authority.election import Seat, Table
+from agent.core.authority.election import Election, ElectionContext
 from agent.core.effects import Effect, Kind, Severity
 from agent.core.enums import PeerStanding
 from agent.core.ids import Instant, NodeId, later
@@ -42,7 +42,7 @@ from agent.core.phrases import say
 from agent.core.protocol_version import VOTER_LISTS
 
 
-def why_not(table: Table, seats: Collection[Seat], after: Cluster, at: Instant) -> str:
+def why_not(table: ElectionContext, seats: Collection[Election], after: Cluster, at: Instant) -> str:
     """Why this node's next life may not go by the voters of that configuration; empty if it may.
 
     `at` FOREVER: why not, however long it waits while nothing happens.
@@ -82,7 +82,7 @@ def why_not(table: Table, seats: Collection[Seat], after: Cluster, at: Instant) 
     return next(filter(None, whys), "")
 
 
-def tell_outdated(seat: Seat, at: Instant) -> list[Effect]:
+def tell_outdated(seat: Election, at: Instant) -> list[Effect]:
     """The arbiter knows a newer list. No alarm if a peer that is heard has it: this node restarts soon."""
     assert seat.arbiter is not None, seat.name
     assert seat.arbiter.record is not None, seat.name
@@ -92,19 +92,19 @@ def tell_outdated(seat: Seat, at: Instant) -> list[Effect]:
     return [seat.tell(Kind.ARBITER_TROUBLE, at, say("voters-outdated"), Severity.ALARM)]
 
 
-def _has(table: Table, peer: NodeId, after: Cluster) -> bool:
+def _has(table: ElectionContext, peer: NodeId, after: Cluster) -> bool:
     """Does that peer go by it already?"""
     return _list_of(table, peer).mark == after.voters_mark
 
 
-def _why_not_without(table: Table, peer: NodeId) -> str:
+def _why_not_without(table: ElectionContext, peer: NodeId) -> str:
     is_heard = table.peers[peer].standing is PeerStanding.ALIVE
     return (
         f"{peer} is still heard: end its agent first: systemctl disable --now kagemusha" if is_heard else ""
     )
 
 
-def _why_not_with(table: Table, name: NodeId, after: Cluster) -> str:
+def _why_not_with(table: ElectionContext, name: NodeId, after: Cluster) -> str:
     peer = table.peers[name]
     if peer.standing is not PeerStanding.ALIVE:
         return f"{name} isn't heard, and all nodes that stay must be"
@@ -113,7 +113,7 @@ def _why_not_with(table: Table, name: NodeId, after: Cluster) -> str:
     return "" if _is_near(table, name, after) else f"{name} hasn't applied the previous change yet"
 
 
-def _why_not_yet(seat: Seat, peer: NodeId) -> str:
+def _why_not_yet(seat: Election, peer: NodeId) -> str:
     """A voter that still has to hear one that goes would wait for it for ever.
 
     It isn't asked of one that has the next list: that one waits for this node to take it up.
@@ -126,7 +126,7 @@ def _why_not_yet(seat: Seat, peer: NodeId) -> str:
     )
 
 
-def _why_named(seat: Seat, node: NodeId) -> str:
+def _why_named(seat: Election, node: NodeId) -> str:
     """The machine that gets its name would be taken for the owner, or be fenced in its place.
 
     An owner fences until it has an operator's word for this very hierarchy.
@@ -143,7 +143,7 @@ def _why_named(seat: Seat, node: NodeId) -> str:
     return f"{why}, and that machine is certainly off, run on {seat.table.me}: {command}"
 
 
-def _why_bound(seats: Collection[Seat], peer: NodeId, at: Instant) -> str:
+def _why_bound(seats: Collection[Election], peer: NodeId, at: Instant) -> str:
     """It may have won a term by this node's vote, and have been cut off before it could say so."""
     for seat in seats:
         if seat.voter.vote.candidate == peer and at < seat.voter.free_at():
@@ -151,7 +151,7 @@ def _why_bound(seats: Collection[Seat], peer: NodeId, at: Instant) -> str:
     return ""
 
 
-def _why_too_soon(table: Table, peer: NodeId, at: Instant) -> str:
+def _why_too_soon(table: ElectionContext, peer: NodeId, at: Instant) -> str:
     """An earlier life of its agent may have had a majority by the list before: that may still count.
 
     It isn't asked of one that has the next list: that one has waited so long itself.
@@ -231,13 +231,13 @@ def _overlap(before: Cluster, after: Cluster, *, staying_nodes: int) -> bool:
     return by_new <= staying < by_old + by_new
 
 
-def _is_near(table: Table, peer: NodeId, after: Cluster) -> bool:
+def _is_near(table: ElectionContext, peer: NodeId, after: Cluster) -> bool:
     """Does that peer go by this node's list, or by the next one?"""
     said, mine = _list_of(table, peer), table.life.voter_list
     return _has(table, peer, after) or (said == mine if said.number else mine.number == 0)
 
 
-def _list_of(table: Table, peer: NodeId) -> VoterList:
+def _list_of(table: ElectionContext, peer: NodeId) -> VoterList:
     """By which that peer goes."""
     report = table.peers[peer].report
     return (report.voter_list if report is not None else None) or FIRST_VOTERS

@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from agent.core.authority import extended_lease
-from agent.core.authority.election import ARBITER, Seat
+from agent.core.authority.election import ARBITER, Election
 from agent.core.authority.state import Claim, Stage
 from agent.core.effects import Effect, Kind, Severity
 from agent.core.ids import Instant, later
@@ -21,7 +21,7 @@ from agent.core.messages import Register
 from agent.core.phrases import Phrase, say
 
 
-def go_on(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
+def go_on(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
     """Renew, rise above a vote for somebody else, or come to an end."""
     lease, effects = seat.lease(claim), _renew(seat, claim, at)
     if lease.holds(at):
@@ -36,13 +36,13 @@ def go_on(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
     return [*effects, *lose(seat, claim, say("not-renewed", term=claim.lease.term), at)]
 
 
-def lose(seat: Seat, claim: Claim, why: Phrase, at: Instant) -> list[Effect]:
+def lose(seat: Election, claim: Claim, why: Phrase, at: Instant) -> list[Effect]:
     """The term is over. That is no alarm where only an earlier life of the agent had it: a node is back."""
     seat.end_claim()
     return [seat.tell(Kind.OWNERSHIP_LOST, at, why, Severity.ALARM if claim.renewed else Severity.INFO)]
 
 
-def _renewal_at(seat: Seat, claim: Claim) -> Instant:
+def _renewal_at(seat: Election, claim: Claim) -> Instant:
     """When an owner turns to the arbiter: the peers' grants run short, and so does the arbiter's.
 
     Or it doesn't know the register as it is now: somebody may be waiting until a majority does.
@@ -57,7 +57,7 @@ def _renewal_at(seat: Seat, claim: Claim) -> Instant:
     return max(short, later(lease.until(ARBITER), max(grant_ms // 3, held_ms // 10) - held_ms))
 
 
-def _early_ms(seat: Seat) -> int:
+def _early_ms(seat: Election) -> int:
     """So long before its peers' grants end: time for two requests, of which each may take a third of a grant.
 
     But not before they are older than they get by themselves: two intervals, and some way.
@@ -66,7 +66,7 @@ def _early_ms(seat: Seat) -> int:
     return max(grant_ms // 3, min(grant_ms // 2, grant_ms - 3 * interval_ms))
 
 
-def agreed(seat: Seat) -> bool:
+def agreed(seat: Election) -> bool:
     """Is the register of this node's term, as it is now, durable at a majority that votes for it?
 
     So that whoever wins a later term has heard of it.
@@ -85,7 +85,7 @@ def agreed(seat: Seat) -> bool:
     return votes > seat.table.cluster.voters // 2
 
 
-def keep_on(seat: Seat, forgotten: Register, at: Instant) -> list[Effect]:
+def keep_on(seat: Election, forgotten: Register, at: Instant) -> list[Effect]:
     """An earlier life released this term and couldn't write that down; this life was granted it anew.
 
     What it runs by those grants can't be given up at a stroke: others would start it at once. So it goes on,
@@ -95,7 +95,7 @@ def keep_on(seat: Seat, forgotten: Register, at: Instant) -> list[Effect]:
     return [seat.change(replace(seat.register, revision=forgotten.revision + 1)), told]
 
 
-def outvotes(seat: Seat, claim: Claim, register: Register, at: Instant) -> bool:
+def outvotes(seat: Election, claim: Claim, register: Register, at: Instant) -> bool:
     """Is this word of a later term refuted by the grants of this one?
 
     While a majority grants this node its term nobody can have won a later one, so whoever
@@ -104,7 +104,7 @@ def outvotes(seat: Seat, claim: Claim, register: Register, at: Instant) -> bool:
     return claim.stage is Stage.OWNING and register.term > claim.lease.term and seat.lease(claim).holds(at)
 
 
-def contradict(seat: Seat, register: Register, at: Instant) -> list[Effect]:
+def contradict(seat: Election, register: Register, at: Instant) -> list[Effect]:
     """Go on, tell people, and rise above that term, so that nobody else believes it for long."""
     known, seat.life.outbid = seat.life.outbid, max(seat.life.outbid, register.term)
     if known >= register.term:
@@ -113,7 +113,7 @@ def contradict(seat: Seat, register: Register, at: Instant) -> list[Effect]:
     return [seat.tell(Kind.ARBITER_TROUBLE, at, text, Severity.ALARM)]
 
 
-def adopt_vote(seat: Seat, claim: Claim) -> list[Effect]:
+def adopt_vote(seat: Election, claim: Claim) -> list[Effect]:
     """This node's own vote for a higher term is on disk: the register follows it."""
     vote, register = seat.told_vote, seat.register
     if vote is None or vote.term <= claim.lease.term:
@@ -122,7 +122,7 @@ def adopt_vote(seat: Seat, claim: Claim) -> list[Effect]:
     return [seat.change(replace(register, term=vote.term, revision=register.revision + 1))]
 
 
-def _renew(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
+def _renew(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
     if seat.arbiter is None:
         return []
     for_ms, deadlines = extended_lease.settle_for(seat, claim, at), seat.table.deadlines
@@ -134,12 +134,12 @@ def _renew(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
     return asked
 
 
-def _tells_voter_list(seat: Seat, at: Instant) -> bool:
+def _tells_voter_list(seat: Election, at: Instant) -> bool:
     """Is the arbiter still to learn by whom this is decided? Only its vote's holder can tell it."""
     return seat.arbiter is not None and seat.arbiter.is_behind and seat.arbiter.may_tell(at)
 
 
-def _rise(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
+def _rise(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
     """Voters whose vote is somebody else's, in a campaign that failed, can grant only a higher term."""
     others = [seat.life.outbid]
     if seat.arbiter is not None:

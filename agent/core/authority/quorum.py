@@ -13,13 +13,13 @@ from dataclasses import replace
 
 from agent.core.authority import candidate, membership_change, owner, rejoin, vote_requests
 from agent.core.authority.contract import AuthorityMode, Standing
-from agent.core.authority.election import ARBITER, Seat, Table
+from agent.core.authority.election import ARBITER, Election, ElectionContext
 from agent.core.authority.membership import adopted
 from agent.core.authority.persistence import Ledger
 from agent.core.authority.registers import held_back, is_newer, released
 from agent.core.authority.state import Claim, Echo, QuorumLife, Stage
 from agent.core.authority.voter import binds_ms
-from agent.core.blocker import Wait
+from agent.core.blocker import Blocker
 from agent.core.deadlines import Deadlines
 from agent.core.effects import Durable, Effect, Kind, Severity
 from agent.core.enums import Trust
@@ -51,12 +51,12 @@ class QuorumBased(AuthorityMode):
         *,
         peers: dict[NodeId, PeerLife],
         beside: Callable[[], Durable],  # what else is to be durable
-        vocabulary: Callable[[], int],  # `Parts.vocabulary`
+        vocabulary: Callable[[], int],  # `NodeContext.vocabulary`
         deadlines: Deadlines,
     ) -> None:
         super().__init__(owned, Ledger(owned, self._durable, deadlines))
         self._me, self._life, self._cluster, self._peers, self._beside = me, life, cluster, peers, beside
-        self._table = Table(
+        self._table = ElectionContext(
             me=me,
             cluster=cluster,
             owned=owned,
@@ -66,7 +66,7 @@ class QuorumBased(AuthorityMode):
             deadlines=deadlines,
             vocabulary=vocabulary,
         )
-        self._seats = {name: Seat(name, each, self._table) for name, each in life.seats.items()}
+        self._seats = {name: Election(name, each, self._table) for name, each in life.seats.items()}
 
     def step(self, event: Event) -> list[Effect]:
         """To each kind of event what is done about it."""
@@ -148,7 +148,7 @@ class QuorumBased(AuthorityMode):
         """Begin a campaign if no promise and no earlier defeat stands against it."""
         return candidate.begin(self._seats[hierarchy], at, trust)
 
-    def why_not(self, hierarchy: HierarchyId, at: Instant) -> Wait | None:
+    def why_not(self, hierarchy: HierarchyId, at: Instant) -> Blocker | None:
         """A promise, an earlier defeat, or the lack of a majority."""
         return candidate.why_not(self._seats[hierarchy], at)
 
@@ -375,7 +375,7 @@ class QuorumBased(AuthorityMode):
                 seat.lease(claim).refused(peer)
 
 
-def _end(seat: Seat, claim: Claim, at: Instant) -> list[Effect]:
+def _end(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
     """A term that isn't older has an owner, or had one: this claim is over."""
     if claim.stage is not Stage.OWNING:
         candidate.step_back(seat, at)  # to an owner, too, that this node doesn't hear and others do

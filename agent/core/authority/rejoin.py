@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from agent.core.authority.election import ARBITER, Seat, Table
+from agent.core.authority.election import ARBITER, Election, ElectionContext
 from agent.core.authority.state import Learning
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.ids import Instant, NodeId, later
@@ -23,7 +23,7 @@ from agent.core.messages import VoteRecord
 from agent.core.phrases import Phrase, say
 
 
-def missing(table: Table, seats: Iterable[Seat]) -> tuple[NodeId, ...]:
+def missing(table: ElectionContext, seats: Iterable[Election]) -> tuple[NodeId, ...]:
     """The voters that it waits for; (): none, or it forgot nothing."""
     learning = table.life.learning
     if learning is None:
@@ -33,7 +33,7 @@ def missing(table: Table, seats: Iterable[Seat]) -> tuple[NodeId, ...]:
     return peers if told or ARBITER in learning.heard else (*peers, ARBITER)
 
 
-def why_unable(table: Table, seats: Iterable[Seat]) -> str:
+def why_unable(table: ElectionContext, seats: Iterable[Election]) -> str:
     """Why nobody should hand anything over to this node; empty if it votes, or does right after its start."""
     if table.life.learning is None:
         return ""
@@ -42,7 +42,7 @@ def why_unable(table: Table, seats: Iterable[Seat]) -> str:
     return "it waits until the votes of the machine that it replaces have expired" if _is_heir(table) else ""
 
 
-def go_on(table: Table, seats: Iterable[Seat], at: Instant) -> list[Effect]:
+def go_on(table: ElectionContext, seats: Iterable[Election], at: Instant) -> list[Effect]:
     """Take part again, once that is safe; say so if it takes long."""
     learning, seats = table.life.learning, tuple(seats)
     assert learning is not None, "it forgot nothing"
@@ -70,18 +70,18 @@ def go_on(table: Table, seats: Iterable[Seat], at: Instant) -> list[Effect]:
     return [table.ledger.record(), *([over] if learning.told else [])]
 
 
-def _is_heir(table: Table) -> bool:
+def _is_heir(table: ElectionContext) -> bool:
     """Did another machine have this node's name?"""
     return table.me in table.cluster.replaced
 
 
-def _inherit_promises(table: Table, learning: Learning, at: Instant) -> None:
+def _inherit_promises(table: ElectionContext, learning: Learning, at: Instant) -> None:
     """Of that machine: the last of them may have been counted just now."""
     for peer in table.peers if _is_heir(table) else ():
         learning.bound_until = max(learning.bound_until, later(at, table.binds_ms(peer)))
 
 
-def _highest_term(seat: Seat) -> int:
+def _highest_term(seat: Election) -> int:
     """Of all that anybody voted, owns or gave up: a vote that was forgotten was in one of these."""
     terms = [seat.register.term, seat.arbiter.highest_term() if seat.arbiter is not None else 0]
     for peer in seat.table.peers:

@@ -10,14 +10,14 @@ from __future__ import annotations
 from dataclasses import replace
 
 from agent.core.authority import candidate as campaign
-from agent.core.authority.election import Seat
+from agent.core.authority.election import Election
 from agent.core.authority.state import Owed, Stage
 from agent.core.effects import Effect, Send
 from agent.core.ids import Instant, NodeId
 from agent.core.messages import VoteReply, VoteRequest
 
 
-def asked(seat: Seat, peer: NodeId, message: VoteRequest, at: Instant) -> list[Effect]:
+def asked(seat: Election, peer: NodeId, message: VoteRequest, at: Instant) -> list[Effect]:
     """A candidate wants this node's vote; its register is believed already."""
     said = seat.said(peer)
     if said is not None and message.term <= said[1].gave_up:
@@ -35,14 +35,14 @@ def asked(seat: Seat, peer: NodeId, message: VoteRequest, at: Instant) -> list[E
     return [persist]
 
 
-def grant(seat: Seat, owner: NodeId, claims: int, at: Instant) -> list[Effect]:
+def grant(seat: Election, owner: NodeId, claims: int, at: Instant) -> list[Effect]:
     """An owner that claims a term gets this node's vote as soon as that breaks no promise."""
     if claims <= seat.voter.vote.term or not _may_vote(seat, owner, claims, at):
         return []
     return [seat.cast(owner, claims, at)]
 
 
-def answer(seat: Seat) -> list[Effect]:
+def answer(seat: Election) -> list[Effect]:
     """What is owed to a candidate, once the vote is on disk: with the register that is there, too."""
     owed, vote = seat.life.owed, seat.voter.vote
     if owed is None or not seat.table.ledger.holds(owed.serial):
@@ -53,7 +53,7 @@ def answer(seat: Seat) -> list[Effect]:
     return [Send(owed.to, replace(owed.reply, register=seat.told_register))]
 
 
-def _may_vote(seat: Seat, candidate: NodeId, term: int, at: Instant) -> bool:
+def _may_vote(seat: Election, candidate: NodeId, term: int, at: Instant) -> bool:
     """May this node vote for a peer? A campaign of its own that has no majority yet yields to it."""
     claim = seat.life.claim
     if seat.may_run_yet or seat.table.life.learning is not None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.effects import CancelAction, Effect
 from agent.core.enums import Action
 from agent.core.ids import Instant, later
@@ -27,7 +27,7 @@ def needs_no_start(machine: HierarchyMachine) -> bool:
     )
 
 
-def probe_again(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def probe_again(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """While nothing may be started: ask at each interval about what gave no answer. All of it may run."""
     effects = list[Effect]()
     if machine.life.goal is not Goal.PROBE or not machine.some_active:

@@ -6,7 +6,7 @@ This node judges itself by what it knows; of others it has their word.
 from __future__ import annotations
 
 from agent.core import identity_conflicts
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.effects import Failure
 from agent.core.enums import RUNS, PeerStanding, Trust
 from agent.core.ids import HierarchyId, Instant, NodeId
@@ -15,7 +15,7 @@ from agent.core.policy.placement import Candidate, why_not_on
 from agent.core.policy.replica_rules import GONE, WHAT
 
 
-def why_not_fit(parts: Parts, name: HierarchyId, at: Instant) -> str:
+def why_not_fit(parts: NodeContext, name: HierarchyId, at: Instant) -> str:
     """Why this node couldn't take the hierarchy over now; empty if it could."""
     machine = parts.machines[name]
     if why := _why_nothing(parts, name):
@@ -37,7 +37,7 @@ def why_not_fit(parts: Parts, name: HierarchyId, at: Instant) -> str:
     return _why_not_again(parts, name, at)
 
 
-def why_not_in_sync(parts: Parts, name: HierarchyId) -> str:
+def why_not_in_sync(parts: NodeContext, name: HierarchyId) -> str:
     """What speaks against this node's copy of the data; empty: nothing, or there is none."""
     in_sync = parts.authority.register(name).in_sync
     if parts.state.me in in_sync:
@@ -49,13 +49,13 @@ def why_not_in_sync(parts: Parts, name: HierarchyId) -> str:
     return f"no node's copy of {', '.join(replicated)} is in sync yet" if replicated else ""
 
 
-def trust(parts: Parts, name: HierarchyId, at: Instant) -> Trust:
+def trust(parts: NodeContext, name: HierarchyId, at: Instant) -> Trust:
     """Why this node's copy of the data may be used: the register, unless an operator said more."""
     said = parts.machines[name].life.candidacy.trusting
     return said.trust if said is not None and not parts.deadlines.passed(said.until, at) else Trust.IN_SYNC
 
 
-def failure(parts: Parts, name: HierarchyId, at: Instant) -> Failure | None:
+def failure(parts: NodeContext, name: HierarchyId, at: Instant) -> Failure | None:
     """A failure to run the hierarchy that is still held against this node."""
     for each in parts.state.failures:
         if each.hierarchy == name and not each.yielded and not parts.deadlines.passed(each.until, at):
@@ -63,24 +63,24 @@ def failure(parts: Parts, name: HierarchyId, at: Instant) -> Failure | None:
     return None
 
 
-def candidates(parts: Parts, name: HierarchyId, at: Instant) -> tuple[Candidate, ...]:
+def candidates(parts: NodeContext, name: HierarchyId, at: Instant) -> tuple[Candidate, ...]:
     """Every node that may run the hierarchy, by priority."""
     return tuple(_candidate(parts, node, name, at) for node in parts.machines[name].spec.nodes)
 
 
-def next_node(parts: Parts, name: HierarchyId, at: Instant) -> NodeId | None:
+def next_node(parts: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
     """The best other node that could take the hierarchy from this one: it reaches most, and comes first."""
     return max(others(parts, name, at), key=lambda node: reachability.lead(parts, name, node), default=None)
 
 
-def others(parts: Parts, name: HierarchyId, at: Instant) -> list[NodeId]:
+def others(parts: NodeContext, name: HierarchyId, at: Instant) -> list[NodeId]:
     """Those that could take it from this node, by priority."""
     return [
         each.node for each in candidates(parts, name, at) if each.node != parts.state.me and each.can_take
     ]
 
 
-def _candidate(parts: Parts, node: NodeId, name: HierarchyId, at: Instant) -> Candidate:
+def _candidate(parts: NodeContext, node: NodeId, name: HierarchyId, at: Instant) -> Candidate:
     if node == parts.state.me:
         why_not, runs_some = why_not_fit(parts, name, at), parts.machines[name].some_active
         return Candidate(node=node, standing=None, why_not=why_not, runs_some=runs_some)
@@ -89,7 +89,7 @@ def _candidate(parts: Parts, node: NodeId, name: HierarchyId, at: Instant) -> Ca
     return Candidate(node=node, standing=standing, why_not=why_not_on(report), runs_some=runs_some)
 
 
-def _why_nothing(parts: Parts, name: HierarchyId) -> str:
+def _why_nothing(parts: NodeContext, name: HierarchyId) -> str:
     """Why this node could take over no hierarchy at all."""
     if parts.state.stopping:
         return "its agent is stopping"
@@ -106,13 +106,13 @@ def _why_nothing(parts: Parts, name: HierarchyId) -> str:
     return f"{parts.authority.why_unable()}; if {silent} is off permanently, {word}"
 
 
-def _is_not_alone(parts: Parts, name: HierarchyId) -> bool:
+def _is_not_alone(parts: NodeContext, name: HierarchyId) -> bool:
     """Is there another node that may run it? The last one tries again whatever failed there."""
     others = (node for node in parts.machines[name].spec.nodes if node != parts.state.me)
     return any(parts.standing_of(node) is PeerStanding.ALIVE for node in others)
 
 
-def _why_not_again(parts: Parts, name: HierarchyId, at: Instant) -> str:
+def _why_not_again(parts: NodeContext, name: HierarchyId, at: Instant) -> str:
     """A node that was reset for a hierarchy takes it from nobody; it may try where nobody runs it."""
     owner = parts.authority.register(name).owner
     if not parts.state.remedies or owner is None or parts.standing_of(owner) is not PeerStanding.ALIVE:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.enums import REASONS, Reason
 from agent.core.ids import FOREVER, HierarchyId, Instant
 from agent.core.messages import brief
@@ -21,7 +21,7 @@ class NodeAnswer(NamedTuple):
     until: Instant = FOREVER  # it is over then, if nothing else happens
 
 
-def explain(parts: Parts, name: HierarchyId, at: Instant) -> NodeAnswer:
+def explain(parts: NodeContext, name: HierarchyId, at: Instant) -> NodeAnswer:
     """The hierarchy must be in its configuration; changes nothing."""
     if parts.authority.register(name).owner == parts.state.me:
         return _as_owner(parts, name)
@@ -38,7 +38,7 @@ def explain(parts: Parts, name: HierarchyId, at: Instant) -> NodeAnswer:
     return NodeAnswer(owns=False, reason=wait.reason, text=text, until=wait.until)
 
 
-def _as_owner(parts: Parts, name: HierarchyId) -> NodeAnswer:
+def _as_owner(parts: NodeContext, name: HierarchyId) -> NodeAnswer:
     """With what keeps any of it from running here."""
     life = parts.machines[name].life
     waits_for = life.candidacy.waits_for

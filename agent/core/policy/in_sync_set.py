@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from agent.core.authority.contract import Standing
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.enums import Holds, PeerStanding
 from agent.core.events import CopyFound, ReplicasChanged
@@ -31,7 +31,7 @@ from agent.core.state import Goal
 BACK_WITHIN_MS = 60_000
 
 
-def changed(parts: Parts, event: ReplicasChanged) -> list[Effect]:
+def changed(parts: NodeContext, event: ReplicasChanged) -> list[Effect]:
     """A kit here says which copies are whole. Only the owner's word counts; kits ask until it is agreed."""
     name, at = event.hierarchy, event.at
     if name not in parts.machines or parts.authority.standing(name, at) is not Standing.HELD:
@@ -68,7 +68,7 @@ def changed(parts: Parts, event: ReplicasChanged) -> list[Effect]:
     return [*effects, notify(at, Kind.REPLICAS_CHANGED, severity, text, hierarchy=name)]
 
 
-def pass_time(parts: Parts, at: Instant) -> list[Effect]:
+def pass_time(parts: NodeContext, at: Instant) -> list[Effect]:
     """Raise the alarm for each copy that isn't back in time, where this node is still the owner."""
     effects = list[Effect]()
     for name, machine in parts.machines.items():
@@ -82,7 +82,7 @@ def pass_time(parts: Parts, at: Instant) -> list[Effect]:
     return effects
 
 
-def found(parts: Parts, event: CopyFound) -> list[Effect]:
+def found(parts: NodeContext, event: CopyFound) -> list[Effect]:
     """A kit here says what this node's disk holds: peers hear it, and verbs are judged by it."""
     machine = parts.machines.get(event.hierarchy)
     if machine is not None and event.copy.tag in machine.spec.replicated:
@@ -90,7 +90,7 @@ def found(parts: Parts, event: CopyFound) -> list[Effect]:
     return []
 
 
-def copies(parts: Parts, name: HierarchyId, tag: Tag) -> Copies:
+def copies(parts: NodeContext, name: HierarchyId, tag: Tag) -> Copies:
     """One resource's, as this node knows them."""
     machine, register = parts.machines[name], parts.authority.register(name)
     here = {node for node in machine.spec.nodes if parts.standing_of(node) in {None, PeerStanding.ALIVE}}
@@ -114,7 +114,7 @@ def copies(parts: Parts, name: HierarchyId, tag: Tag) -> Copies:
     return Copies(hierarchy=name, tag=tag, owner=owner, each=tuple(copy(node) for node in machine.spec.nodes))
 
 
-def agreed(parts: Parts, name: HierarchyId, nodes: tuple[NodeId, ...], at: Instant) -> bool:
+def agreed(parts: NodeContext, name: HierarchyId, nodes: tuple[NodeId, ...], at: Instant) -> bool:
     """Does whoever may own it later know that no copy but those of `nodes` may be used?"""
     if name not in parts.machines or parts.authority.standing(name, at) is not Standing.HELD:
         return False

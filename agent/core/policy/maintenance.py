@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.effects import AskArbiter, Effect, Kind, Severity, notify
 from agent.core.enums import PeerStanding
 from agent.core.ids import HierarchyId, Instant, NodeId
@@ -36,7 +36,7 @@ def of_node(state: NodeState, name: NodeId) -> Maintenance | None:
     return next((each for each in state.maintenance if each.node == name and each.until_ms), None)
 
 
-def why_not(parts: Parts, name: HierarchyId) -> str:
+def why_not(parts: NodeContext, name: HierarchyId) -> str:
     """What maintenance of this node has against its taking a hierarchy; empty: nothing."""
     me, register = parts.state.me, parts.authority.register(name)
     if of_node(parts.state, me) is None or (register.owner or register.previous) == me:
@@ -56,20 +56,22 @@ def moves_away(state: NodeState, name: HierarchyId) -> bool:
     return word is not None and word.moves and of_hierarchy(state, name) is None
 
 
-def given(parts: Parts, word: Maintenance) -> list[Effect]:
+def given(parts: NodeContext, word: Maintenance) -> list[Effect]:
     """An operator's word came in here."""
     number = 1 + max((each.number for each in parts.state.maintenance), default=0)
     return _keep(parts, replace(word, number=number, by=parts.state.me))
 
 
-def heard(parts: Parts, words: Iterable[Maintenance]) -> list[Effect]:
+def heard(parts: NodeContext, words: Iterable[Maintenance]) -> list[Effect]:
     """A peer told what it knows."""
     known = {(each.hierarchy, each.node): _age(each) for each in parts.state.maintenance}
     news = [each for each in words if _age(each) > known.get((each.hierarchy, each.node), (0, "", False))]
     return [effect for each in news for effect in _keep(parts, each)]
 
 
-def renamed(parts: Parts, names: Iterable[tuple[HierarchyId, HierarchyId]], at: Instant) -> list[Effect]:
+def renamed(
+    parts: NodeContext, names: Iterable[tuple[HierarchyId, HierarchyId]], at: Instant
+) -> list[Effect]:
     """Another configuration is in force: what was said of the old names holds for the new ones."""
     effects = list[Effect]()
     for old, new in sorted(names):
@@ -96,7 +98,7 @@ def leaves(name: HierarchyId, owner: NodeId | None, at: Instant) -> Effect:
     return notify(at, Kind.MAINTENANCE, Severity.ALARM, text, hierarchy=name, peer=owner)
 
 
-def pass_time(parts: Parts, at: Instant) -> list[Effect]:
+def pass_time(parts: NodeContext, at: Instant) -> list[Effect]:
     """End what is over; and where it has begun or ended, let checks say how things are."""
     state, effects = parts.state, list[Effect]()
     for word in tuple(state.maintenance):
@@ -123,7 +125,7 @@ def adopt(machine: HierarchyMachine, at: Instant) -> None:
             each.activity = Activity.ACTIVE if spec.check_interval_ms else each.activity
 
 
-def _keep(parts: Parts, word: Maintenance) -> list[Effect]:
+def _keep(parts: NodeContext, word: Maintenance) -> list[Effect]:
     others = [
         each for each in parts.state.maintenance if (each.hierarchy, each.node) != (word.hierarchy, word.node)
     ]
@@ -136,14 +138,14 @@ def _age(word: Maintenance) -> tuple[int, str, bool]:
     return word.number, word.by or "", not word.until_ms
 
 
-def _is_over(parts: Parts, word: Maintenance, at: Instant) -> bool:
+def _is_over(parts: NodeContext, word: Maintenance, at: Instant) -> bool:
     """Has it just ended? Not while nobody has read the clock."""
     if not word.until_ms or (epoch_ms := parts.state.epoch_ms) is None:
         return False
     return parts.deadlines.passed(Instant(word.until_ms - epoch_ms), at)
 
 
-def _ends(parts: Parts, word: Maintenance) -> bool:
+def _ends(parts: NodeContext, word: Maintenance) -> bool:
     """Does this node's clock count? That of the node that was told does; if it isn't heard, the first one."""
     state = parts.state
     knows = {name: peer.vocabulary >= MAINTENANCE for name, peer in state.peers.items()}

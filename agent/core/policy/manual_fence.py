@@ -7,7 +7,7 @@ counts for a term of that machine which this node didn't know then.
 from __future__ import annotations
 
 from agent.core import identity_conflicts
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.enums import PeerStanding, Reason
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import FIRST_VOTERS
@@ -15,7 +15,7 @@ from agent.core.policy import preconditions
 from agent.core.policy.placement import no_answer
 
 
-def why_needed(parts: Parts, name: HierarchyId) -> str:
+def why_needed(parts: NodeContext, name: HierarchyId) -> str:
     """What an owner that doesn't answer may do; empty if it is lost, or off by the operator's word."""
     if (owner := preconditions.may_still_run(parts, name)) is None:
         return ""
@@ -31,7 +31,7 @@ def why_needed(parts: Parts, name: HierarchyId) -> str:
     )
 
 
-def why_not(parts: Parts, name: HierarchyId, said_off: NodeId) -> str:
+def why_not(parts: NodeContext, name: HierarchyId, said_off: NodeId) -> str:
     """What speaks against the word."""
     register = parts.authority.register(name)
     waits_for = parts.machines[name].life.candidacy.waits_for
@@ -46,7 +46,7 @@ def why_not(parts: Parts, name: HierarchyId, said_off: NodeId) -> str:
     return ""
 
 
-def take(parts: Parts, name: HierarchyId, said_off: NodeId) -> None:
+def take(parts: NodeContext, name: HierarchyId, said_off: NodeId) -> None:
     """It holds until that node is heard again, or `expire` ends it."""
     candidacy = parts.machines[name].life.candidacy
     candidacy.vouched_off = (*candidacy.vouched_off, said_off)
@@ -54,7 +54,7 @@ def take(parts: Parts, name: HierarchyId, said_off: NodeId) -> None:
     parts.authority.confirm_off(said_off)
 
 
-def expire(parts: Parts, name: HierarchyId) -> None:
+def expire(parts: NodeContext, name: HierarchyId) -> None:
     """A machine that owns a later term may have been on since, though only others heard it."""
     candidacy = parts.machines[name].life.candidacy
     for node in candidacy.vouched_off:
@@ -63,7 +63,7 @@ def expire(parts: Parts, name: HierarchyId) -> None:
             preconditions.heard(parts, node)
 
 
-def needed_elsewhere(parts: Parts, name: HierarchyId, said_off: NodeId) -> list[NodeId]:
+def needed_elsewhere(parts: NodeContext, name: HierarchyId, said_off: NodeId) -> list[NodeId]:
     """The peers that still go by a replaced machine that owns it, while this node hears the new one."""
     is_heard = parts.standing_of(said_off) is PeerStanding.ALIVE
     if said_off != parts.authority.register(name).owner or not is_heard:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from agent.core.blocker import Wait
+from agent.core.blocker import Blocker
 from agent.core.enums import PeerStanding, Reason
 from agent.core.ids import Instant, NodeId, later
 from agent.core.messages import HierarchyReport, Register
@@ -61,26 +61,26 @@ class PlacementView:
     patience_ms: int
 
 
-def why_not_ours(view: PlacementView) -> Wait | None:
+def why_not_ours(view: PlacementView) -> Blocker | None:
     """Why this node leaves it alone; None: it is this node's to take."""
     register = view.register
     if register.held:
-        return Wait(Reason.HELD)
+        return Blocker(Reason.HELD)
     if register.owner == view.me:  # owned but not held: the change is on its way
-        return Wait(Reason.OWNER_RUNS_IT)
+        return Blocker(Reason.OWNER_RUNS_IT)
     if register.owner is not None:
         wait = why_it_stands(register, view.owner_standing, view.grace_until)
         if wait is not None:
             return wait
     if view.me not in [each.node for each in view.candidates if each.fit]:
-        return Wait(Reason.NOT_FIT)
+        return Blocker(Reason.NOT_FIT)
     if view.grace_until is not None and register.successor != view.me:
-        return Wait(Reason.WAITING, until=view.grace_until)
+        return Blocker(Reason.WAITING, until=view.grace_until)
     if register.term == 0 and view.at < view.votes_free_at:  # nor have all said by then that they are fit
-        return Wait(Reason.WAITING, until=view.votes_free_at)
+        return Blocker(Reason.WAITING, until=view.votes_free_at)
     position = [each.node for each in ranked(view)].index(view.me)
     turn_at = later(max(view.free_since, view.votes_free_at), position * view.patience_ms)
-    return Wait(Reason.NOT_FIRST, until=turn_at) if position and view.at < turn_at else None
+    return Blocker(Reason.NOT_FIRST, until=turn_at) if position and view.at < turn_at else None
 
 
 def why(view: PlacementView) -> Reason:
@@ -109,19 +109,21 @@ def ranked(view: PlacementView) -> list[Candidate]:
     return sorted((each for each in view.candidates if each.can_take), key=key)
 
 
-def why_it_stands(register: Register, owner: PeerStanding | None, grace_until: Instant | None) -> Wait | None:
+def why_it_stands(
+    register: Register, owner: PeerStanding | None, grace_until: Instant | None
+) -> Blocker | None:
     """Why a hierarchy is left to its owner; None only where that certainly can't be waited for."""
     if register.unattended:
-        return Wait(Reason.OWNER_LEFT)
+        return Blocker(Reason.OWNER_LEFT)
     match owner:
         case PeerStanding.LOST:
             return None
         case PeerStanding.LEFT:
-            return Wait(Reason.OWNER_LEFT)
+            return Blocker(Reason.OWNER_LEFT)
         case PeerStanding.NEVER_HEARD:
-            return Wait(Reason.WAITING, until=grace_until) if grace_until is not None else None
+            return Blocker(Reason.WAITING, until=grace_until) if grace_until is not None else None
         case _:
-            return Wait(Reason.OWNER_RUNS_IT)
+            return Blocker(Reason.OWNER_RUNS_IT)
 
 
 def why_not_on(report: HierarchyReport | None) -> str:

@@ -16,8 +16,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from agent.core.authority.registers import cleared
-from agent.core.blocker import Wait
-from agent.core.context import Parts
+from agent.core.blocker import Blocker
+from agent.core.context import NodeContext
 from agent.core.effects import Effect, Fence, Kind, ProbeOutside, Severity, notify
 from agent.core.enums import Fencing, PeerStanding, Quorum, Reason
 from agent.core.events import FencingEnded, OutsideProbed
@@ -41,21 +41,21 @@ class OpenConfirmation(NamedTuple):
     until: Instant
 
 
-def why_not(parts: Parts, name: HierarchyId, reason: Reason, at: Instant) -> Wait | None:
+def why_not(parts: NodeContext, name: HierarchyId, reason: Reason, at: Instant) -> Blocker | None:
     """What is in the way of a takeover for that reason."""
     cluster, spec = parts.state.cluster, parts.machines[name].spec
     if reason in UNASKED and maintenance.of_hierarchy(parts.state, name) is not None:
-        return Wait(Reason.MAINTENANCE)
+        return Blocker(Reason.MAINTENANCE)
     if cluster.isolation_check and reason in UNASKED and not _reaches_outside(parts, at):
-        return Wait(Reason.ISOLATED)
+        return Blocker(Reason.ISOLATED)
     if spec.confirm is not None and reason is Reason.OWNER_LOST and not _is_confirmed(parts, name):
-        return Wait(Reason.CONFIRMING, until=_confirmed_by(parts, name))
+        return Blocker(Reason.CONFIRMING, until=_confirmed_by(parts, name))
     if not all(_is_harmless(parts, name, node) for node in _to_fence_first(parts, name)):
-        return Wait(Reason.FENCING)
+        return Blocker(Reason.FENCING)
     return None
 
 
-def work_on(parts: Parts, name: HierarchyId, reason: Reason, at: Instant) -> list[Effect]:
+def work_on(parts: NodeContext, name: HierarchyId, reason: Reason, at: Instant) -> list[Effect]:
     """Do what ends a wait for that reason, as far as it is this node's to do."""
     match reason:
         case Reason.ISOLATED:
@@ -68,7 +68,7 @@ def work_on(parts: Parts, name: HierarchyId, reason: Reason, at: Instant) -> lis
             return []
 
 
-def clear_suspects(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]:
+def clear_suspects(parts: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
     """An owner fences the lost ones that it took over from; evidence goes into the register."""
     rule, authority, effects = parts.state.cluster.fencing, parts.authority, list[Effect]()
     is_shot = rule is not Fencing.NONE and parts.state.cluster.quorum is Quorum.MAJORITY
@@ -80,12 +80,12 @@ def clear_suspects(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]
     return effects
 
 
-def lacks_evidence(parts: Parts, name: HierarchyId) -> bool:
+def lacks_evidence(parts: NodeContext, name: HierarchyId) -> bool:
     """Must an owner wait for a fence before it starts what it took?"""
     return parts.state.cluster.fencing is Fencing.REQUIRED and bool(parts.authority.register(name).suspects)
 
 
-def keeps_running(parts: Parts, name: HierarchyId) -> bool:
+def keeps_running(parts: NodeContext, name: HierarchyId) -> bool:
     """Does it run here without that fence? Then a move or a restart would only stop it."""
     if not lacks_evidence(parts, name) or not to_be_fenced(parts, name):
         return False
@@ -94,13 +94,13 @@ def keeps_running(parts: Parts, name: HierarchyId) -> bool:
     return machine.life.goal is Goal.UP or was_found or adoption.needs_no_start(machine)
 
 
-def pass_time(parts: Parts, at: Instant) -> list[Effect]:
+def pass_time(parts: NodeContext, at: Instant) -> list[Effect]:
     """A node that is cut off asks until it isn't, also when it has nothing to take over any more."""
     asks = parts.state.outside.cut_off and parts.state.cluster.isolation_check
     return _probe_outside(parts, at) if asks else []
 
 
-def outside_probed(parts: Parts, event: OutsideProbed) -> list[Effect]:
+def outside_probed(parts: NodeContext, event: OutsideProbed) -> list[Effect]:
     """How much of the outside was reached."""
     outside = parts.state.outside
     outside.asked_at, outside.answered_at = None, event.at
@@ -113,7 +113,7 @@ def outside_probed(parts: Parts, event: OutsideProbed) -> list[Effect]:
     return [notify(event.at, Kind.ISOLATED, Severity.INFO, say("not-isolated", counts=counts))]
 
 
-def fencing_ended(parts: Parts, event: FencingEnded) -> list[Effect]:
+def fencing_ended(parts: NodeContext, event: FencingEnded) -> list[Effect]:
     """A fence's evidence, or why there is none."""
     life = parts.state.fences.setdefault(event.node, FenceLife())
     life.under_way = False
@@ -128,7 +128,7 @@ def fencing_ended(parts: Parts, event: FencingEnded) -> list[Effect]:
     return [notify(event.at, Kind.FENCING_FAILED, Severity.ALARM, text, peer=event.node)]
 
 
-def may_still_run(parts: Parts, name: HierarchyId) -> NodeId | None:
+def may_still_run(parts: NodeContext, name: HierarchyId) -> NodeId | None:
     """The owner, if it isn't heard and may run it all the same: only an operator's word for it ends that."""
     register, candidacy = parts.authority.register(name), parts.machines[name].life.candidacy
     owner = register.owner
@@ -138,7 +138,7 @@ def may_still_run(parts: Parts, name: HierarchyId) -> NodeId | None:
     return owner if stands is not None else None
 
 
-def heard(parts: Parts, peer: NodeId) -> None:
+def heard(parts: NodeContext, peer: NodeId) -> None:
     """It lives: whatever was known of its death is over."""
     for machine in parts.machines.values():
         candidacy = machine.life.candidacy
@@ -150,7 +150,7 @@ def heard(parts: Parts, peer: NodeId) -> None:
         parts.deadlines.unsettle()
 
 
-def confirmed(parts: Parts, name: HierarchyId, at: Instant, *, take: bool, by: Phrase) -> list[Effect]:
+def confirmed(parts: NodeContext, name: HierarchyId, at: Instant, *, take: bool, by: Phrase) -> list[Effect]:
     """The answer to a question that this node asked."""
     asked = parts.machines[name].life.candidacy.confirming
     assert asked is not None, name
@@ -159,14 +159,14 @@ def confirmed(parts: Parts, name: HierarchyId, at: Instant, *, take: bool, by: P
     return [notify(at, Kind.CONFIRMATION, Severity.INFO, text, hierarchy=name)]
 
 
-def to_be_fenced(parts: Parts, name: HierarchyId) -> tuple[NodeId, ...]:
+def to_be_fenced(parts: NodeContext, name: HierarchyId) -> tuple[NodeId, ...]:
     """Whose end this node waits for, before it takes a hierarchy or before it starts what it took."""
     register = parts.authority.register(name)
     asked = register.suspects if register.owner == parts.state.me else _to_fence_first(parts, name)
     return tuple(node for node in asked if not _is_harmless(parts, name, node))
 
 
-def question(parts: Parts, name: HierarchyId) -> OpenConfirmation | None:
+def question(parts: NodeContext, name: HierarchyId) -> OpenConfirmation | None:
     """What this node asked last, answered or not."""
     rule, asked = parts.machines[name].spec.confirm, parts.machines[name].life.candidacy.confirming
     if rule is None or asked is None:
@@ -174,7 +174,7 @@ def question(parts: Parts, name: HierarchyId) -> OpenConfirmation | None:
     return OpenConfirmation(asked, rule.default, until=later(asked.since, rule.within_ms))
 
 
-def answer_in_time(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]:
+def answer_in_time(parts: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
     """An operator's silence is an answer, too."""
     known = question(parts, name)
     if known is None or known.asked.answer is not None or not parts.deadlines.passed(known.until, at):
@@ -182,18 +182,18 @@ def answer_in_time(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]
     return confirmed(parts, name, at, take=known.default, by=say("nobody-answered"))
 
 
-def _confirmed_by(parts: Parts, name: HierarchyId) -> Instant:
+def _confirmed_by(parts: NodeContext, name: HierarchyId) -> Instant:
     """When it is taken over if nobody answers; FOREVER: it isn't."""
     known = question(parts, name)
     return known.until if known is not None and known.default and known.asked.answer is None else FOREVER
 
 
-def _is_confirmed(parts: Parts, name: HierarchyId) -> bool:
+def _is_confirmed(parts: NodeContext, name: HierarchyId) -> bool:
     asked, owner = parts.machines[name].life.candidacy.confirming, parts.authority.register(name).owner
     return asked is not None and asked.owner == owner and asked.answer is True
 
 
-def _ask_operator(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]:
+def _ask_operator(parts: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
     """Once for each lost owner."""
     candidacy, rule = parts.machines[name].life.candidacy, parts.machines[name].spec.confirm
     owner = parts.authority.register(name).owner
@@ -210,18 +210,18 @@ def _ask_operator(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]:
     return [notify(at, Kind.CONFIRMATION, Severity.ALARM, text, hierarchy=name)]
 
 
-def _reaches_outside(parts: Parts, at: Instant) -> bool:
+def _reaches_outside(parts: NodeContext, at: Instant) -> bool:
     """Not while that isn't known: the question is asked anew for each campaign."""
     outside = parts.state.outside
     return _knows_outside(parts, at) and not outside.cut_off and not outside.was_cut_off
 
 
-def _knows_outside(parts: Parts, at: Instant) -> bool:
+def _knows_outside(parts: NodeContext, at: Instant) -> bool:
     answered_at, good_for_ms = parts.state.outside.answered_at, parts.state.cluster.heartbeat.dead_after_ms
     return answered_at is not None and not parts.deadlines.passed(later(answered_at, good_for_ms), at)
 
 
-def _probe_outside(parts: Parts, at: Instant) -> list[Effect]:
+def _probe_outside(parts: NodeContext, at: Instant) -> list[Effect]:
     outside = parts.state.outside
     is_asked = outside.asked_at is not None and not parts.deadlines.passed(
         later(outside.asked_at, PROBE_LIMIT_MS), at
@@ -232,7 +232,7 @@ def _probe_outside(parts: Parts, at: Instant) -> list[Effect]:
     return [ProbeOutside()]
 
 
-def _to_fence_first(parts: Parts, name: HierarchyId) -> tuple[NodeId, ...]:
+def _to_fence_first(parts: NodeContext, name: HierarchyId) -> tuple[NodeId, ...]:
     """Who must be harmless before a takeover where nobody votes: the owner, or all who may run it."""
     cluster, owner = parts.state.cluster, parts.authority.register(name).owner
     if cluster.quorum is not Quorum.NONE or cluster.fencing is not Fencing.REQUIRED:
@@ -240,7 +240,7 @@ def _to_fence_first(parts: Parts, name: HierarchyId) -> tuple[NodeId, ...]:
     return parts.machines[name].spec.nodes if owner is None else (owner,)
 
 
-def _is_harmless(parts: Parts, name: HierarchyId, node: NodeId) -> bool:
+def _is_harmless(parts: NodeContext, name: HierarchyId, node: NodeId) -> bool:
     """Is it heard, or is there evidence, or an operator's word, that it runs nothing?"""
     if node in parts.machines[name].life.candidacy.vouched_off or parts.standing_of(node) not in SILENT:
         return True
@@ -248,7 +248,7 @@ def _is_harmless(parts: Parts, name: HierarchyId, node: NodeId) -> bool:
     return fence is not None and bool(fence.evidence)
 
 
-def _fence(parts: Parts, name: HierarchyId, nodes: tuple[NodeId, ...], at: Instant) -> list[Effect]:
+def _fence(parts: NodeContext, name: HierarchyId, nodes: tuple[NodeId, ...], at: Instant) -> list[Effect]:
     """Those that aren't harmless, if none is under way, nor one has just failed."""
     effects = list[Effect]()
     for node in nodes:

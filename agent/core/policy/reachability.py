@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.effects import Failure
 from agent.core.events import ReachFound
 from agent.core.ids import HierarchyId, Instant, NodeId, later
@@ -22,26 +22,26 @@ from agent.core.messages import Reach
 CALM_MS = 5_000
 
 
-def found(parts: Parts, event: ReachFound) -> None:
+def found(parts: NodeContext, event: ReachFound) -> None:
     """Kits here have counted."""
     if event.hierarchy in parts.machines:
         parts.machines[event.hierarchy].life.reach = event.reach
 
 
-def compare(parts: Parts, name: HierarchyId, fit: Collection[NodeId], at: Instant) -> None:
+def compare(parts: NodeContext, name: HierarchyId, fit: Collection[NodeId], at: Instant) -> None:
     """Note since when which of these nodes reach more; to be called in every step, or a break is missed."""
     life = parts.machines[name].life
     ahead = [node for node in fit if lead(parts, name, node) > 0 and not has_yielded(parts, name, node)]
     life.outreached = {node: life.outreached.get(node, at) for node in ahead}
 
 
-def slept(parts: Parts) -> None:
+def slept(parts: NodeContext) -> None:
     """Nobody compared for a while: there may have been a break."""
     for machine in parts.machines.values():
         machine.life.outreached.clear()
 
 
-def better(parts: Parts, name: HierarchyId, at: Instant) -> NodeId | None:
+def better(parts: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
     """The node to which its owner, this one, gives it now; of several the one that reaches most."""
     since = parts.machines[name].life.outreached
     if not since or any(each.hierarchy == name for each in parts.state.failures):
@@ -50,18 +50,18 @@ def better(parts: Parts, name: HierarchyId, at: Instant) -> NodeId | None:
     return max(ready, key=lambda node: lead(parts, name, node), default=None)
 
 
-def lead(parts: Parts, name: HierarchyId, node: NodeId) -> int:
+def lead(parts: NodeContext, name: HierarchyId, node: NodeId) -> int:
     """How many more targets a peer reaches than this node; 0 where that can't be told."""
     here, there = parts.machines[name].life.reach, _of(parts, name, node)
     return there.reached - here.reached if here and there and here.mark == there.mark else 0
 
 
-def may_return(parts: Parts, name: HierarchyId, node: NodeId) -> bool:
+def may_return(parts: NodeContext, name: HierarchyId, node: NodeId) -> bool:
     """May it get the hierarchy back from this node for its priority alone?"""
     return lead(parts, name, node) >= 0 and not has_yielded(parts, name, node)
 
 
-def has_yielded(parts: Parts, name: HierarchyId, node: NodeId) -> bool:
+def has_yielded(parts: NodeContext, name: HierarchyId, node: NodeId) -> bool:
     """Did it leave the hierarchy to others of late, though it could run it?"""
     if node == parts.state.me:
         return any(each.hierarchy == name and each.yielded for each in parts.state.failures)
@@ -69,14 +69,14 @@ def has_yielded(parts: Parts, name: HierarchyId, node: NodeId) -> bool:
     return report is not None and report.yielded
 
 
-def yielding(parts: Parts, name: HierarchyId, why: str, at: Instant) -> Failure:
+def yielding(parts: NodeContext, name: HierarchyId, why: str, at: Instant) -> Failure:
     """What this node remembers when it leaves a hierarchy to a node though it could run it."""
     spec = parts.machines[name].spec
     until = later(at, spec.failure_timeout_ms)
     return Failure(hierarchy=name, tag=spec.resources[0].tag, until=until, why=why, yielded=True)
 
 
-def difference(parts: Parts, name: HierarchyId, node: NodeId) -> str:
+def difference(parts: NodeContext, name: HierarchyId, node: NodeId) -> str:
     """What a peer and this node reach, if that isn't as much; else nothing."""
     here, there = parts.machines[name].life.reach, _of(parts, name, node)
     if here is None or there is None or not lead(parts, name, node):
@@ -84,7 +84,7 @@ def difference(parts: Parts, name: HierarchyId, node: NodeId) -> str:
     return f"{node} reaches {there.reached} of {there.asked} targets, and this node {here.reached}"
 
 
-def outlook(parts: Parts, name: HierarchyId) -> str:
+def outlook(parts: NodeContext, name: HierarchyId) -> str:
     """Of an owner, where another node reaches more: whether it goes there; else nothing."""
     life, spec = parts.machines[name].life, parts.machines[name].spec
     peers = [node for node in spec.nodes if node != parts.state.me]
@@ -103,6 +103,6 @@ def outlook(parts: Parts, name: HierarchyId) -> str:
     return f"{difference(parts, name, ahead)}: {then}"
 
 
-def _of(parts: Parts, name: HierarchyId, node: NodeId) -> Reach | None:
+def _of(parts: NodeContext, name: HierarchyId, node: NodeId) -> Reach | None:
     report = parts.reported(node, name) if node in parts.state.peers else None
     return report.reach if report is not None else None

@@ -11,7 +11,7 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from agent.core.authority.contract import Standing
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.effects import CancelAction, Effect, Failure, FenceMyself, Kind, Severity, notify
 from agent.core.enums import (
     Action,
@@ -43,7 +43,7 @@ TRY_AGAIN_FIRST_MS, TRY_AGAIN_MOST_MS = 30_000, 600_000  # local tries while the
 CALM_MS = 3_600_000  # after so long without trouble they begin anew
 
 
-def reconcile(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]:
+def reconcile(parts: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
     """The next steps for one hierarchy."""
     machine, standing = parts.machines[name], parts.authority.standing(name, at)
     probing = machine.life.goal is Goal.PROBE and not machine.probed
@@ -68,7 +68,7 @@ def reconcile(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]:
             return _without_authority(parts, machine, at)
 
 
-def end(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]:
+def end(parts: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
     """All that a stopping agent does: what runs without authority ends, what is down is released."""
     machine = parts.machines[name]
     if machine.is_down:
@@ -76,7 +76,7 @@ def end(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]:
     return _be_harmless(parts, machine, at) if _must_end(parts, name, at) and not machine.life.ending else []
 
 
-def fail_over(parts: Parts, machine: HierarchyMachine, trouble: Trouble, at: Instant) -> list[Effect]:
+def fail_over(parts: NodeContext, machine: HierarchyMachine, trouble: Trouble, at: Instant) -> list[Effect]:
     """A failure that couldn't be fixed here: move the hierarchy, if there is a node to take it."""
     name = machine.spec.name
     successor = next_node(parts, name, at)
@@ -93,7 +93,13 @@ def fail_over(parts: Parts, machine: HierarchyMachine, trouble: Trouble, at: Ins
 
 
 def _give(
-    parts: Parts, machine: HierarchyMachine, failure: Failure, at: Instant, *, to: NodeId | None, why: Words
+    parts: NodeContext,
+    machine: HierarchyMachine,
+    failure: Failure,
+    at: Instant,
+    *,
+    to: NodeId | None,
+    why: Words,
 ) -> list[Effect]:
     """Stop it here so that another node gets it, and remember why."""
     name = machine.spec.name
@@ -105,7 +111,7 @@ def _give(
 
 
 def begin_move(
-    parts: Parts, name: HierarchyId, at: Instant, why: Words, *, to: NodeId | None, held: bool = False
+    parts: NodeContext, name: HierarchyId, at: Instant, why: Words, *, to: NodeId | None, held: bool = False
 ) -> list[Effect]:
     """Stop it here cleanly, then release it to `to` (None and not held: whoever fits)."""
     machine = parts.machines[name]
@@ -117,7 +123,7 @@ def begin_move(
     return [told, *machine.begin(Goal.DOWN, at)]
 
 
-def why_no_restart(parts: Parts, name: HierarchyId, at: Instant) -> str:
+def why_no_restart(parts: NodeContext, name: HierarchyId, at: Instant) -> str:
     """Why it can't stop and start here now; empty: it can."""
     machine = parts.machines.get(name)
     if machine is None:
@@ -134,18 +140,18 @@ def why_no_restart(parts: Parts, name: HierarchyId, at: Instant) -> str:
     return "" if parts.authority.standing(name, at) is Standing.HELD else "this node may be about to lose it"
 
 
-def begin_anew(parts: Parts, name: HierarchyId, at: Instant, why: str) -> list[Effect]:
+def begin_anew(parts: NodeContext, name: HierarchyId, at: Instant, why: str) -> list[Effect]:
     """Stop what is in service here, and start it again; this node owns it all the while."""
     return [] if why_no_restart(parts, name, at) else begin_move(parts, name, at, why, to=parts.state.me)
 
 
-def remember(parts: Parts, failure: Failure) -> None:
+def remember(parts: NodeContext, failure: Failure) -> None:
     """Hold a failure against this node until it times out or is cleared."""
     others = [each for each in parts.state.failures if each.hierarchy != failure.hierarchy]
     parts.state.failures[:] = [*others, failure]
 
 
-def forget_failures(parts: Parts, name: HierarchyId, at: Instant, why: Phrase) -> list[Effect]:
+def forget_failures(parts: NodeContext, name: HierarchyId, at: Instant, why: Phrase) -> list[Effect]:
     """Hold nothing against this node any more."""
     for each in parts.state.remedies:
         each.forgiven = each.forgiven or each.remedy.hierarchy == name
@@ -188,7 +194,7 @@ def ask_anew(machine: HierarchyMachine, tags: Collection[Tag], at: Instant) -> l
     return [CancelAction(each.id) for each in running if each.action is Action.CHECK]
 
 
-def _as_owner(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def _as_owner(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     life, name = machine.life, machine.spec.name
     # The register of this term says the rest; a word on those it was taken from holds until they are heard.
     life.harmless_by, life.candidacy = None, Candidacy(vouched_off=life.candidacy.vouched_off)
@@ -197,7 +203,7 @@ def _as_owner(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effe
     return preconditions.clear_suspects(parts, name, at) + _run(parts, machine, at)
 
 
-def _run(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def _run(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     life, name = machine.life, machine.spec.name
     if life.leaving is not None:
         return _leave(parts, machine, life.leaving, at)
@@ -221,7 +227,7 @@ def _run(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     return machine.advance(at)
 
 
-def _begin_here(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def _begin_here(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """Start what this node owns, or go on with what it finds."""
     life = machine.life
     if life.goal is Goal.PROBE and not machine.all_active and not life.settled:
@@ -231,7 +237,7 @@ def _begin_here(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Ef
     return _take_up(parts, machine, at)
 
 
-def _empty(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect] | None:
+def _empty(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect] | None:
     """Stop it, or give it away, where maintenance says so; None: it doesn't, or nobody can take it."""
     name, state = machine.spec.name, parts.state
     if maintenance.stops(state, name):
@@ -243,7 +249,7 @@ def _empty(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]
     return begin_move(parts, name, at, say("in-maintenance", node=state.me), to=to)
 
 
-def _take_up(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def _take_up(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """The only way to the goal UP; repairs of what is up don't come by here."""
     name, effects = machine.spec.name, list[Effect]()
     if preconditions.lacks_evidence(parts, name) and not adoption.needs_no_start(machine):
@@ -266,7 +272,7 @@ def _take_up(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effec
     return effects + machine.begin(Goal.UP, at)
 
 
-def _leave(parts: Parts, machine: HierarchyMachine, leaving: Leaving, at: Instant) -> list[Effect]:
+def _leave(parts: NodeContext, machine: HierarchyMachine, leaving: Leaving, at: Instant) -> list[Effect]:
     effects = machine.begin(Goal.DOWN, at)
     if not machine.is_down:
         return effects
@@ -288,7 +294,7 @@ def _leave(parts: Parts, machine: HierarchyMachine, leaving: Leaving, at: Instan
     return effects + parts.authority.release(name, at, successor=successor, held=leaving.held)
 
 
-def _depart(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def _depart(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """The machine stops: another node gets it, or it stays down until this one is back."""
     name, stays = machine.spec.name, machine.spec.on_shutdown is OnShutdown.STOP
     if not machine.is_down:
@@ -301,12 +307,12 @@ def _depart(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect
     return parts.authority.release(name, at, successor=_heir(parts, machine, at), held=False)
 
 
-def _heir(parts: Parts, machine: HierarchyMachine, at: Instant) -> NodeId | None:
+def _heir(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> NodeId | None:
     """Who gets it unasked."""
     return None if machine.life.hands_off else next_node(parts, machine.spec.name, at)
 
 
-def _without_authority(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def _without_authority(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     life, name, effects = machine.life, machine.spec.name, list[Effect]()
     register = parts.authority.register(name)
     life.leaving, life.trouble, life.harmless_by = None, None, None
@@ -329,7 +335,7 @@ def _without_authority(parts: Parts, machine: HierarchyMachine, at: Instant) -> 
     return effects + takeover.go_on(parts, machine, at)
 
 
-def _clear_away(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def _clear_away(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """While votes are missing, remove what an earlier agent ran here and no check finds.
 
     Once that is certain, nothing has to end with this node's time, and it may wait for as long as it takes.
@@ -344,13 +350,13 @@ def _clear_away(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Ef
     return machine.advance(at) if life.goal is Goal.DOWN else []
 
 
-def _must_end(parts: Parts, name: HierarchyId, at: Instant) -> bool:
+def _must_end(parts: NodeContext, name: HierarchyId, at: Instant) -> bool:
     """Does it run here while others wait only so long for its end? What was left cleanly may stay."""
     over = parts.authority.standing(name, at) is Standing.NONE and parts.runs_on_authority(name)
     return over and not parts.was_left_running(name)
 
 
-def _be_harmless(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def _be_harmless(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """The authority for what runs here is gone: another node may start it after the margin."""
     life, cluster = machine.life, parts.state.cluster
     if cluster.on_authority_lost is OnAuthorityLost.STOP:
@@ -365,7 +371,7 @@ def _be_harmless(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[E
 
 
 def _stay(
-    parts: Parts, machine: HierarchyMachine, trouble: Trouble, *, at: Instant, because: str
+    parts: NodeContext, machine: HierarchyMachine, trouble: Trouble, *, at: Instant, because: str
 ) -> list[Effect]:
     """Nowhere to go: say so once, and try again here, more slowly each time."""
     if trouble.told and not parts.deadlines.passed(trouble.retry_at, at):

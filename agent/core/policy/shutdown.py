@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from agent.core.authority.contract import Standing
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.effects import CancelAction, Effect, Kind, Severity, notify
 from agent.core.enums import Quorum
 from agent.core.events import LifelineReady
@@ -21,7 +21,7 @@ from agent.core.state import Goal, Leaving
 RELEASE_MS = 1_000  # a word on what is down that isn't on disk by then doesn't hold up the goodbye
 
 
-def depart(parts: Parts, at: Instant) -> list[Effect]:
+def depart(parts: NodeContext, at: Instant) -> list[Effect]:
     """The machine is about to stop; `reconcile` does what each hierarchy's `on_shutdown` says."""
     if parts.state.departing:
         return []
@@ -29,7 +29,7 @@ def depart(parts: Parts, at: Instant) -> list[Effect]:
     return [notify(at, Kind.DEPARTING, Severity.WARNING, say("departing"))]
 
 
-def stop(parts: Parts, at: Instant) -> list[Effect]:
+def stop(parts: NodeContext, at: Instant) -> list[Effect]:
     """The agent ends; applications go on. What is in progress is cut short and done again later.
 
     But what must end because authority is gone goes on ending.
@@ -52,7 +52,7 @@ def stop(parts: Parts, at: Instant) -> list[Effect]:
     return effects
 
 
-def give_up(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]:
+def give_up(parts: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
     """Nothing of it runs here. If this agent has won it and won't start it, others mustn't wait for that."""
     life = parts.machines[name].life
     life.harmless_by = None
@@ -64,12 +64,12 @@ def give_up(parts: Parts, name: HierarchyId, at: Instant) -> list[Effect]:
     return parts.authority.release(name, at, successor=leaving.successor, held=leaving.held)
 
 
-def may_leave(parts: Parts) -> bool:
+def may_leave(parts: NodeContext) -> bool:
     """Does everybody know what becomes of what ran here?"""
     return all(_may_leave_alone(parts, name) for name in parts.machines)
 
 
-def left_running(parts: Parts) -> tuple[Register, ...]:
+def left_running(parts: NodeContext) -> tuple[Register, ...]:
     """For the agent's next life: nobody waits for the end of what it finds with one of these registers."""
     state, authority = parts.state, parts.authority
     if not state.said_goodbye and not state.left_alone:
@@ -79,7 +79,7 @@ def left_running(parts: Parts) -> tuple[Register, ...]:
     return tuple(register for each in both for register in each if register.unattended)
 
 
-def come_back(parts: Parts, found: LifelineReady) -> None:
+def come_back(parts: NodeContext, found: LifelineReady) -> None:
     """Where nothing counts, nothing would end what was left running without consent, either."""
     if not found.is_counting:
         parts.state.first_instant = later(found.at, parts.state.cluster.runs_ms)
@@ -90,13 +90,13 @@ def come_back(parts: Parts, found: LifelineReady) -> None:
     )
 
 
-def notice_grants(parts: Parts) -> None:
+def notice_grants(parts: NodeContext) -> None:
     """Once nothing waits for its first grants, `first_instant` could only cut a later instant short."""
     if parts.state.first_instant != NEVER and NEVER not in parts.grants_end():
         parts.state.first_instant = NEVER
 
 
-def _may_leave_alone(parts: Parts, name: HierarchyId) -> bool:
+def _may_leave_alone(parts: NodeContext, name: HierarchyId) -> bool:
     authority = parts.authority
     if parts.is_left_alone(name):
         return True
@@ -108,14 +108,14 @@ def _may_leave_alone(parts: Parts, name: HierarchyId) -> bool:
     return not (parts.runs_on_authority(name) or _was_ended(parts, name) or _awaits_release(parts, name))
 
 
-def _awaits_release(parts: Parts, name: HierarchyId) -> bool:
+def _awaits_release(parts: NodeContext, name: HierarchyId) -> bool:
     """Peers would leave it to an owner that said goodbye; without a goodbye they would fence this node."""
     authority, state = parts.authority, parts.state
     is_untold = authority.register(name).owner is None and authority.reported_register(name).owner == state.me
     return is_untold and not _has_waited(parts)
 
 
-def _has_waited(parts: Parts) -> bool:
+def _has_waited(parts: NodeContext) -> bool:
     """For RELEASE_MS, or until just before the grants for what runs here end and the guardian acts."""
     state, cluster = parts.state, parts.state.cluster
     before_ms = cluster.margin_ms + cluster.heartbeat.interval_ms // 2
@@ -123,13 +123,13 @@ def _has_waited(parts: Parts) -> bool:
     return parts.deadlines.passed(min([later(state.stopped_at, RELEASE_MS), *ends]), state.stepped_at)
 
 
-def _runs_here(parts: Parts, name: HierarchyId) -> bool:
+def _runs_here(parts: NodeContext, name: HierarchyId) -> bool:
     """Is it this node's alone? What didn't start, or was stopped by `on_shutdown`, starts here again."""
     machine, owned = parts.machines[name], parts.authority.register(name).owner == parts.state.me
     return owned and (parts.state.departing or machine.life.goal is Goal.UP or not machine.is_down)
 
 
-def _was_ended(parts: Parts, name: HierarchyId) -> bool:
+def _was_ended(parts: NodeContext, name: HierarchyId) -> bool:
     """Its authority is over, and all that ran; others take it from a node that is lost, not gone."""
     authority, majority = parts.authority, parts.state.cluster.quorum is Quorum.MAJORITY
     ours = authority.register(name).owner == parts.state.me

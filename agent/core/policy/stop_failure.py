@@ -16,7 +16,7 @@ Keeps:
 from __future__ import annotations
 
 from agent.core.authority.contract import Standing
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.effects import Effect, FenceMyself, Kind, Remedy, Severity, notify
 from agent.core.ids import HierarchyId, Instant, NodeId, Tag, later
 from agent.core.phrases import Phrase, say
@@ -27,7 +27,7 @@ from agent.core.state import RemedyLife, Unremoved
 RECORD_LIMIT_MS = 1_000  # a disk that hasn't taken the record by then doesn't keep the node alive
 
 
-def go_on(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def go_on(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """What is done about a resource that can't be removed, in any way."""
     name, left = machine.spec.name, machine.life.unremoved
     if left is None or machine.life.ending:
@@ -60,7 +60,7 @@ def try_again(machine: HierarchyMachine) -> bool:
     return True
 
 
-def tell_after_reboot(parts: Parts, at: Instant) -> list[Effect]:
+def tell_after_reboot(parts: NodeContext, at: Instant) -> list[Effect]:
     """Say once why this node was reset; nobody could read it then."""
     effects = list[Effect]()
     for each in parts.state.remedies:
@@ -82,7 +82,7 @@ def why_stuck(machine: HierarchyMachine, me: NodeId) -> str:
     return f"{left.tag} can't be removed on {me}; stop it manually there, then: kage recover {left.tag}"
 
 
-def _never_worked(parts: Parts, machine: HierarchyMachine, tag: Tag, at: Instant) -> bool:
+def _never_worked(parts: NodeContext, machine: HierarchyMachine, tag: Tag, at: Instant) -> bool:
     """Does nobody miss it? Then only an operator's wish, or its own failure, waits for its end."""
     failed, resources = failure(parts, machine.spec.name, at), machine.life.resources
     to_blame = failed.tag if failed is not None and failed.tag in resources else tag
@@ -92,12 +92,12 @@ def _never_worked(parts: Parts, machine: HierarchyMachine, tag: Tag, at: Instant
     return (untried or added) and not parts.state.departing
 
 
-def _remembered(parts: Parts, name: HierarchyId, tag: Tag, at: Instant) -> bool:
+def _remembered(parts: NodeContext, name: HierarchyId, tag: Tag, at: Instant) -> bool:
     known = [each for each in parts.state.remedies if (each.remedy.hierarchy, each.remedy.tag) == (name, tag)]
     return any(not parts.deadlines.passed(each.until, at) for each in known)
 
 
-def _remember(parts: Parts, machine: HierarchyMachine, left: Unremoved, at: Instant) -> list[Effect]:
+def _remember(parts: NodeContext, machine: HierarchyMachine, left: Unremoved, at: Instant) -> list[Effect]:
     name = machine.spec.name
     remedy = Remedy(hierarchy=name, tag=left.tag, why=left.why)
     others = [each for each in parts.state.remedies if at < each.until and each.remedy.tag != left.tag]

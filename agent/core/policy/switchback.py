@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.core.context import Parts
+from agent.core.context import NodeContext
 from agent.core.enums import Switchback
 from agent.core.ids import Instant, NodeId, later
 from agent.core.model import Hierarchy
@@ -11,7 +11,7 @@ from agent.core.policy.eligibility import candidates
 from agent.core.resources.machine import HierarchyMachine
 
 
-def preferred(parts: Parts, spec: Hierarchy, at: Instant) -> NodeId | None:
+def preferred(parts: NodeContext, spec: Hierarchy, at: Instant) -> NodeId | None:
     """A fit node of higher priority than this one, if switchback is automatic; `spec` may be a new one."""
     if spec.switchback is not Switchback.AUTOMATIC or parts.state.me not in spec.nodes:
         return None
@@ -22,7 +22,7 @@ def preferred(parts: Parts, spec: Hierarchy, at: Instant) -> NodeId | None:
     )
 
 
-def due_to(parts: Parts, machine: HierarchyMachine, at: Instant) -> NodeId | None:
+def due_to(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> NodeId | None:
     """The node of higher priority to give it back to, once it has been fit for long enough."""
     life = machine.life
     better = preferred(parts, machine.spec, at) if life.arrived else None

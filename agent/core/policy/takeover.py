@@ -14,8 +14,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from agent.core.blocker import Wait
-from agent.core.context import Parts
+from agent.core.blocker import Blocker
+from agent.core.context import NodeContext
 from agent.core.effects import Effect, Kind, Severity, notify
 from agent.core.enums import PeerStanding, Quorum, Reason
 from agent.core.ids import NEVER, HierarchyId, Instant, NodeId, later
@@ -34,15 +34,15 @@ WAITS = (
 
 
 @dataclass(frozen=True)
-class Outlook:
+class TakeoverDecision:
     """What there is to say about this node and a hierarchy."""
 
     reason: Reason  # why it would take it
-    wait: Wait | None  # what keeps it from that; None: nothing
+    wait: Blocker | None  # what keeps it from that; None: nothing
     free_since: Instant | None  # since when it could, were it its turn
 
 
-def look(parts: Parts, name: HierarchyId, at: Instant) -> Outlook:
+def look(parts: NodeContext, name: HierarchyId, at: Instant) -> TakeoverDecision:
     """Ask the questions; changes nothing."""
     view, is_wanted = _view(parts, name, at), _is_wanted(parts, name, at)
     wait = why_not_ours(view)
@@ -52,13 +52,13 @@ def look(parts: Parts, name: HierarchyId, at: Instant) -> Outlook:
     is_in_line = is_in_line and not parts.machines[name].life.hands_off  # whose end everybody hears at once
     free_since = view.free_since if is_in_line else None
     if wait is not None and not is_wanted:
-        return Outlook(wait.reason, wait, free_since)
+        return TakeoverDecision(wait.reason, wait, free_since)
     reason = Reason.ASKED if is_wanted else why(view)
     wait = preconditions.why_not(parts, name, reason, at) or parts.authority.why_not(name, at)
-    return Outlook(reason, wait, free_since)
+    return TakeoverDecision(reason, wait, free_since)
 
 
-def go_on(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
+def go_on(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     """Take it, or do what ends the wait."""
     name, owner = machine.spec.name, parts.authority.register(machine.spec.name).owner
     if owner is not None and parts.standing_of(owner) is PeerStanding.ALIVE:
@@ -82,7 +82,7 @@ def go_on(parts: Parts, machine: HierarchyMachine, at: Instant) -> list[Effect]:
     return [*effects, told]
 
 
-def _is_wanted(parts: Parts, name: HierarchyId, at: Instant) -> bool:
+def _is_wanted(parts: NodeContext, name: HierarchyId, at: Instant) -> bool:
     """Did an operator ask for it here, and nothing has answered that yet, nor would forbid it now?"""
     until = parts.machines[name].life.candidacy.wanted_until
     if (
@@ -94,7 +94,7 @@ def _is_wanted(parts: Parts, name: HierarchyId, at: Instant) -> bool:
     return not why_not_fit(parts, name, at)
 
 
-def _view(parts: Parts, name: HierarchyId, at: Instant) -> PlacementView:
+def _view(parts: NodeContext, name: HierarchyId, at: Instant) -> PlacementView:
     """What `placement` judges by."""
     register, life = parts.authority.register(name), parts.machines[name].life
     owner, free_since = register.owner, life.candidacy.free_since
@@ -115,7 +115,7 @@ def _view(parts: Parts, name: HierarchyId, at: Instant) -> PlacementView:
     )
 
 
-def _owner_standing(parts: Parts, owner: NodeId, told_at: Instant, at: Instant) -> PeerStanding | None:
+def _owner_standing(parts: NodeContext, owner: NodeId, told_at: Instant, at: Instant) -> PeerStanding | None:
     """An owner of which others tell since it was lost lives: it has `dead_after` to be heard here too."""
     peer = parts.state.peers.get(owner)
     if peer is None or peer.standing is not PeerStanding.LOST or told_at <= peer.since:

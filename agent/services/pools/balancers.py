@@ -29,7 +29,7 @@ from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit
 from agent.pools.health import Figures
 from agent.pools.model import InstanceState, Worker
-from agent.pools.state import Page
+from agent.pools.state import PoolState
 from agent.runtime.context import ServiceContext
 from agent.services.health_policies import PolicySubject
 from agent.services.pools.request_stats import Counts
@@ -92,7 +92,7 @@ class Balancers:
         self._last: tuple[object, float] = None, float("-inf")  # what was told, and when
         self._named: tuple[Config, dict[tuple[HierarchyId, NodeId], set[str]]] = context.config, {}
 
-    async def look(self, pages: Mapping[HierarchyId, Page], workers: Mapping[NodeId, Worker]) -> None:
+    async def look(self, pages: Mapping[HierarchyId, PoolState], workers: Mapping[NodeId, Worker]) -> None:
         """Tell them where instances are up, and hear how many requests are under way."""
         places = [(HierarchyId(pool.name), balancers) for pool, balancers in self._balanced()]
         nodes = {each.name: each.nodes for each in self._context.config.pools}
@@ -100,7 +100,7 @@ class Balancers:
             name: [
                 each
                 for each in nodes[name]
-                if self._is_ready(name, each, pages.get(name, Page()), workers.get(each))
+                if self._is_ready(name, each, pages.get(name, PoolState()), workers.get(each))
             ]
             for name, _ in places
         }
@@ -109,10 +109,15 @@ class Balancers:
             return
         self._last = (up, phases), self._context.clock.monotonic()
         await asyncio.gather(
-            *(self._look(name, balancers, up[name], pages.get(name, Page())) for name, balancers in places)
+            *(
+                self._look(name, balancers, up[name], pages.get(name, PoolState()))
+                for name, balancers in places
+            )
         )
 
-    def _is_calm(self, pages: Mapping[HierarchyId, Page], up: Mapping[HierarchyId, list[NodeId]]) -> bool:
+    def _is_calm(
+        self, pages: Mapping[HierarchyId, PoolState], up: Mapping[HierarchyId, list[NodeId]]
+    ) -> bool:
         """Does nothing wait for what balancers tell, and did they tell it a moment ago?"""
         if self._leaving or self._context.clock.monotonic() - self._last[1] > CALM_S:
             return False
@@ -124,7 +129,7 @@ class Balancers:
             if name in up
         )
 
-    def _is_ready(self, name: HierarchyId, node: NodeId, page: Page, worker: Worker | None) -> bool:
+    def _is_ready(self, name: HierarchyId, node: NodeId, page: PoolState, worker: Worker | None) -> bool:
         """Does it get clients? What a balancer hasn't found yet would be told as a member that is down."""
         key, now = (name, node), self._context.clock.monotonic()
         states = {each.state for seen in self._seen_of(name) for each in self._members_on(*key, seen)}
@@ -262,7 +267,7 @@ class Balancers:
         return {member for member, at in members.items() if at.host in addresses}
 
     async def _look(
-        self, name: HierarchyId, balancers: list[_Balancer], up: list[NodeId], page: Page
+        self, name: HierarchyId, balancers: list[_Balancer], up: list[NodeId], page: PoolState
     ) -> None:
         begun_at = self._context.clock.monotonic()
         members = self._listed(name, up), self._listed(name, [node for node in up if node not in page.met])

@@ -11,12 +11,16 @@ from agent.core.phrases import Phrase, Words, say
 from agent.pools.model import Mode, PoolSpec
 from agent.pools.planner import Change
 from agent.pools.reports import Order
-from agent.pools.state import Page, Roll
+from agent.pools.state import PoolState, Roll
 
-_Answer = tuple[Page | None, Words]  # the page after it, and what it does; None: it can't be done, and why
+_Answer = tuple[
+    PoolState | None, Words
+]  # the page after it, and what it does; None: it can't be done, and why
 
 
-def ordered(spec: PoolSpec, page: Page, order: Order, at_ms: int, *, lost: Sequence[NodeId] = ()) -> _Answer:
+def ordered(
+    spec: PoolSpec, page: PoolState, order: Order, at_ms: int, *, lost: Sequence[NodeId] = ()
+) -> _Answer:
     """What an operator's word makes of a pool; `lost`: where an instance belongs and is none."""
     node = NodeId(order.node) if order.node is not None else None
     match order.do:
@@ -35,7 +39,7 @@ def ordered(spec: PoolSpec, page: Page, order: Order, at_ms: int, *, lost: Seque
     return None, say("pool-order-unknown", command=order.do)
 
 
-def _start(spec: PoolSpec, page: Page, at_ms: int) -> _Answer:
+def _start(spec: PoolSpec, page: PoolState, at_ms: int) -> _Answer:
     runs = page.runs or page.resumes_on or ()
     if page.mode_at(spec, at_ms) is Mode.MANUAL and not runs and page.resumes_on is None:
         return None, say("pool-needs-node", pool=spec.name)
@@ -45,7 +49,7 @@ def _start(spec: PoolSpec, page: Page, at_ms: int) -> _Answer:
     return page, say("pool-runs", pool=spec.name)
 
 
-def _start_on(spec: PoolSpec, page: Page, node: NodeId, lost: Sequence[NodeId]) -> _Answer:
+def _start_on(spec: PoolSpec, page: PoolState, node: NodeId, lost: Sequence[NodeId]) -> _Answer:
     was_stopped, not_on = node in page.not_on, tuple(each for each in page.not_on if each != node)
     page = replace(page, stopped=False, resumes_on=None, not_on=not_on)
     if node in page.runs:
@@ -62,7 +66,7 @@ def _start_on(spec: PoolSpec, page: Page, node: NodeId, lost: Sequence[NodeId]) 
     return replace(page, runs=(*page.runs, node)), say("pool-starts", pool=spec.name, node=node)
 
 
-def _stop(spec: PoolSpec, page: Page, node: NodeId | None, *, with_all: bool) -> _Answer:
+def _stop(spec: PoolSpec, page: PoolState, node: NodeId | None, *, with_all: bool) -> _Answer:
     if node is None:
         if with_all and page.stopped:
             return page, say("pool-stopped-already", pool=spec.name)
@@ -76,7 +80,7 @@ def _stop(spec: PoolSpec, page: Page, node: NodeId | None, *, with_all: bool) ->
     return page, say("pool-stops-on", pool=spec.name, node=node)
 
 
-def _mode(spec: PoolSpec, page: Page, order: Order, at_ms: int) -> _Answer:
+def _mode(spec: PoolSpec, page: PoolState, order: Order, at_ms: int) -> _Answer:
     mode = next((each for each in Mode if each.value == order.mode), None)
     until_ms = at_ms + round(order.for_s * 1_000) if order.for_s else 0
     if mode is None:
@@ -85,7 +89,7 @@ def _mode(spec: PoolSpec, page: Page, order: Order, at_ms: int) -> _Answer:
     return replace(page, mode=mode, mode_until_ms=until_ms, denied=()), text
 
 
-def _roll(spec: PoolSpec, page: Page, order: Order, at_ms: int) -> _Answer:
+def _roll(spec: PoolSpec, page: PoolState, order: Order, at_ms: int) -> _Answer:
     if page.is_rolling:
         return None, say("roll-in-progress", pool=spec.name)
     if not page.runs:
@@ -105,7 +109,7 @@ def _roll(spec: PoolSpec, page: Page, order: Order, at_ms: int) -> _Answer:
     return replace(page, roll=roll), text
 
 
-def progress(page: Page, silent: Collection[NodeId] = (), unready: Sequence[NodeId] = ()) -> str:
+def progress(page: PoolState, silent: Collection[NodeId] = (), unready: Sequence[NodeId] = ()) -> str:
     """How far a rolling change is; `silent`: workers that aren't heard; `unready`: without clients."""
     roll = page.roll
     if roll is None:

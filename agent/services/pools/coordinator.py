@@ -1,7 +1,7 @@
 """The coordinator of pools: hears the workers, plans, and answers each with what belongs there.
 
-One runs on every node that votes, and only that of `Agreement.planner` plans. Keeps: before it does, it knows
-what the others agreed on, and every worker has had the time to report; without one all instances go on.
+One runs on every node that votes, and only that of `StateReplicator.planner` plans. Keeps: before it does, it
+knows what the others agreed on, and every worker has had the time to report; without one all instances go on.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from agent.comm.rpc import Silent, UnreadableReplyError
+from agent.comm.rpc import PeerUnavailableError, UnreadableReplyError
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import say
@@ -36,7 +36,7 @@ from agent.pools.planner import (
 from agent.pools.reports import Order, PoolShown, Watched
 from agent.pools.rolling import Halt, Look
 from agent.pools.start_order import Together
-from agent.pools.state import Page, Roll, Step
+from agent.pools.state import PoolState, Roll, Step
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Rejection, Result, join_lines
 from agent.services.approvals import Open
@@ -44,12 +44,12 @@ from agent.services.health_policies import HealthWatch, PolicySubject
 from agent.services.pools.alarms import Lasting
 from agent.services.pools.balancers import Balancers
 from agent.services.pools.commands import done_for, ordered, told
-from agent.services.pools.messages import ORDER, REPORT, SHOW, Errand, Orders, WorkerReport
+from agent.services.pools.messages import ORDER, REPORT, SHOW, Assignment, Errand, WorkerReport
 from agent.services.pools.proposals import Proposals
-from agent.services.pools.replication import Agreement
+from agent.services.pools.replication import StateReplicator
 from agent.services.pools.stop_all import HIERARCHY_OUT, Everything
 from agent.services.pools.views import Views
-from agent.services.pools.worker_registry import Heard
+from agent.services.pools.worker_registry import WorkerRegistry
 
 LOOK_S = 0.5
 COMPARE_S = 3.0  # between two looks at the others' books while nothing changes
@@ -61,8 +61,8 @@ class Coordinator:
     """Of one agent."""
 
     def __init__(self, context: ServiceContext) -> None:
-        self._context, self._agreement = context, Agreement(context)
-        self._heard = Heard(context)
+        self._context, self._agreement = context, StateReplicator(context)
+        self._heard = WorkerRegistry(context)
         self._ready_at: float | None = None  # when this node may plan; None: another does
         self._compared_at = 0.0
         self._trends: dict[HierarchyId, Trend] = {}
@@ -116,7 +116,7 @@ class Coordinator:
         planner = self._agreement.planner()
         if planner not in {None, self._context.me}:
             assert planner is not None
-            with suppress(Silent):
+            with suppress(PeerUnavailableError):
                 return await self._context.rpc.call(planner, SHOW, None)
         return self._seen()
 
@@ -146,7 +146,7 @@ class Coordinator:
             return await self._context.rpc.call(planner, ORDER, order)
         except UnreadableReplyError:
             return Result.rejected(say("planner-unreadable", node=planner))
-        except Silent as silent:
+        except PeerUnavailableError as silent:
             return Result.rejected(say("planner-unavailable", node=planner, why=str(silent)))
 
     # Planning
@@ -181,7 +181,7 @@ class Coordinator:
         specs, at_ms = {each.name: each for each in self._context.config.pools}, self._context.clock.time_ms()
         known = self._agreement.book.pools
         pages = {
-            name: meet(spec, known.get(name, Page()).within(spec.nodes, at_ms), self._heard.workers())
+            name: meet(spec, known.get(name, PoolState()).within(spec.nodes, at_ms), self._heard.workers())
             for name, spec in specs.items()
         }
         view = self._view(pages, at_ms)
@@ -192,7 +192,7 @@ class Coordinator:
         wanted = await self._heard.confirmed(changes(list(specs.values()), pages, view))
         done = list[Change]()
         for change in wanted:
-            page = pages.get(change.pool, Page())
+            page = pages.get(change.pool, PoolState())
             if page.mode_at(specs[change.pool], at_ms) is Mode.AUTOMATIC:
                 pages[change.pool] = carried_out(page, change, at_ms)
                 done.append(change)
@@ -214,7 +214,7 @@ class Coordinator:
                 self._context.emit(Kind.POOL_CHANGED, Severity.ALARM, say("halted", pool=name, why=halt.why))
             await self._heard.call(done)
 
-    def _roll(self, spec: PoolSpec, page: Page, view: View) -> Page | Halt:
+    def _roll(self, spec: PoolSpec, page: PoolState, view: View) -> PoolState | Halt:
         """The next step of a change that goes through it, if one does."""
         roll = page.roll
         if roll is None or roll.halted:
@@ -233,7 +233,7 @@ class Coordinator:
         spec = next((each for each in self._context.config.pools if each.name == thing.name), None)
         if spec is None:  # a reload took it away meanwhile
             return True
-        page = self._agreement.book.pools.get(thing.name, Page())
+        page = self._agreement.book.pools.get(thing.name, PoolState())
         return (
             page.mode_at(spec, self._context.clock.time_ms()) is Mode.MANUAL
             or self._heard.worker(thing.node).resting
@@ -241,7 +241,7 @@ class Coordinator:
 
     def _hinders(self, thing: PolicySubject) -> Rejection | None:
         """After a change that failed nobody knows whether an instance that works would start again."""
-        roll = self._agreement.book.pools.get(thing.name, Page()).roll
+        roll = self._agreement.book.pools.get(thing.name, PoolState()).roll
         return Rejection(say("roll-is-halted", pool=thing.name)) if roll is not None and roll.halted else None
 
     async def _begin_anew(self, _policy: Policy, thing: PolicySubject) -> Rejection | None:
@@ -250,7 +250,7 @@ class Coordinator:
             return Rejection(say("pool-removed", pool=thing.name))
         async with self._changing:
             pages = self._agreement.book.pools
-            page = pages.get(thing.name, Page())
+            page = pages.get(thing.name, PoolState())
             if page.roll is not None or thing.node not in page.runs:
                 return Rejection(say("pool-rolling-waits", pool=thing.name))
             page = replace(
@@ -260,12 +260,12 @@ class Coordinator:
             result = await self._agreement.propose({**pages, thing.name: page})
         return None if result.accepted else Rejection(result.message)
 
-    def _view(self, pages: Mapping[HierarchyId, Page], at_ms: int) -> View:
+    def _view(self, pages: Mapping[HierarchyId, PoolState], at_ms: int) -> View:
         workers = {each: self._balancers.as_served(worker) for each, worker in self._heard.workers().items()}
         loads = dict[HierarchyId, float]()
         trends = dict[HierarchyId, Trend]()
         for spec in self._context.config.pools:
-            runs = pages.get(spec.name, Page()).runs
+            runs = pages.get(spec.name, PoolState()).runs
             known = [workers[each].cpu for each in runs if each in workers and workers[each].heard]
             cpu = [each for each in known if each is not None]
             load = self._balancers.load(spec.name, len(known))
@@ -281,15 +281,15 @@ class Coordinator:
 
     # What workers and operators say
 
-    async def _hear(self, report: WorkerReport) -> Orders:
+    async def _hear(self, report: WorkerReport) -> Assignment:
         """A worker's report; it is answered with what belongs there."""
         worker, planner = NodeId(report.node), self._agreement.planner()
         is_known = self._heard.take(report)
         if not is_known or planner != self._context.me or not self._plans():
-            return Orders(ask=planner or "")
+            return Assignment(ask=planner or "")
         config, book = self._context.config, self._agreement.book
         takes_up = self._agreement.has_same_file() and worker == self._heard.next_to_change(book.pools)
-        return Orders(
+        return Assignment(
             ask=planner,
             number=book.number,
             runs=[str(each.name) for each in config.pools if self._shall_run(each, worker)],
@@ -300,7 +300,7 @@ class Coordinator:
 
     def _shall_run(self, spec: PoolSpec, node: NodeId) -> bool:
         """Does an instance belong there, or have clients yet that it answers?"""
-        page = self._agreement.book.pools.get(spec.name, Page())
+        page = self._agreement.book.pools.get(spec.name, PoolState())
         state = self._heard.worker(node).instances.get(spec.name, InstanceState.DOWN)
         if node not in page.runs and state is InstanceState.UP and node not in self._still_needed(spec):
             return self._balancers.still_serves(spec.name, node)
@@ -309,12 +309,12 @@ class Coordinator:
         return (node in page.runs or state is InstanceState.UP) and not waits
 
     def _still_needed(self, spec: PoolSpec) -> list[NodeId]:
-        workers, page = self._heard.workers(), self._agreement.book.pools.get(spec.name, Page())
+        workers, page = self._heard.workers(), self._agreement.book.pools.get(spec.name, PoolState())
         return still_needed(spec, page, workers, self._balancers.as_served)
 
     def _errand(self, spec: PoolSpec, node: NodeId) -> Errand | None:
         """The program of a rolling change, where it is that node's turn."""
-        roll = self._agreement.book.pools.get(spec.name, Page()).roll
+        roll = self._agreement.book.pools.get(spec.name, PoolState()).roll
         if roll is None or roll.halted or roll.now != node or roll.step is not Step.RUN:
             return None
         return Errand(pool=spec.name, roll=roll.number, program=roll.program)
@@ -335,7 +335,7 @@ class Coordinator:
             return Result.rejected(say("pool-not-on-node", pool=spec.name, node=order.node, nodes=spec.nodes))
         async with self._changing:
             pages = self._agreement.book.pools
-            known, at_ms = pages.get(spec.name, Page()), self._context.clock.time_ms()
+            known, at_ms = pages.get(spec.name, PoolState()), self._context.clock.time_ms()
             gone = lost(spec, known, View(at_ms=at_ms, workers=self._heard.workers()))
             page, what = ordered(spec, known, order, at_ms, lost=gone)
             if page is None:
@@ -354,7 +354,7 @@ class Coordinator:
         at_ms = self._context.clock.time_ms()
         async with self._changing:
             pages = self._agreement.book.pools
-            page = pages.get(change.pool, Page())
+            page = pages.get(change.pool, PoolState())
             page = carried_out(page, change, at_ms) if accept else denied(page, change, at_ms + DENIED_FOR_MS)
             if not (result := await self._agreement.propose({**pages, change.pool: page})).accepted:
                 return result

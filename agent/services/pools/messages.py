@@ -10,7 +10,7 @@ from agent.comm.rpc import EMPTY, Method, json_of
 from agent.core.ids import HierarchyId, NodeId
 from agent.pools.model import InstanceState, Worker
 from agent.pools.reports import Order, PoolShown
-from agent.pools.state import Page
+from agent.pools.state import PoolState
 from agent.runtime.result import RESULT
 
 
@@ -68,7 +68,7 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-class Orders(msgspec.Struct, frozen=True, kw_only=True):
+class Assignment(msgspec.Struct, frozen=True, kw_only=True):
     """What a worker is answered."""
 
     ask: str  # who plans, and is to be asked from now on; "": nobody does
@@ -79,40 +79,40 @@ class Orders(msgspec.Struct, frozen=True, kw_only=True):
     digest: str = ""  # … and its digest
 
 
-class Book(msgspec.Struct, frozen=True, kw_only=True):
+class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     """All that is agreed about pools. Of two the one of the greater number holds."""
 
     number: int = 0  # one more with each change
     by: str = ""  # who made it: of two with one number the greater name's holds
-    pools: dict[HierarchyId, Page] = {}
+    pools: dict[HierarchyId, PoolState] = {}
     out: dict[
         HierarchyId, int
     ] = {}  # hierarchies that were stopped with everything else, and their term then
     lost: tuple[str, ...] = ()  # workers of whose loss people were told, and not yet of their return
 
-    def is_newer(self, than: Book) -> bool:
+    def is_newer(self, than: DesiredState) -> bool:
         """Does it hold instead of the other?"""
         return (self.number, self.by) > (than.number, than.by)
 
     def after(
         self,
-        pages: Mapping[HierarchyId, Page],
+        pages: Mapping[HierarchyId, PoolState],
         by: NodeId,
         above: int = 0,
         *,
         out: Mapping[HierarchyId, int] | None = None,
         lost: tuple[str, ...] | None = None,
-    ) -> Book:
+    ) -> DesiredState:
         """The next one; `out` and `lost`: None as it is."""
         lost = self.lost if lost is None else lost
         out = self.out if out is None else dict(out)
-        return Book(number=max(self.number, above) + 1, by=by, pools=dict(pages), out=out, lost=lost)
+        return DesiredState(number=max(self.number, above) + 1, by=by, pools=dict(pages), out=out, lost=lost)
 
 
 class Agreed(msgspec.Struct, frozen=True, kw_only=True):
     """A node's answer to another's book."""
 
-    book: Book  # the newest that it has
+    book: DesiredState  # the newest that it has
     node: str = ""
     unsaved: bool = False  # its disk didn't take that
     follows: str = ""  # who plans, as far as it hears
@@ -120,9 +120,9 @@ class Agreed(msgspec.Struct, frozen=True, kw_only=True):
     places: dict[str, list[str]] | None = None  # the pools in that, and where each may run; None: unknown
 
 
-AGREE = Method("pool-agree", json_of(Book), json_of(Agreed), 2.0)
+AGREE = Method("pool-agree", json_of(DesiredState), json_of(Agreed), 2.0)
 ORDER = Method("pool-order", json_of(Order), RESULT, 4.0)
 SHOW = Method("pool-show", EMPTY, json_of(list[PoolShown]), 4.0)
 # One topic serves two methods: voters register REPORT, and workers register POLL.
-REPORT = Method("pool-report", json_of(WorkerReport), json_of(Orders), 30.0)  # or until the next report
+REPORT = Method("pool-report", json_of(WorkerReport), json_of(Assignment), 30.0)  # or until the next report
 POLL = Method("pool-report", EMPTY, json_of(WorkerReport), 0.5)  # a live worker replies within milliseconds

@@ -13,7 +13,7 @@ from agent.core.phrases import Phrase, say
 from agent.i18n import in_english
 from agent.pools.model import PoolSpec
 from agent.pools.planner import Change, View, denied, free_nodes
-from agent.pools.state import Page
+from agent.pools.state import PoolState
 from agent.runtime.context import ServiceContext
 from agent.services.approvals import Task, number_of
 from agent.services.pools.commands import told
@@ -52,9 +52,9 @@ class Proposals:
         self,
         wanted: Iterable[Change],
         specs: Mapping[HierarchyId, PoolSpec],
-        pages: Mapping[HierarchyId, Page],
+        pages: Mapping[HierarchyId, PoolState],
         view: View,
-    ) -> dict[HierarchyId, Page]:
+    ) -> dict[HierarchyId, PoolState]:
         """These, and nothing else; the pages of pools of which nobody answered in time."""
         now = dict[int, tuple[Change, int]]()
         for change in self._as_asked(wanted, specs, pages, view):
@@ -67,7 +67,7 @@ class Proposals:
         self._open = now
         return {
             change.pool: denied(
-                pages.get(change.pool, Page()), change, view.at_ms + specs[change.pool].answer_within_ms
+                pages.get(change.pool, PoolState()), change, view.at_ms + specs[change.pool].answer_within_ms
             )
             for change, until_ms in now.values()
             if view.at_ms >= until_ms
@@ -77,13 +77,13 @@ class Proposals:
         self,
         wanted: Iterable[Change],
         specs: Mapping[HierarchyId, PoolSpec],
-        pages: Mapping[HierarchyId, Page],
+        pages: Mapping[HierarchyId, PoolState],
         view: View,
     ) -> Iterator[Change]:
         """Each as it was proposed before, if it could still be done so."""
         before = [change for change, _ in self._open.values()]
         for change in wanted:
-            free = (None, *free_nodes(specs[change.pool], pages.get(change.pool, Page()), view))
+            free = (None, *free_nodes(specs[change.pool], pages.get(change.pool, PoolState()), view))
             about = (change.pool, change.why, change.stop)
             same = [
                 each for each in before if (each.pool, each.why, each.stop) == about and each.start in free

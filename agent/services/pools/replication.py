@@ -13,14 +13,14 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from agent.comm.rpc import DECODE_ERRORS, Silent
+from agent.comm.rpc import DECODE_ERRORS, PeerUnavailableError
 from agent.core.enums import PeerStanding
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import say
-from agent.pools.state import Page
+from agent.pools.state import PoolState
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Rejection, Result
-from agent.services.pools.messages import AGREE, Agreed, Book
+from agent.services.pools.messages import AGREE, Agreed, DesiredState
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import Disk
 
@@ -31,11 +31,11 @@ FOLLOWS_FOR_S = 6.0  # a node's word on whom it follows is believed so long
 _log = logging.getLogger(__name__)
 
 
-class Agreement:
+class StateReplicator:
     """The book, as this node has it."""
 
     def __init__(self, context: ServiceContext) -> None:
-        self.book = Book()
+        self.book = DesiredState()
         self._context, self._disk, self._path = context, Disk(DISK_S), context.state_dir / FILE
         self._unsaved = False  # the disk didn't take the book
         self._told: dict[NodeId, tuple[float, Agreed]] = {}  # what others said last, and when
@@ -44,7 +44,7 @@ class Agreement:
     async def load(self) -> None:
         """What an earlier life knew; nothing where that can't be read: others have it."""
         try:
-            stored = msgspec.json.decode(await self._disk.do(self._path.read_bytes), type=Book)
+            stored = msgspec.json.decode(await self._disk.do(self._path.read_bytes), type=DesiredState)
             if stored.is_newer(self.book):  # after a restart of the coordinator, memory may be ahead
                 self.book = stored
         except FileNotFoundError:
@@ -98,7 +98,7 @@ class Agreement:
 
     async def propose(
         self,
-        pages: Mapping[HierarchyId, Page],
+        pages: Mapping[HierarchyId, PoolState],
         above: int = 0,
         *,
         out: Mapping[HierarchyId, int] | None = None,
@@ -115,7 +115,7 @@ class Agreement:
         await self._keep(book)
         return Result.done()
 
-    async def _spread(self, book: Book) -> Rejection | None:
+    async def _spread(self, book: DesiredState) -> Rejection | None:
         """Send `book` to all peers, and check that a majority has it."""
         peers = self._context.peers
         told = dict(
@@ -133,18 +133,18 @@ class Agreement:
             return None
         return Rejection(say("pools-unconfirmed"))
 
-    async def _tell(self, peer: NodeId, book: Book) -> Book | None:
+    async def _tell(self, peer: NodeId, book: DesiredState) -> DesiredState | None:
         """The peer's book after it has heard of this one; None: it says nothing."""
         if self._context.rpc.why_silent(peer):
             return None
         try:
             agreed = await self._context.rpc.call(peer, AGREE, book)
-        except Silent:
+        except PeerUnavailableError:
             return None
         self._told[peer] = self._context.clock.monotonic(), agreed
         return agreed.book
 
-    async def _hear(self, book: Book) -> Agreed:
+    async def _hear(self, book: DesiredState) -> Agreed:
         """Another node's book: the newer one is kept."""
         await self._keep(book)
         return Agreed(
@@ -156,7 +156,7 @@ class Agreement:
             places=self._places(),
         )
 
-    async def _keep(self, book: Book) -> None:
+    async def _keep(self, book: DesiredState) -> None:
         """The newer one holds, also where the disk doesn't take it: that is tried again."""
         is_newer = book.is_newer(self.book)
         if not is_newer and not self._unsaved:

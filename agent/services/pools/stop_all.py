@@ -13,7 +13,7 @@ from agent.core.phrases import say
 from agent.pools.start_order import Together, in_order
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result
-from agent.services.pools.replication import Agreement
+from agent.services.pools.replication import StateReplicator
 
 HIERARCHY_OUT = "hierarchy-out"
 
@@ -21,7 +21,7 @@ HIERARCHY_OUT = "hierarchy-out"
 class Everything:
     """Of one node that votes."""
 
-    def __init__(self, context: ServiceContext, agreement: Agreement) -> None:
+    def __init__(self, context: ServiceContext, agreement: StateReplicator) -> None:
         self._context, self._agreement = context, agreement
 
     async def note(self, name: HierarchyId, term: int) -> Result:

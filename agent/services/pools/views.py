@@ -7,12 +7,12 @@ from collections.abc import Mapping
 from agent.core.ids import HierarchyId, NodeId
 from agent.pools.model import InstanceState, PoolSpec
 from agent.pools.reports import InstanceView, PoolShown
-from agent.pools.state import Page
+from agent.pools.state import PoolState
 from agent.runtime.context import ServiceContext
 from agent.services.pools.balancers import Balancers
 from agent.services.pools.commands import progress
-from agent.services.pools.replication import Agreement
-from agent.services.pools.worker_registry import Heard
+from agent.services.pools.replication import StateReplicator
+from agent.services.pools.worker_registry import WorkerRegistry
 
 LOST = "lost"  # an instance whose node isn't heard
 
@@ -21,7 +21,7 @@ class Views:
     """As one node that votes knows it."""
 
     def __init__(
-        self, context: ServiceContext, agreement: Agreement, heard: Heard, balancers: Balancers
+        self, context: ServiceContext, agreement: StateReplicator, heard: WorkerRegistry, balancers: Balancers
     ) -> None:
         self._context, self._agreement = context, agreement
         self._heard, self._balancers = heard, balancers
@@ -34,7 +34,7 @@ class Views:
         return [
             PoolShown(
                 name=spec.name,
-                mode=(page := pages.get(spec.name, Page())).mode_at(spec, at_ms).value,
+                mode=(page := pages.get(spec.name, PoolState())).mode_at(spec, at_ms).value,
                 least=spec.least,
                 most=spec.most,
                 instances=[self._instance(spec, page, node, hears_all=hears_all) for node in spec.nodes],
@@ -48,7 +48,7 @@ class Views:
             for spec in self._context.config.pools
         ]
 
-    def _unready(self, spec: PoolSpec, page: Page) -> list[NodeId]:
+    def _unready(self, spec: PoolSpec, page: PoolState) -> list[NodeId]:
         served = (
             self._balancers.as_served(self._heard.worker(node)) for node in page.runs if node in spec.nodes
         )
@@ -58,7 +58,7 @@ class Views:
             if not each.heard or each.instances.get(spec.name) is not InstanceState.UP
         ]
 
-    def _instance(self, spec: PoolSpec, page: Page, node: NodeId, *, hears_all: bool) -> InstanceView:
+    def _instance(self, spec: PoolSpec, page: PoolState, node: NodeId, *, hears_all: bool) -> InstanceView:
         worker, report = self._heard.worker(node), self._heard.report(node)
         follows = report is not None and report.number >= self._agreement.book.number
         known = worker.instances if follows or not page.stopped else {}  # one may have started meanwhile

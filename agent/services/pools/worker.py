@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 import psutil
 
-from agent.comm.rpc import Method, Silent, UnreadableReplyError
+from agent.comm.rpc import Method, PeerUnavailableError, UnreadableReplyError
 from agent.core.enums import Phase
 from agent.core.ids import NodeId
 from agent.core.messages import BringInService, TakeOutOfService
@@ -29,7 +29,7 @@ from agent.runtime.view import LocalHierarchy
 from agent.services.health_policies import figures_here
 from agent.services.pools.cpu_usage import Usage
 from agent.services.pools.hooks import Errands, RunProgram
-from agent.services.pools.messages import ORDER, POLL, REPORT, SHOW, Orders, WorkerReport
+from agent.services.pools.messages import ORDER, POLL, REPORT, SHOW, Assignment, WorkerReport
 
 REPORTS = 2  # within `dead_after`
 MIB = 1 << 20
@@ -105,7 +105,7 @@ class WorkerDuty:
         """Every pool, as whoever plans sees it; nothing while nobody answers."""
         try:
             return await self._ask(SHOW, None)
-        except Silent:
+        except PeerUnavailableError:
             return []
 
     def watched(self) -> Watched:
@@ -122,18 +122,18 @@ class WorkerDuty:
         """An operator's word, carried to whoever plans."""
         try:
             return await self._ask(ORDER, order)
-        except Silent as why:
+        except PeerUnavailableError as why:
             return Result.rejected(say("planner-unreachable", why=str(why)))
 
     async def _ask(self, method: Method[Request, Response], request: Request) -> Response:
-        """What whoever plans answers; raises Silent."""
-        silence = Silent("no node that votes answers")
+        """What whoever plans answers; raises PeerUnavailableError."""
+        silence = PeerUnavailableError("no node that votes answers")
         for voter in self._in_turn():
             try:
                 return await self._context.rpc.call(voter, method, request, timeout_s=ANSWER_S)
             except UnreadableReplyError:
                 raise  # this voter has executed the request, so no other may
-            except Silent as silent:
+            except PeerUnavailableError as silent:
                 silence = silent
         raise silence
 
@@ -151,7 +151,7 @@ class WorkerDuty:
             except UnreadableReplyError as error:
                 _log.warning("%s: %s", voter, error)
                 continue
-            except Silent:
+            except PeerUnavailableError:
                 continue
             if orders.runs is not None:
                 self._asks = voter
@@ -217,7 +217,7 @@ class WorkerDuty:
                 self._failed_with[name] = self._context.config.digest
         self._states = states
 
-    def _carry_out(self, orders: Orders) -> None:
+    def _carry_out(self, orders: Assignment) -> None:
         """Begin what is ordered; reports go on meanwhile."""
         if orders.number < self._number or orders.runs is None:
             return

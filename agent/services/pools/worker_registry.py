@@ -7,14 +7,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from agent.comm.rpc import Silent
+from agent.comm.rpc import PeerUnavailableError
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.phrases import Phrase, say
 from agent.pools.health import Figures
 from agent.pools.model import InstanceState, Worker
 from agent.pools.planner import Change
-from agent.pools.state import Page
+from agent.pools.state import PoolState
 from agent.runtime.context import ServiceContext
 from agent.services.health_policies import PolicySubject
 from agent.services.pools.messages import POLL, Ran, WorkerReport
@@ -31,7 +31,7 @@ class _LastReport(NamedTuple):
     worker: Worker  # the same in the planner's words
 
 
-class Heard:
+class WorkerRegistry:
     """The workers' reports. Those of nodes that the configuration doesn't have count for nothing."""
 
     def __init__(self, context: ServiceContext) -> None:
@@ -95,7 +95,7 @@ class Heard:
     async def _ask(self, node: NodeId) -> bool:
         try:
             return self.take(await self._context.rpc.call(node, POLL, None))
-        except Silent:
+        except PeerUnavailableError:
             return False
 
     def ran(self, pool: HierarchyId, node: NodeId) -> Ran | None:
@@ -121,7 +121,7 @@ class Heard:
             if each.instances.get(spec.name) == InstanceState.UP.value
         }
 
-    def next_to_change(self, pages: Mapping[HierarchyId, Page]) -> NodeId | None:
+    def next_to_change(self, pages: Mapping[HierarchyId, PoolState]) -> NodeId | None:
         """Who takes up the configuration now: one after the other, and nobody once it has broken something.
 
         An instance may begin anew for it, so all others of its pool are up then.
@@ -155,7 +155,7 @@ class Heard:
             }
         return min(able, key=self._is_idle, default=None)
 
-    def _awaited(self, pages: Mapping[HierarchyId, Page]) -> Phrase:
+    def _awaited(self, pages: Mapping[HierarchyId, PoolState]) -> Phrase:
         lacking = [
             (pool, node) for pool, page in pages.items() for node in page.runs if not self._is_up(pool, node)
         ]
@@ -164,7 +164,7 @@ class Heard:
         pool, node = min(lacking)
         return say("up-or-removed", pool=pool, node=node)
 
-    def _can_miss(self, node: NodeId, pool: HierarchyId, page: Page) -> bool:
+    def _can_miss(self, node: NodeId, pool: HierarchyId, page: PoolState) -> bool:
         """Does the pool have all its other instances, if it has one there?"""
         is_whole = all(self._is_up(pool, each) for each in page.runs if each != node)
         return is_whole or self.worker(node).instances.get(pool) in _RUNS_NOT

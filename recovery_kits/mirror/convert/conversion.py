@@ -26,7 +26,7 @@ from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.leg import DeviceReader, Leg, read_leg
 from recovery_kits.mirror.md.sysfs import device_size_bytes
-from recovery_kits.mirror.spec import Place
+from recovery_kits.mirror.spec import MirrorSpec
 
 _TIMEOUT_S = 30.0
 _COPY_INSTEAD = "create a mirror on other disks and copy the files"
@@ -69,7 +69,7 @@ class Plan:
 class Conversion:
     """The conversion of this node's disk. Methods raise ConversionError, OSError and CommandFailed."""
 
-    def __init__(self, place: Place, array: Array, mapping: LegMapping, tools: Tools) -> None:
+    def __init__(self, place: MirrorSpec, array: Array, mapping: LegMapping, tools: Tools) -> None:
         self._place, self._array, self._mapping, self._tools = place, array, mapping, tools
         self._blocking = Blocking(f"the disk of {place.tag}", limit_s=_TIMEOUT_S)
         self._read = DeviceReader(Path(place.disk), self._blocking)

@@ -21,7 +21,7 @@ from recovery_kits.mirror.md.array import Array
 from recovery_kits.mirror.md.leg import DeviceReader
 from recovery_kits.mirror.md.superblock import SECTOR
 from recovery_kits.mirror.md.sysfs import device_size_bytes
-from recovery_kits.mirror.spec import Place
+from recovery_kits.mirror.spec import MirrorSpec
 
 DMSETUP_PACKAGE = "dmsetup (Red Hat and Amazon: device-mapper)"
 _NO_UDEV = {"DM_DISABLE_UDEV": "1"}  # no udev rule may assemble or mount what it finds on the mapping
@@ -31,7 +31,7 @@ _TIMEOUT_S = 10.0
 class LegMapping:
     """The mapping of one mirror on this node. Methods raise OSError and CommandFailed."""
 
-    def __init__(self, place: Place, array: Array, run: Run) -> None:
+    def __init__(self, place: MirrorSpec, array: Array, run: Run) -> None:
         self._place, self._array, self._run = place, array, run
         self._name, self._staging_name = place.mapping_name, f"kagemusha-staging-{place.tag}"
         self._blocking = Blocking(f"the disk of {place.tag}", limit_s=_TIMEOUT_S)

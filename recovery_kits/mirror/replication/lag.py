@@ -19,13 +19,13 @@ from recovery_kits.mirror.md.rejoin import FullCopy
 from recovery_kits.mirror.relay.backlog import LagReport
 from recovery_kits.mirror.replication.leg_policy import Member
 from recovery_kits.mirror.replication.unsent import Unsent
-from recovery_kits.mirror.spec import Place
+from recovery_kits.mirror.spec import MirrorSpec
 
 
 class Lag:
     """One leg's."""
 
-    def __init__(self, node: str, place: Place, unsent: Unsent) -> None:
+    def __init__(self, node: str, place: MirrorSpec, unsent: Unsent) -> None:
         self._node, self._unsent, self._is_async = node, unsent, place.mode == "async"
         self._room: Path | None = None  # of the relay that is being connected
         self._report: LagReport | None = None

@@ -47,7 +47,7 @@ from recovery_kits.mirror.replication.link import Link
 from recovery_kits.mirror.replication.resync_progress import FULL, UNION, Extents, Progress, Resync
 from recovery_kits.mirror.replication.resync_queue import CopyQueue, Queued
 from recovery_kits.mirror.replication.unsent import Unsent
-from recovery_kits.mirror.spec import Place
+from recovery_kits.mirror.spec import MirrorSpec
 
 _CONNECT_S = 5.0  # for an address to answer
 _FAIL_S = 0.05
@@ -63,7 +63,7 @@ _TROUBLES = (NbdError, CommandFailed, Refused, Queued, OSError)
 class Hands:
     """What the keepers of a mirror's legs share."""
 
-    place: Place
+    place: MirrorSpec
     array: Array
     copies: AgreedCopies
     read_local: Callable[[], Awaitable[Leg]]  # this node's leg; raises OSError or Refused
@@ -76,7 +76,7 @@ class Hands:
     relays: Relays  # that connections go through where they must
 
 
-class Keeper:
+class LegController:
     """One node's leg."""
 
     def __init__(self, node: str, hands: Hands) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from agent.core.ids import Instant, later
 from recovery_kits.mirror.nbd.io_stats import Pace, Stall
 from recovery_kits.mirror.replication.link import Link, request_timeout_s
-from recovery_kits.mirror.spec import Place
+from recovery_kits.mirror.spec import MirrorSpec
 
 POLL_S = 0.2  # between two looks
 LONGEST_GAP_MS = 600  # after a longer one this machine, or we, had been stopped
@@ -24,7 +24,7 @@ _RESENT_MS = 1_500  # after another connection is found: the kernel sends again 
 class LegHealth:
     """Of one leg, by looks at its link."""
 
-    def __init__(self, place: Place, disk_ms: Callable[[], int | None]) -> None:
+    def __init__(self, place: MirrorSpec, disk_ms: Callable[[], int | None]) -> None:
         """`disk_ms`: what this node's disk takes for an answer; None: nobody knows."""
         self._place, self._disk_ms = place, disk_ms
         self._stall, self._pace = Stall(LONGEST_GAP_MS), self._new_pace()

@@ -18,21 +18,21 @@ from recovery_kits.mirror.nbd.io_stats import Answers, answers
 from recovery_kits.mirror.nbd.negotiation import Session, negotiate
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.relay.launcher import Relays
-from recovery_kits.mirror.spec import Place
+from recovery_kits.mirror.spec import MirrorSpec
 
 _DEAD_CONNECTION_S = 24 * 3_600  # requests wait for us to decide; md would fail the leg at the first error
 _PATIENT_S = 3_600  # a relay that answers at its own time: whether it does is for the agent to judge
 _PROBE_BYTES = 4_096
 
 
-def former_peers(place: Place) -> list[str]:
+def former_peers(place: MirrorSpec) -> list[str]:
     """The nodes that the hierarchy doesn't have any more, and whose legs are still connected."""
     ours = place.identifier("")
     connected = {each.removeprefix(ours) for each in devices.identifiers() if each.startswith(ours)}
     return sorted(connected.difference(place.peers))
 
 
-def request_timeout_s(place: Place) -> int:
+def request_timeout_s(place: MirrorSpec) -> int:
     """Return how long the kernel waits for a synchronous target's reply before it drops the connection."""
     return max(1, place.dead_after_ms // 2_000)
 
@@ -40,7 +40,7 @@ def request_timeout_s(place: Place) -> int:
 class Link:
     """The way to one node's leg."""
 
-    def __init__(self, place: Place, node: str, relays: Relays) -> None:
+    def __init__(self, place: MirrorSpec, node: str, relays: Relays) -> None:
         """Connections go through `relays` where they must."""
         self.node, self._place, self._relays = node, place, relays
         self._addresses = place.peers.get(node, ())  # a former peer has none

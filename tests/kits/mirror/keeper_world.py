@@ -21,15 +21,15 @@ from recovery_kits.mirror.nbd.io_stats import Answers
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.relay.backlog import LagReport
 from recovery_kits.mirror.replication.in_sync_set import AgreedCopies
-from recovery_kits.mirror.replication.leg_controller import Hands, Keeper
+from recovery_kits.mirror.replication.leg_controller import Hands, LegController
 from recovery_kits.mirror.replication.leg_policy import Usable
 from recovery_kits.mirror.replication.resync_queue import CopyQueue
-from recovery_kits.mirror.spec import Place
+from recovery_kits.mirror.spec import MirrorSpec
 from tests.kits.mirror.legs import DEVICES, DiskLeg, Image
 from tests.kits.mirror.test_kit import RUNNING, member
 from tests.kits.mirror.voters import Voters, telling
 
-PLACE = Place(
+PLACE = MirrorSpec(
     tag="m",
     node="db-01",
     uuid=UUID(int=1),
@@ -110,7 +110,7 @@ class World:
     """One keeper, its link and its array in one; `done` is what was done to them."""
 
     def __init__(
-        self, monkeypatch: pytest.MonkeyPatch, place: Place = PLACE, unsent: FakeUnsent | None = None
+        self, monkeypatch: pytest.MonkeyPatch, place: MirrorSpec = PLACE, unsent: FakeUnsent | None = None
     ) -> None:
         self.unsent = unsent or FakeUnsent({})
         self.done: list[str] = []
@@ -147,7 +147,7 @@ class World:
             disk_ms=lambda: self.disk_ms,
             relays=None,  # type: ignore[arg-type]
         )
-        self.keeper = Keeper("db-02", hands)
+        self.keeper = LegController("db-02", hands)
         monkeypatch.setattr(self.keeper, "link", self)
 
     @property

@@ -9,7 +9,7 @@ from agent.core.ids import Instant
 from recovery_kits.mirror.nbd.io_stats import Answers
 from recovery_kits.mirror.replication.leg_health import LegHealth
 from recovery_kits.mirror.replication.link import Link
-from recovery_kits.mirror.spec import Place
+from recovery_kits.mirror.spec import MirrorSpec
 
 DEAD_AFTER_MS, KERNEL_WAITS_MS, LOOK_MS = 10_000, 4_000, 200
 
@@ -19,7 +19,7 @@ class Leg:
 
     def __init__(self) -> None:
         place = SimpleNamespace(dead_after_ms=DEAD_AFTER_MS, slow_after_ms=100, drops_slow=False)
-        self._health = LegHealth(cast(Place, place), lambda: None)
+        self._health = LegHealth(cast(MirrorSpec, place), lambda: None)
         self.now, self.waiting, self.done, self.dead = Instant(1_000_000), 0, 0, False
 
     def pass_ms(self, ms: int, *, answered_each: int = 0) -> int:

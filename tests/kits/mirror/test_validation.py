@@ -15,7 +15,7 @@ from recovery_kits.contract import Finding
 from recovery_kits.mirror import chunk_check, validation
 from recovery_kits.mirror.convert.filesystems import Filesystem
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
-from recovery_kits.mirror.spec import Place
+from recovery_kits.mirror.spec import MirrorSpec
 from recovery_kits.testing import tools
 from tests.kits.fakes import Table, failed
 from tests.ports import free_port
@@ -25,8 +25,8 @@ ELSEWHERE = "192.0.2.1"  # RFC 5737: nobody's
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Place:
-    return Place(
+def place(tmp_path: Path) -> MirrorSpec:
+    return MirrorSpec(
         tag="mirror-dir1",
         node="db-01",
         uuid=UUID(int=1),
@@ -53,7 +53,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Table:
 
 
 async def found(
-    place: Place, run: Table, disk: FoundDisk | None = None, conf: str = "AUTO -all\n"
+    place: MirrorSpec, run: Table, disk: FoundDisk | None = None, conf: str = "AUTO -all\n"
 ) -> list[Finding]:
     path = place.runtime / "mdadm.conf"
     path.write_text(conf)
@@ -65,13 +65,13 @@ async def found(
 
 
 @on_loop
-async def test_a_machine_that_has_everything_is_fine(place: Place, run: Table) -> None:
+async def test_a_machine_that_has_everything_is_fine(place: MirrorSpec, run: Table) -> None:
     assert await found(place, run) == []
 
 
 @on_loop
 async def test_everything_that_is_missing_is_told_at_once(
-    place: Place, run: Table, monkeypatch: pytest.MonkeyPatch
+    place: MirrorSpec, run: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shutil, "which", lambda _program, path: None)
     monkeypatch.setattr(validation, "_MODULES", ("md-mod", "no-such-module"))
@@ -86,7 +86,7 @@ async def test_everything_that_is_missing_is_told_at_once(
 
 @on_loop
 async def test_unrecognised_content_is_a_note_that_blocks_no_configuration_change(
-    place: Place, run: Table
+    place: MirrorSpec, run: Table
 ) -> None:
     (finding,) = await found(place, run, FoundDisk(DiskContent.UNRECOGNISED, "/dev/vda is unrecognised"))
     assert finding.note
@@ -102,7 +102,7 @@ async def test_unrecognised_content_is_a_note_that_blocks_no_configuration_chang
 )
 @on_loop
 async def test_a_disk_that_is_no_copy_is_told_with_what_helps(
-    place: Place, run: Table, disk: FoundDisk, remedy: str
+    place: MirrorSpec, run: Table, disk: FoundDisk, remedy: str
 ) -> None:
     (told,) = await found(place, run, disk)
     assert told.problem == disk.why
@@ -112,7 +112,7 @@ async def test_a_disk_that_is_no_copy_is_told_with_what_helps(
 @pytest.mark.parametrize(("disk_mib", "note"), [(108, False), (109, True)])
 @on_loop
 async def test_filesystem_points_to_convert_and_is_only_a_note_once_its_disk_is_enlarged(
-    place: Place, run: Table, monkeypatch: pytest.MonkeyPatch, disk_mib: int, note: bool
+    place: MirrorSpec, run: Table, monkeypatch: pytest.MonkeyPatch, disk_mib: int, note: bool
 ) -> None:
     monkeypatch.setattr(validation, "device_size_bytes", lambda _path: disk_mib << 20)
     filesystem = Filesystem(type="xfs", size_bytes=100 << 20, superblock_offset=0, clean=None)
@@ -123,7 +123,7 @@ async def test_filesystem_points_to_convert_and_is_only_a_note_once_its_disk_is_
 
 @on_loop
 async def test_a_disk_in_use_is_not_even_read(
-    place: Place, run: Table, monkeypatch: pytest.MonkeyPatch
+    place: MirrorSpec, run: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(validation, "users", lambda _name: ["md7", "mounted at /srv"])
     (told,) = await found(place, run, FoundDisk(DiskContent.UNREADABLE, "was read"))
@@ -145,14 +145,14 @@ async def test_a_disk_in_use_is_not_even_read(
 )
 @on_loop
 async def test_nothing_but_the_agent_may_assemble_the_mirror(
-    place: Place, run: Table, conf: str, left_alone: bool
+    place: MirrorSpec, run: Table, conf: str, left_alone: bool
 ) -> None:
     told = await found(place, run, conf=conf)
     assert any("may assemble" in each.problem for each in told) is not left_alone
 
 
 @on_loop
-async def test_each_of_mdadms_files_that_is_there_counts(place: Place, run: Table) -> None:
+async def test_each_of_mdadms_files_that_is_there_counts(place: MirrorSpec, run: Table) -> None:
     """Red Hat's reads /etc/mdadm.conf, and never looks at Debian's beside it."""
     other = place.runtime / "other.conf"
     other.write_text("AUTO +imsm +1.x -all\n")
@@ -161,13 +161,13 @@ async def test_each_of_mdadms_files_that_is_there_counts(place: Place, run: Tabl
 
 
 @on_loop
-async def test_a_name_that_mdadm_would_refuse_is_told(place: Place, run: Table) -> None:
+async def test_a_name_that_mdadm_would_refuse_is_told(place: MirrorSpec, run: Table) -> None:
     (told,) = await found(replace(place, name="m" * 33), run)
     assert told.remedy == "write a shorter one as `name`"
 
 
 @on_loop
-async def test_a_port_that_another_program_has_is_told(place: Place, run: Table) -> None:
+async def test_a_port_that_another_program_has_is_told(place: MirrorSpec, run: Table) -> None:
     with socket.create_server(("127.0.0.1", place.port)):
         (told,) = await found(place, run)
     assert told.problem == f"127.0.0.1 port {place.port}: Address already in use"
@@ -175,14 +175,14 @@ async def test_a_port_that_another_program_has_is_told(place: Place, run: Table)
 
 
 @on_loop
-async def test_an_address_that_this_machine_lacks_is_told_as_such(place: Place, run: Table) -> None:
+async def test_an_address_that_this_machine_lacks_is_told_as_such(place: MirrorSpec, run: Table) -> None:
     (told,) = await found(replace(place, own_addresses=(ELSEWHERE,)), run)
     assert told.problem == f"{ELSEWHERE} port {place.port}: Cannot assign requested address"
     assert told.remedy == "correct this node's comm path"
 
 
 @on_loop
-async def test_the_port_that_our_own_server_has_is_fine(place: Place, run: Table) -> None:
+async def test_the_port_that_our_own_server_has_is_fine(place: MirrorSpec, run: Table) -> None:
     (place.runtime / place.tag).mkdir()
     with socket.create_server(("127.0.0.1", place.port)):
         assert await found(place, run) == []
@@ -191,7 +191,7 @@ async def test_the_port_that_our_own_server_has_is_fine(place: Place, run: Table
 @pytest.mark.parametrize(("in_sync", "note"), [((), False), (("db-02",), True)])
 @on_loop
 async def test_small_chunk_is_only_a_note_once_the_mirror_exists(
-    place: Place, run: Table, monkeypatch: pytest.MonkeyPatch, in_sync: tuple[str, ...], note: bool
+    place: MirrorSpec, run: Table, monkeypatch: pytest.MonkeyPatch, in_sync: tuple[str, ...], note: bool
 ) -> None:
     monkeypatch.setattr(chunk_check, "device_size_bytes", lambda _disk: 100 << 30)
     used = replace(tools(run), replicas=Mock(in_sync=lambda: in_sync))
