@@ -33,7 +33,7 @@ terraform-tests = $(patsubst %,tests/terraform/test_%.py,$(1))
 DECISIVE := $(call cluster-tests,guarding nodes networks applications agents moves)
 CALCULATING := tests/scenarios tests/simulation tests/spec
 # `make test-slow`: what builds packages, or runs a browser or other people's servers; and the other real clusters.
-SLOW := tests/packaging tests/setup tests/systemd tests/machines tests/pools/test_running.py \
+SLOW := tests/packaging tests/setup tests/systemd tests/machines tests/services/pools/test_running.py \
 	$(patsubst %,tests/console/test_%.py,pages page_commands signing_in) $(patsubst %,tests/docs/test_%.py,backup postgresql_example) \
 	$(addprefix tests/kits/,container databases haproxy filesystem/test_real.py ocf/test_real.py)
 SEARCHING := tests/simulation/test_search.py
@@ -52,7 +52,7 @@ PARTS := $(call lab-tests,lab array nbd)
 OTHERWISE := $(addprefix $(call lab-tests,quickstart)::test_, \
 	an_upgrade_restarts_the_agent_and_leaves_its_service_running \
 	clients_hardly_notice_that_systemd_networkd_is_restarted)
-PATIENT := $(call cluster-tests,adding crowd) $(addprefix tests/cluster/test_replacing.py::test_, \
+PATIENT := $(call cluster-tests,adding crowd) $(addprefix tests/cluster/reconfig/test_replacing.py::test_, \
 	another_arbiter_takes_the_place_of_the_one_before_by_one_command \
 	an_instance_that_terraform_makes_anew_joins_without_a_command_on_the_other_node)
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from tests import harmless
-from tests.logs import LOGS, cause, pressure
+from tests.support import reset_guard
+from tests.support.logs import LOGS, cause, pressure
 
 PR_SET_DUMPABLE = 4  # linux/prctl.h
 
@@ -29,7 +29,7 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONUNBUFFERED", None)  # it would hide that a program doesn't flush its output
 
-harmless.cover()  # before any test, and whatever a test gets wrong
+reset_guard.cover()  # before any test, and whatever a test gets wrong
 
 
 @pytest.hookimpl(wrapper=True)

@@ -13,5 +13,5 @@ Words = Phrase | str  # a string is a name, or what a kit or the system said: it
 
 
 def say(id_: str, /, **facts: Words | int | Sequence[Words]) -> Phrase:
-    """The text of that id with these facts; tests/test_words.py holds each call against the texts."""
+    """The text of that id with these facts; tests/i18n/test_catalogues.py holds each call against the texts."""
     return Phrase({"id": id_, **facts})

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from agent.comm.keys import generate
-from tests.runtime.loopback import AgentProcess, loopback
-from tests.runtime.waiting import wait_until
+from tests.support.loopback import AgentProcess, loopback
+from tests.support.waiting import wait_until
 
 
 def test_a_node_with_another_key_is_told_from_one_that_is_away(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from botocore.config import Config
 from botocore.exceptions import ClientError, ConnectionClosedError, ReadTimeoutError
 
 from tests.aws_server import REGION, AwsServer, Rule, World, latency, throttle
-from tests.runtime.waiting import wait_until
+from tests.support.waiting import wait_until
 
 if TYPE_CHECKING:
     from mypy_boto3_ec2 import EC2Client

@@ -23,7 +23,7 @@ from recovery_kits.contract import ALWAYS, Aws, Identity
 from tests.aws.test_session_in_time import Dripping
 from tests.aws_server import REGION, AwsServer, Habits, MetadataServer, Rule, World
 from tests.aws_server.fixtures import KEY
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 IMDS_VARIABLE = "AWS_EC2_METADATA_SERVICE_ENDPOINT"
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.runtime.inside import write_config
+from tests.support.inside import write_config
 
 HEAVY = ("boto3", "botocore", "urllib3", "s3transfer")
 START = """

@@ -18,10 +18,10 @@ from tempfile import TemporaryDirectory
 
 from agent.process.app_cgroup import VARIABLE
 from tests.bench.pairs import application_script
-from tests.control_groups import control_group
-from tests.ports import free_port
-from tests.runtime.loopback import KAGE, Loopback, loopback
-from tests.runtime.waiting import wait_until
+from tests.support.control_groups import control_group
+from tests.support.loopback import KAGE, Loopback, loopback
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 SET_CHILD_SUBREAPER = 36  # linux/prctl.h
 RESOURCE = """

@@ -11,7 +11,7 @@ import pytest
 from agent.cli.main import main
 from agent.console import ports
 from tests.api.conftest import agent, socket_path
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 __all__ = ["agent", "socket_path"]
 

@@ -19,7 +19,7 @@ from agent.cli.parser import build_parser
 from agent.comm import keys
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
-from tests.small_cluster import cluster_toml
+from tests.support.small_cluster import cluster_toml
 
 ISSUE_VERBS = {
     *("agent", "check", "status", "nodes", "in-service", "out-of-service", "recover", "events"),

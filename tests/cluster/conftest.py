@@ -8,8 +8,8 @@ import pytest
 
 from agent.api.errors import ApiError
 from tests.cluster.cluster import Cluster
-from tests.logs import LOGS
 from tests.machines.settings import Settings
+from tests.support.logs import LOGS
 
 
 class Kept:

@@ -51,7 +51,7 @@ from tests.comm.world import (
     two_paths,
     until,
 )
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 
 @on_loop

@@ -38,7 +38,7 @@ from tests.comm.world import (
     two_paths,
     until,
 )
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 BALANCED = Heartbeat(interval_ms=250, dead_after_ms=2_000)
 RELAY_AT = "127.10.0.9"

@@ -26,7 +26,7 @@ from tests.comm.world import (
     two_paths,
     until,
 )
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 KEY = bytes(range(KEY_BYTES))
 FIRST_WIRE = WIRE

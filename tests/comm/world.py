@@ -19,7 +19,7 @@ from agent.core.events import Event, HeartbeatHeard
 from agent.core.ids import HierarchyId, Instant, NodeId, PathId, RequestId, Tag, later
 from agent.core.messages import Forward, HierarchyReport, Register, Report, ResourceReport, TakeOutOfService
 from agent.core.model import Heartbeat
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 A, B, C = NodeId("db-01"), NodeId("db-02"), NodeId("db-03")
 ENI_0, ENI_1 = PathId("eni-0"), PathId("eni-1")

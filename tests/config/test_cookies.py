@@ -9,7 +9,7 @@ import pytest
 from agent.config.errors import ConfigError
 from agent.config.load import parse
 from recovery_kits.registry import kits
-from tests.small_cluster import cluster_toml
+from tests.support.small_cluster import cluster_toml
 
 BALANCER = 'kit = "haproxy"\nlisten = ["10.1.0.20:80"]\npool = "shop"\n'
 RULE = '[rule.images]\npaths = ["/images/*"]\nanswer = "pool images"\n'

@@ -22,7 +22,7 @@ from agent.console import ports as places
 from agent.console import server
 from tests.api.fake_agent import FakeAgent, running, until_it_listens
 from tests.notify.servers import make_certificate
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 SECRET, RIGHTS = bytes.fromhex("5a" * 32), bytes.fromhex("6b" * 32)  # FakeAgent's
 

@@ -19,8 +19,8 @@ from agent.core.messages import AskKit, TakeOutOfService, TrustReplica
 from tests.api.example_reports import hierarchy, status
 from tests.api.fake_agent import FakeAgent, served
 from tests.api.requests import Asked, requests
-from tests.api.test_operations import ask as ask_socket
-from tests.api.test_operations import fits
+from tests.api.routes.test_openapi import ask as ask_socket
+from tests.api.routes.test_openapi import fits
 from tests.console.conftest import RIGHTS, SECRET, Node
 from tests.console.test_server import ask, session
 

@@ -1,7 +1,7 @@
 """docs/backups.md: the documented commands restore a database with its rows from a snapshot.
 
-What EBS keeps is a copy of the disk's content at one moment here; tests/cli/test_mirror_snapshot.py has its
-calls.
+What EBS keeps is a copy of the disk's content at one moment here; tests/cli/operate/test_mirror_snapshot.py
+has its calls.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from agent.core.ids import NodeId
 from agent.fencing import cluster_labs
 from agent.fencing.cluster_labs import ClusterLabsFence
 from agent.fencing.contract import FenceFailed, FenceUnanswered
-from tests.runtime.waiting import wait_until
+from tests.support.waiting import wait_until
 
 ME, OTHER = NodeId("db-01"), NodeId("db-02")
 SECRET = "correct horse"  # with a space: what is told is masked as it was given

@@ -10,8 +10,8 @@ from tests.lab import image, pair
 from tests.lab.lab import QUICK, VmLab
 from tests.lab.mirror_lab import MirrorLab
 from tests.lab.replicated import Replicated
-from tests.logs import LOGS, tails
 from tests.machines.settings import Settings
+from tests.support.logs import LOGS, tails
 
 
 @pytest.fixture(scope="session")

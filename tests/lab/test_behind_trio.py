@@ -11,7 +11,7 @@ from tests.lab.guest import look_until
 from tests.lab.lab import ADDRESSES, QUICK, VmLab
 from tests.lab.mirror_lab import DEAD_AFTER_MS, MirrorLab, differences, shut_down
 from tests.lab.writes import LIMIT_S, MOUNT
-from tests.logs import LOGS, tails
+from tests.support.logs import LOGS, tails
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_500)]
 

@@ -20,8 +20,8 @@ from tests.lab.leg_images import read_image
 from tests.lab.mirror_lab import MirrorLab, wait_settled
 from tests.lab.write_history import WriteHistory
 from tests.lab.writes import LIMIT_S
-from tests.logs import LOGS, tails
 from tests.machines.machine import wait_until
+from tests.support.logs import LOGS, tails
 
 KILLS = int(os.environ.get("KAGE_KILLS", "4"))
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300 + 240 * KILLS)]

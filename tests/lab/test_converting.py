@@ -8,9 +8,9 @@ import pytest
 
 from tests.lab.lab import QUICK
 from tests.lab.replicated import ORDER, OTHER, TAG, WITHIN_S, Replicated
-from tests.logs import LOGS
 from tests.machines.machine import PROJECT, CommandFailed
 from tests.machines.reference import HIERARCHY, NODES, RESOURCE
+from tests.support.logs import LOGS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900), pytest.mark.usefixtures("built")]
 

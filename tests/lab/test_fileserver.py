@@ -13,7 +13,7 @@ from tests.lab.disk import some
 from tests.lab.fileserver import FileServers
 from tests.lab.nfs_client import VERSIONS, Writer, name_of, try_lock, wait_unlocked, write
 from tests.lab.replicated import OTHER, WITHIN_S
-from tests.logs import LOGS
+from tests.support.logs import LOGS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_500)]
 

@@ -15,7 +15,7 @@ from tests.lab.lab import QUICK, VmLab
 from tests.lab.mirror_lab import MirrorLab
 from tests.lab.pair import NODES, SOURCE, TARGET
 from tests.lab.writes import LIMIT_S, MOUNT
-from tests.logs import LOGS, tails
+from tests.support.logs import LOGS, tails
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 

@@ -9,9 +9,9 @@ import pytest
 from tests.lab.disk import everything
 from tests.lab.lab import QUICK
 from tests.lab.replicated import TAG, WITHIN_S, Replicated
-from tests.logs import LOGS
 from tests.machines.machine import CommandFailed
 from tests.machines.reference import NODES
+from tests.support.logs import LOGS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 

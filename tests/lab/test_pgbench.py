@@ -13,10 +13,10 @@ from tests.lab.lab import QUICK
 from tests.lab.leg_images import clone_leg
 from tests.lab.replicated import OTHER, TAG, WITHIN_S, Replicated
 from tests.lab.rows import LIMITS
-from tests.logs import LOGS
 from tests.machines.machine import Process
 from tests.machines.reference import NODES, RESOURCE, VIRTUAL_ADDRESS
 from tests.machines.settings import Settings
+from tests.support.logs import LOGS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_500)]
 

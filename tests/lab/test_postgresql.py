@@ -18,10 +18,10 @@ from tests.lab.instances import Instances
 from tests.lab.page import Step, steps
 from tests.lab.rows import SETUP
 from tests.lab.shop import EXAMPLE, OTHER, WITHIN_S, Shop
-from tests.logs import LOGS
 from tests.machines.client import now_s
 from tests.machines.machine import PROJECT
 from tests.packaging import made
+from tests.support.logs import LOGS
 
 KILLS = int(os.environ.get("KAGE_KILLS", "5"))
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_800 + 300 * KILLS)]  # a third on a quiet machine

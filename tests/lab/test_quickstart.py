@@ -20,9 +20,9 @@ from tests.lab.channel import Silent
 from tests.lab.cluster import GuestClient
 from tests.lab.guest import Guest
 from tests.lab.lab import VmLab
-from tests.logs import LOGS, tails
 from tests.machines.machine import PROJECT, TimedOut, wait_until
 from tests.packaging import made
+from tests.support.logs import LOGS, tails
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 

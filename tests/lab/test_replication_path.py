@@ -6,10 +6,10 @@ import pytest
 
 from tests.lab.lab import QUICK
 from tests.lab.replicated import TAG, WITHIN_S, Replicated
-from tests.logs import LOGS
 from tests.machines.machine import CommandFailed
 from tests.machines.reference import NODES, RESOURCE
 from tests.machines.settings import Settings, overlay
+from tests.support.logs import LOGS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 

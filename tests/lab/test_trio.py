@@ -10,7 +10,7 @@ from tests.lab.disk import some
 from tests.lab.mirror_lab import differences, shut_down
 from tests.lab.trio import HIERARCHY, NODES, Trio
 from tests.lab.writes import writing
-from tests.logs import LOGS, tails
+from tests.support.logs import LOGS, tails
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(3_000)]  # minutes on a quiet machine
 

@@ -12,9 +12,9 @@ from agent.fencing.guardian import NAME
 from tests.aws_server import Rule
 from tests.lab.cluster import VmCluster
 from tests.lab.uml import UmlGuest
-from tests.logs import LOGS
 from tests.machines.client import now_s
 from tests.machines.reference import NODES, RUNTIME
+from tests.support.logs import LOGS
 
 pytestmark = pytest.mark.cluster
 OWNER, STANDBY = NODES

@@ -18,8 +18,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from tests.forked import Forked
-from tests.harmless import COVER
+from tests.support.forked import Forked
+from tests.support.reset_guard import COVER
 
 PROJECT = Path(__file__).resolve().parents[2]
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"

@@ -9,12 +9,12 @@ from abc import abstractmethod
 from pathlib import Path
 
 from agent.api.client import AgentClient
-from tests.harmless import PROGRAM
 from tests.machines.lifetime import Lifetime
 from tests.machines.machine import CUT_MY_POWER, Machine, wait_until
 from tests.machines.reference import CONFIG, RUNTIME, agent_argv
 from tests.machines.settings import Settings, overlay
 from tests.machines.supervisor import Supervised
+from tests.support.reset_guard import PROGRAM
 
 NETWORKS = {"eth0": "10.0.1", "eth1": "10.0.2"}
 START_S = 300  # on a machine that has much else to do

@@ -21,7 +21,6 @@ from agent.api.client import AgentClient
 from agent.api.errors import ApiError
 from agent.api.reports import EventView, HierarchyView, StatusReport, TimelineReport
 from tests.aws_server import REGION, World
-from tests.harmless import PROGRAM
 from tests.machines import cloud, machine
 from tests.machines.client import EVERY_S, Client
 from tests.machines.lifetime import Lifetime
@@ -32,6 +31,7 @@ from tests.machines.runs import Runs
 from tests.machines.settings import Settings, overlay
 from tests.machines.supervisor import Supervised
 from tests.released.checkout import on_path
+from tests.support.reset_guard import PROGRAM
 
 EXAMPLE = PROJECT / "examples/garoon"
 NODES = ("db-01", "db-02")

@@ -93,7 +93,9 @@ class Supervised:
 
 
 class ForkedSupervised(Supervised):
-    """The same for this version's `kage` on a machine of namespaces, at a smaller cost: `tests.forked`."""
+    """The same for this version's `kage` on a machine of namespaces, at a smaller cost:
+    `tests.support.forked`.
+    """
 
     def _begin(self, env: Mapping[str, str]) -> Running:
         assert isinstance(self._machine, Machine)

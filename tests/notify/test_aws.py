@@ -34,7 +34,7 @@ from agent.storage.notice_log import NoticeLog
 from tests.aws_server import REGION, AwsServer, Rule
 from tests.config.fakes import GOOD, KITS, SOURCE
 from tests.notify.messages import ME, message, notice
-from tests.runtime.waiting import on_loop, until
+from tests.support.waiting import on_loop, until
 
 if TYPE_CHECKING:
     from mypy_boto3_cloudwatch import CloudWatchClient

@@ -12,7 +12,7 @@ from agent.cli.main import main
 from agent.notify.validation import findings
 from tests.notify.servers import web_server
 from tests.notify.test_notifier import HOOK, script
-from tests.runtime.inside import read_config, write_config
+from tests.support.inside import read_config, write_config
 
 
 def kage(path: Path, *argv: str) -> int:

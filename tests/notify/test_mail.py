@@ -14,7 +14,7 @@ from agent.notify.contract import NotSent
 from agent.notify.mail import Mail
 from tests.notify.messages import message
 from tests.notify.servers import PostOffice, mail_server, odd_server
-from tests.runtime.waiting import on_loop
+from tests.support.waiting import on_loop
 
 TO = ("ops@example.com", "boss@example.com")
 

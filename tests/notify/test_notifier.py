@@ -23,9 +23,9 @@ from agent.runtime.gauges import figures
 from agent.storage.notice_log import NoticeLog
 from tests.notify.messages import ME, notice
 from tests.notify.servers import odd_server, web_server
-from tests.ports import free_port
-from tests.runtime.inside import make_agent, read_config, running, told, write_config
-from tests.runtime.waiting import on_loop, until
+from tests.support.inside import make_agent, read_config, running, told, write_config
+from tests.support.ports import free_port
+from tests.support.waiting import on_loop, until
 
 SCRIPT = """
 [notify.{name}]

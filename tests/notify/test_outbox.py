@@ -25,7 +25,7 @@ from agent.notify.outbox import Outbox, pause_s
 from agent.storage import notice_log
 from agent.storage.notice_log import NoticeLog
 from tests.notify.messages import ME, notice
-from tests.runtime.waiting import on_loop, until
+from tests.support.waiting import on_loop, until
 
 
 @dataclass

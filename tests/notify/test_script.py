@@ -12,8 +12,8 @@ from agent.config.schema.notify import ScriptParameters
 from agent.notify.contract import NotSent
 from agent.notify.script import Script
 from tests.notify.messages import message
-from tests.runtime.loopback import is_alive
-from tests.runtime.waiting import on_loop, until, wait_until
+from tests.support.loopback import is_alive
+from tests.support.waiting import on_loop, until, wait_until
 
 
 def script(home: Path, text: str, *arguments: str, limit_ms: int = 30_000) -> Script:

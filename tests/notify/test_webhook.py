@@ -17,8 +17,8 @@ from agent.notify.contract import NotSent
 from agent.notify.webhook import SIGNATURE, Webhook
 from tests.notify.messages import message
 from tests.notify.servers import odd_server, server_context, web_server
-from tests.ports import free_port
-from tests.runtime.waiting import on_loop, until
+from tests.support.ports import free_port
+from tests.support.waiting import on_loop, until
 
 TOKEN = "T0KEN"
 

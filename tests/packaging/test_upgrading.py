@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from packages.wheel import version_of
-from tests.harmless import PROGRAM
 from tests.machines.machine import Machine, wait_until
 from tests.packaging import made
 from tests.packaging.conftest import Built
 from tests.packaging.trying import CONFIG
 from tests.released.checkout import RELEASED, NotThere
+from tests.support.reset_guard import PROGRAM
 from tests.systemd import box
 from tests.systemd.box import WITHIN_S, Box
 

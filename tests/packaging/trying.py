@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.harmless import PROGRAM
 from tests.packaging.scratch import ScratchRoot
+from tests.support.reset_guard import PROGRAM
 
 # The other node isn't there. An agent that had to end its node would call this command.
 CONFIG = """

@@ -24,7 +24,7 @@ from agent.services.pools.replication import StateReplicator
 from agent.storage.state import Store
 from tests.released.checkout import LATER_RELEASES, recorded
 from tests.released.plain import missing
-from tests.services import Unavailable, make_context, reraise
+from tests.support.services import Unavailable, make_context, reraise
 
 HERE = Path(__file__).parent
 pytestmark = pytest.mark.parametrize("commit", LATER_RELEASES)

@@ -20,8 +20,8 @@ from agent.storage import journal
 from agent.storage.state import StoreError
 from agent.system.clock import boottime_ms
 from recovery_kits.generic import GenericKit
-from tests.runtime.inside import ME, NAME, PEER, make_agent, read_config, running, told, write_config
-from tests.runtime.waiting import on_loop, until
+from tests.support.inside import ME, NAME, PEER, make_agent, read_config, running, told, write_config
+from tests.support.waiting import on_loop, until
 
 STOP = TakeOutOfService(hierarchy=NAME)
 START = BringInService(hierarchy=NAME, node=ME)

@@ -8,7 +8,7 @@ import pytest
 
 from agent.core.messages import Register
 from agent.runtime.self_fencing import LeftRunning
-from tests.runtime.inside import ME, NAME
+from tests.support.inside import ME, NAME
 
 LEFT = (Register(hierarchy=NAME, term=3, owner=ME, unattended=True),)
 

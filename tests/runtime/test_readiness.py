@@ -26,9 +26,9 @@ from recovery_kits.filesystem.device import FilesystemParameters
 from recovery_kits.generic import GenericKit
 from recovery_kits.link import LinkKit
 from recovery_kits.testing import NoAws
-from tests.runtime.inside import ME, PEER, make_agent, read_config, running, told, write_config
-from tests.runtime.members import DEAD_AFTER
-from tests.runtime.waiting import on_loop, until
+from tests.support.inside import ME, PEER, make_agent, read_config, running, told, write_config
+from tests.support.members import DEAD_AFTER
+from tests.support.waiting import on_loop, until
 
 
 @asynccontextmanager

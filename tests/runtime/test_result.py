@@ -11,8 +11,8 @@ from agent.daemon import build_reloader, build_services
 from agent.i18n import in_english
 from agent.reconfig import apply
 from agent.runtime.result import REJECTION, RESULT, Rejection, Result, Status, join_lines, rejection_of
-from tests.runtime.inside import make_agent
-from tests.runtime.waiting import on_loop
+from tests.support.inside import make_agent
+from tests.support.waiting import on_loop
 
 
 def test_pending_result_is_sent_as_accepted_with_english_text() -> None:

@@ -34,11 +34,11 @@ from agent.services.scheduled_events import Announcements
 from agent.storage.notice_log import NoticeLog
 from agent.storage.state import StateWriter
 from tests.api.fake_agent import until_it_listens
-from tests.runtime.inside import ME, PEER, make_agent, read_config, running, told, write_config
-from tests.runtime.members import DEAD_AFTER, both
-from tests.runtime.waiting import on_loop, until
-from tests.services import FakeClock
-from tests.virtual_time import VirtualTime
+from tests.support.inside import ME, PEER, make_agent, read_config, running, told, write_config
+from tests.support.members import DEAD_AFTER, both
+from tests.support.services import FakeClock
+from tests.support.virtual_time import VirtualTime
+from tests.support.waiting import on_loop, until
 
 RESTARTABLE: dict[str, tuple[object, str]] = {
     "notices": (NoticeLog, "run"),

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from agent.api.reports import StatusReport
-from tests.runtime.loopback import NOBODY_DIES, AgentProcess, Loopback, is_alive, loopback
-from tests.runtime.waiting import wait_until
+from tests.support.loopback import NOBODY_DIES, AgentProcess, Loopback, is_alive, loopback
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

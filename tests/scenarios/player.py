@@ -16,11 +16,7 @@ from dataclasses import replace
 from agent.core.enums import Action, Quorum, Switchback
 from agent.core.ids import NodeId, PathId, RequestId, Tag
 from agent.core.messages import Command
-from tests.simulated.machine import Machine
-from tests.simulated.script import FAILS, HANGS, UNANSWERED, WORKS
-from tests.simulated.setting import Setting
-from tests.simulated.world import World
-from tests.spec.reference import (
+from tests.core.reference import (
     GROUPWARE,
     A,
     B,
@@ -32,6 +28,10 @@ from tests.spec.reference import (
     take_out,
     with_resource,
 )
+from tests.simulated.machine import Machine
+from tests.simulated.script import FAILS, HANGS, UNANSWERED, WORKS
+from tests.simulated.setting import Setting
+from tests.simulated.world import World
 
 TURNS = {"fails": FAILS, "hangs": HANGS, "unanswered": UNANSWERED, "works": WORKS}
 UNITS = {"ms": 1, "s": 1_000, "min": 60_000}

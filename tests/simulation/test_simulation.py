@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from agent.core.enums import Fencing, Quorum
+from tests.core.reference import GROUPWARE, A, B, cluster
 from tests.simulated.world import World
 from tests.simulation import faults, mutants, options, run
 from tests.simulation.dice import Dice
-from tests.spec.reference import GROUPWARE, A, B, cluster
 
 SEEDS = int(os.environ.get("KAGE_SIMULATION_SEEDS", "4"))  # in each batch
 

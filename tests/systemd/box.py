@@ -12,8 +12,8 @@ import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.harmless import COVER
 from tests.machines.machine import PROJECT, Machine, Process, wait_until
+from tests.support.reset_guard import COVER
 
 SYSTEMD = Path("/lib/systemd/systemd")
 WITHIN_S = 240.0  # for what takes seconds on a machine that has nothing else to do

@@ -14,10 +14,10 @@ import pytest
 
 from agent.api.client import AgentClient
 from agent.api.errors import ApiError
-from tests.harmless import PROGRAM
 from tests.machines.machine import PROJECT, Machine, wait_until
 from tests.machines.network import Device, Network
 from tests.machines.reference import KAGE
+from tests.support.reset_guard import PROGRAM
 from tests.systemd import box
 from tests.systemd.box import WITHIN_S, Box
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.machines.machine import PROJECT, wait_until
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 APP = PROJECT / "terraform/lab/files/app.py"
 

@@ -17,8 +17,8 @@ import pytest
 from agent.cli.main import main
 from agent.comm.keys import Keyring, load
 from tests.aws_server import REGION
-from tests.logs import LOGS
 from tests.machines.lab import NODES
+from tests.support.logs import LOGS
 from tests.terraform.lab import ACCOUNT, ADDED, OPERATOR, TerraformLab
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_800)]

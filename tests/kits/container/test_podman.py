@@ -20,8 +20,8 @@ from recovery_kits.container.engine import look
 from recovery_kits.container.kit import ContainerParameters
 from recovery_kits.contract import KitError
 from recovery_kits.testing import tools
-from tests.runtime.commands import lives
-from tests.runtime.waiting import wait_until
+from tests.support.commands import lives
+from tests.support.waiting import wait_until
 
 # A host may have both versions of control groups mounted, which Podman refuses.
 HOLD = """

@@ -21,7 +21,7 @@ from recovery_kits.databases.server import as_user
 from recovery_kits.mariadb import MariadbKit
 from recovery_kits.postgresql import PostgresqlKit
 from recovery_kits.testing import NoAws
-from tests.runtime.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def user(name: str) -> str:

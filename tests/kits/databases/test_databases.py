@@ -16,7 +16,7 @@ from recovery_kits.databases.server import DatabaseServer
 from recovery_kits.linux.processes import Process
 from tests.kits.databases.conftest import Make
 from tests.kits.databases.servers import Database
-from tests.runtime.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def test_it_starts_answers_and_stops_also_when_asked_twice(database: Database) -> None:

@@ -15,7 +15,7 @@ from recovery_kits.contract import KitError, WorksInPart
 from recovery_kits.mariadb.validation import findings
 from tests.kits.databases.conftest import Make
 from tests.kits.databases.servers import Database, Mariadb
-from tests.runtime.waiting import until
+from tests.support.waiting import until
 
 
 def test_what_was_acknowledged_is_there_after_a_crash_also_in_the_middle_of_recovery(

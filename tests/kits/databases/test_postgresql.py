@@ -18,8 +18,8 @@ from agent.core.model import Limits
 from recovery_kits.contract import KitError
 from recovery_kits.databases.server import as_user, make_folder
 from tests.kits.databases.servers import Postgresql
-from tests.runtime.commands import lives
-from tests.runtime.waiting import until, wait_until
+from tests.support.commands import lives
+from tests.support.waiting import until, wait_until
 
 SOON = Limits(remove_ms=20_000)
 

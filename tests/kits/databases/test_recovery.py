@@ -22,7 +22,7 @@ from recovery_kits.databases.server import work_done
 from recovery_kits.linux.processes import Process
 from recovery_kits.mariadb.kit import LEAST_DONE
 from tests.kits.databases.servers import Database
-from tests.runtime.waiting import until
+from tests.support.waiting import until
 
 DB = Tag("db")
 LIMIT_S = 3.0

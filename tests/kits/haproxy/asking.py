@@ -19,7 +19,7 @@ from agent.config.toml.host_port import HostPort
 from recovery_kits.contract import Tools
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.haproxy.members import SeenPool, read
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 IN_FULL = os.environ.get("KAGE_BALANCER") == "all"  # `make test-long`: as many requests as are promised
 

@@ -21,7 +21,7 @@ from agent.config.toml.host_port import HostPort
 from agent.process.runner import Runner
 from recovery_kits.contract import Site, Tools
 from recovery_kits.testing import tools as usual
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 
 class Member(http.server.ThreadingHTTPServer):

@@ -31,7 +31,7 @@ from tests.aws_server.world import IMAGE
 from tests.kits.acting import Agent, Brief
 from tests.kits.haproxy.asking import Visitor, ask, free_place, seen, until
 from tests.kits.haproxy.conftest import Member, running
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 HOOK = "lb-web"
 COMPLETE, FIND = "autoscaling:CompleteLifecycleAction", "ec2:DescribeInstances"

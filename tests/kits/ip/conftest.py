@@ -22,7 +22,7 @@ from recovery_kits.ip.kit import IpParameters
 from recovery_kits.ip.links import Address, AddressPlace, AddressView, Links, LinkState
 from recovery_kits.testing import tools
 from tests.kits.acting import no_command
-from tests.runtime.waiting import wait_until
+from tests.support.waiting import wait_until
 
 T = TypeVar("T")
 V4, V6 = ip_interface("10.1.0.10/32"), ip_interface("fd00:1::10/128")

@@ -22,7 +22,7 @@ from recovery_kits.ip.kit import MOST, IpParameters
 from recovery_kits.ip.links import Address, AddressPlace, AddressView, Links
 from recovery_kits.linux import netlink
 from tests.kits.ip.conftest import V4, V6, Broken, Inside, Shown, kit
-from tests.runtime.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("address", [V4, V6, ip_interface("192.168.7.1/24")])

@@ -11,7 +11,7 @@ from recovery_kits.contract import Site, Tools
 from recovery_kits.lb_health import LbHealthKit, LbHealthParameters
 from recovery_kits.lb_health.processes import end
 from recovery_kits.testing import NoAws
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 MakeKit = Callable[..., LbHealthKit]
 

@@ -18,7 +18,7 @@ import pytest
 from agent.core.enums import Health
 from recovery_kits.contract import KitError, Site
 from recovery_kits.lb_health import LbHealthKit, LbHealthParameters, processes
-from tests.runtime.waiting import on_loop, until
+from tests.support.waiting import on_loop, until
 
 MakeKit = Callable[..., LbHealthKit]
 AGENT = """

@@ -10,7 +10,7 @@ import pytest
 
 from recovery_kits.lb_health import responder
 from recovery_kits.lb_health.responder import LONGEST_REQUEST, MOST, ResponderDuty, reply
-from tests.runtime.waiting import on_loop, until
+from tests.support.waiting import on_loop, until
 
 REQUEST = b"GET /health HTTP/1.1\r\nHost: lb\r\n\r\n"
 

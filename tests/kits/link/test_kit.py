@@ -16,8 +16,8 @@ from agent.core.enums import Health
 from recovery_kits.contract import Site, Tools, Unanswered
 from recovery_kits.link import LinkKit, LinkParameters, targets
 from recovery_kits.testing import KitContract, NoAws
-from tests.ports import free_port
-from tests.runtime.waiting import on_loop
+from tests.support.ports import free_port
+from tests.support.waiting import on_loop
 
 HERE = "127.0.0.1"
 

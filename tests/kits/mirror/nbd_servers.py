@@ -17,7 +17,7 @@ from recovery_kits.mirror.relay.handshake import RelayCredentials
 from recovery_kits.mirror.relay.launcher import Relays
 from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.leg_server import Server
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 IMAGE_BYTES = 3 << 20
 GREETING = b"NBDMAGICIHAVEOPT" + struct.pack(">H", 3)

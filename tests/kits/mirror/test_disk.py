@@ -14,7 +14,7 @@ from recovery_kits.mirror.disk import DiskContent, FoundDisk, inspect_disk
 from tests.kits.fakes import Table, failed
 from tests.kits.mirror.legs import ARRAY, MIB, DiskLeg, Image
 from tests.kits.mirror.test_kit import World
-from tests.runtime.waiting import on_loop, until
+from tests.support.waiting import on_loop, until
 
 RANDOM = random.Random(1).randbytes(2 * MIB)
 XFS_AND_DOS = '{"signatures": [{"type": "xfs"}, {"type": "dos"}]}'

@@ -27,7 +27,7 @@ from recovery_kits.mirror.replication.link import Link
 from recovery_kits.mirror.source import HUNG_MS
 from recovery_kits.testing import NoAws
 from tests.kits.fakes import Table
-from tests.runtime.waiting import on_loop
+from tests.support.waiting import on_loop
 
 IDLE = InFlight(0, 0)
 NODES = {"db-01": ("10.0.3.4",), "db-02": ("10.0.6.4",)}

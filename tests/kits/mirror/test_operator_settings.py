@@ -26,7 +26,7 @@ from recovery_kits.mirror.replication.leg_policy import Member
 from tests.kits.fakes import Table, failed
 from tests.kits.mirror.keeper_world import PLACE
 from tests.kits.mirror.test_kit import RUNNING, World
-from tests.runtime.waiting import on_loop, until
+from tests.support.waiting import on_loop, until
 
 
 @pytest.fixture

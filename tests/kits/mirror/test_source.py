@@ -22,7 +22,7 @@ from tests.kits.fakes import Table
 from tests.kits.mirror.keeper_world import PLACE, FakeUnsent
 from tests.kits.mirror.test_kit import RUNNING, member
 from tests.kits.mirror.voters import Voters
-from tests.runtime.waiting import on_loop, until
+from tests.support.waiting import on_loop, until
 
 HUNG = "/dev/md/dir1 in sysfs didn't answer within 10 s"
 

@@ -27,7 +27,7 @@ from tests.kits.fakes import Table
 from tests.kits.mirror.keeper_world import PLACE
 from tests.kits.mirror.legs import DiskLeg, Image
 from tests.kits.mirror.test_kit import RUNNING
-from tests.runtime.waiting import on_loop, until
+from tests.support.waiting import on_loop, until
 
 
 class World:

@@ -18,8 +18,8 @@ from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.spec import MirrorSpec
 from recovery_kits.testing import tools
 from tests.kits.fakes import Table, failed
-from tests.ports import free_port
-from tests.runtime.waiting import on_loop
+from tests.support.ports import free_port
+from tests.support.waiting import on_loop
 
 ELSEWHERE = "192.0.2.1"  # RFC 5737: nobody's
 

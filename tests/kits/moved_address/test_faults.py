@@ -19,7 +19,7 @@ from tests.aws_server.faults import Fault
 from tests.kits.acting import Agent, Brief
 from tests.kits.moved_address.scene import LOOK, MOVE, Run, Scene
 from tests.kits.troubles import broken, name_of, unauthorized
-from tests.runtime.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def spoil(scene: Scene, *rules: Rule) -> None:

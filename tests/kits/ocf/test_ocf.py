@@ -17,10 +17,10 @@ from recovery_kits.contract import KitError, WorksInPart
 from recovery_kits.ocf import OcfKit, agents
 from recovery_kits.ocf.parameters import OcfParameters
 from recovery_kits.testing import Faulty
-from tests.control_groups import apps
 from tests.kits.fakes import failed
 from tests.kits.ocf.conftest import Grouped, Host
-from tests.runtime.waiting import until
+from tests.support.control_groups import apps
+from tests.support.waiting import until
 
 __all__ = ["apps"]
 

@@ -18,7 +18,7 @@ from recovery_kits.ocf import OcfKit
 from recovery_kits.ocf.agents import Value, installed
 from recovery_kits.ocf.metadata import describe
 from tests.kits.ocf.conftest import NOBODY, Host
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 APACHE = """
 ServerName localhost

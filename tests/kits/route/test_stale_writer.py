@@ -18,7 +18,7 @@ from recovery_kits.route import RouteKit
 from tests.aws_server import AwsServer, Rule, World, throttle
 from tests.kits.acting import CALL, Agent, Brief
 from tests.kits.route.harness import Node, operations, targets
-from tests.runtime.waiting import wait_until
+from tests.support.waiting import wait_until
 
 REPLACE, DESCRIBE = "ec2:ReplaceRoute", "ec2:DescribeRouteTables"
 

@@ -13,7 +13,7 @@ from recovery_kits.route53.records import Reading
 from tests.aws_server import AwsServer, Rule
 from tests.kits.acting import CALL, Agent, Brief
 from tests.kits.route53.harness import OWNER, Node, Zone, owner
-from tests.runtime.waiting import wait_until
+from tests.support.waiting import wait_until
 
 LIST, CHANGE = "ListResourceRecordSets", "ChangeResourceRecordSets"
 

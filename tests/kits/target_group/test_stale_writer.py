@@ -13,7 +13,7 @@ from tests.aws_server import AwsServer, Rule, World
 from tests.kits.acting import CALL, Agent, Brief
 from tests.kits.target_group.harness import Node, registered
 from tests.kits.target_group.test_actions import DEREGISTER, REGISTER, operations
-from tests.runtime.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize("action", [Node.restore, Node.recover, Node.reassert])

@@ -19,7 +19,7 @@ from tests.aws_server.fixtures import KEY
 from tests.kits.acting import CALL, Agent, Brief
 from tests.kits.transit_gateway_route.harness import DESTINATION, Gateway, Node
 from tests.kits.troubles import broken, name_of, unauthorized
-from tests.runtime.waiting import wait_until
+from tests.support.waiting import wait_until
 
 REPLACE, CREATE = "ec2:ReplaceTransitGatewayRoute", "ec2:CreateTransitGatewayRoute"
 SEARCH = "ec2:SearchTransitGatewayRoutes"

@@ -1,0 +1,104 @@
+"""Is it up, where, why, and what to do: the sentences that people read, in each language."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+from msgspec import structs
+
+from agent.api.analysis.verdict import LACKS, judge, judged, sentence
+from agent.api.reports import Saying, Verdict
+from agent.core.enums import Reason
+from agent.core.policy.takeover import WAITS
+from agent.i18n import LANGUAGES, texts
+from tests.api.example_reports import status
+from tests.api.verdict_cases import CASES, waits
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_report_says_whether_it_is_up_and_what_to_do(name: str) -> None:
+    case = CASES[name]
+    (hierarchy,) = judged(case.report).hierarchies
+    assert hierarchy.verdict is not None
+    assert sentence(hierarchy) == case.sentence
+    assert hierarchy.verdict.tone == case.tone
+    assert tuple(each.command for each in hierarchy.verdict.advice if each.command) == case.commands
+
+
+def test_only_what_is_well_or_needs_time_leaves_nothing_to_do() -> None:
+    for name, case in CASES.items():
+        verdict = judge(case.report, case.report.hierarchies[0])
+        assert bool(verdict.advice) != (verdict.tone == "ok"), name
+
+
+def test_a_newer_agents_answer_is_replaced_by_one_that_has_words_here() -> None:
+    newer = structs.replace(status().hierarchies[0], verdict=Verdict(id="sleeping", tone="calm"))
+    (view,) = judged(status(newer)).hierarchies
+    assert sentence(view) == CASES["all is well"].sentence
+
+
+def test_every_text_is_used_and_has_its_values_in_each_language() -> None:
+    verdicts = [judge(case.report, case.report.hierarchies[0]) for case in CASES.values()]
+    said: dict[str, list[Saying]] = {
+        "headline": list(verdicts),
+        "why": [each for verdict in verdicts for each in verdict.why],
+        "advice": [each for verdict in verdicts for each in verdict.advice],
+    }
+    for language in LANGUAGES:
+        for part, sayings in said.items():
+            known: dict[str, str] = getattr(texts(language), part)
+            assert {each.id for each in sayings} == set(known), (language, part)
+            for each in sayings:
+                assert set(re.findall(r"{(\w+)}", known[each.id])) <= set(each.values), (language, each)
+
+
+NO_WAITS = {  # why a node takes a hierarchy, is taking it, or rightly leaves it to another
+    *(Reason.ASKED, Reason.OWNER_LOST, Reason.HANDED_OVER, Reason.RELEASED, Reason.LAST_OWNER),
+    *(Reason.FIRST_START, Reason.CAMPAIGNING, Reason.HELD, Reason.OWNER_RUNS_IT, Reason.OWNER_LEFT),
+    *(Reason.NOT_FIT, Reason.WAITING, Reason.NOT_FIRST),
+}
+
+
+@pytest.mark.parametrize("reason", [each for each in Reason if each not in NO_WAITS], ids=lambda r: r.word)
+def test_whatever_a_node_waits_for_is_reported_with_an_answer_of_its_own(reason: Reason) -> None:
+    assert reason in WAITS, "add it to takeover.WAITS, or to NO_WAITS here"
+    name = reason.name.lower()
+    report = waits("votes", lack=name) if name in LACKS else waits(name)
+    is_explained = judge(report, report.hierarchies[0]).id != "waiting"
+    assert is_explained or reason is Reason.PROMISED, "give it a case in verdict._waiting"  # over in a moment
+
+
+PAGE = Path(__file__).parents[3] / "docs/failures.md"
+BESIDE = {
+    "standby",
+    "no-standby",
+    "last-resort",
+    "unwatched",
+    "stopped",
+    "told",
+    "answer-yes",
+    "answer-no",
+    "to-move",
+}  # no reason by itself
+
+
+def test_the_page_on_failures_explains_each_reason_in_the_words_of_status() -> None:
+    table = PAGE.read_text().partition("## Why didn't it fail over?")[2].partition("\n## ")[0]
+    rows = [line.split(" | ")[0] for line in table.splitlines() if line.startswith("| `")]
+    quoted = [each for row in rows for each in re.findall(r"`([^`]+)`", row) if not each.startswith("kage")]
+    said = {**texts().headline, **texts().why}
+    known = {id_: re.sub(r"\\{\w+\\}", ".+", re.escape(text)) for id_, text in said.items() if id_ != "told"}
+    explained = {id_ for each in quoted for id_, text in known.items() if re.fullmatch(text, each)}
+    assert [each for each in quoted if not any(re.fullmatch(text, each) for text in known.values())] == []
+    assert explained >= texts().why.keys() - BESIDE
+
+
+def test_nobody_is_told_to_keep_a_node_running_that_is_lost() -> None:
+    report = CASES["its owner is lost, and nobody can take over"].report
+    assert [each.id for each in judge(report, report.hierarchies[0]).advice] == [
+        "look",
+        "start-node",
+        "copy-lost",
+    ]

@@ -1,0 +1,111 @@
+"""What changes is told at once, in the form that browsers read, and a reader that lags costs nothing."""
+
+from __future__ import annotations
+
+import json
+import socket
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from agent.api.analysis.verdict import judged
+from agent.api.reports import StatusReport
+from agent.api.routes import stream
+from tests.api.example_reports import event, hierarchy, resources, status
+from tests.api.fake_agent import FakeAgent, served
+from tests.support.waiting import wait_until
+
+Told = tuple[str, int | None, Any]  # its kind, its id, its data
+THERE = status(hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP")))
+
+
+def ask(path: Path, headers: str = "") -> socket.socket:
+    """A reader; HTTP/1.0 gets the events without chunks."""
+    reader = socket.socket(socket.AF_UNIX)
+    reader.settimeout(10)
+    reader.connect(str(path))
+    reader.sendall(f"GET /v1/stream HTTP/1.0\r\nHost: agent\r\n{headers}\r\n".encode())
+    return reader
+
+
+def told(reader: socket.socket) -> Iterator[Told]:
+    """What the reader gets, one after the other, until it ends."""
+    with reader, reader.makefile("rb") as lines:
+        assert b" 200 " in lines.readline()
+        head = list(iter(lines.readline, b"\r\n"))
+        assert b"content-type: text/event-stream; charset=utf-8\r\n" in head
+        fields = dict[str, str]()
+        for line in lines:
+            name, _, value = line.decode().rstrip("\n").partition(": ")
+            if name:
+                fields[name] = value
+            else:
+                number = int(fields["id"]) if "id" in fields else None
+                yield fields["event"], number, json.loads(fields["data"])
+                fields.clear()
+
+
+def test_a_reader_gets_the_status_and_then_every_change(agent: FakeAgent, socket_path: Path) -> None:
+    story = told(ask(socket_path))
+    assert next(story) == ("status", None, msgspec.to_builtins(judged(status())))
+    agent.events_kept.append(event(7))
+    agent.then = [THERE]
+    changes = [next(story) for _ in range(4)]
+    assert ("status", None, msgspec.to_builtins(judged(THERE))) in changes
+    assert ("event", 7, msgspec.to_builtins(event(7))) in changes
+
+
+def test_while_nothing_changes_no_status_is_made(agent: FakeAgent, socket_path: Path) -> None:
+    made, make = list[float](), agent.status
+
+    def counted() -> StatusReport:
+        made.append(time.monotonic())
+        return make()
+
+    agent.status = counted  # type: ignore[method-assign]
+    story = told(ask(socket_path))
+    assert [next(story)[0] for _ in range(4)] == ["status", "beat", "beat", "beat"]
+    assert len(made) == 1
+
+
+def test_nothing_new_is_a_beat_each_second(agent: FakeAgent, socket_path: Path) -> None:
+    began = time.monotonic()
+    story = told(ask(socket_path))
+    kinds = [next(story)[0] for _ in range(4)]
+    assert kinds == ["status", "beat", "beat", "beat"]
+    assert 1.9 <= time.monotonic() - began <= 8  # the first comes at once
+
+
+def test_who_comes_back_misses_no_event(agent: FakeAgent, socket_path: Path) -> None:
+    agent.events_kept = [event(number) for number in range(1, 6)]
+    story = told(ask(socket_path, "Last-Event-ID: 3\r\n"))
+    assert [next(story)[1] for _ in range(3)] == [None, 4, 5]
+
+
+@pytest.mark.parametrize("last", ["x", "-1", "9" * 30, "\u0663"])
+def test_an_id_that_is_none_is_refused(agent: FakeAgent, socket_path: Path, last: str) -> None:
+    with ask(socket_path, f"Last-Event-ID: {last}\r\n") as reader:
+        assert b" 400 " in reader.recv(100)
+
+
+def test_a_reader_that_takes_nothing_is_cut_off(
+    agent: FakeAgent, socket_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(stream, "STALLED_S", 0.2)
+    monkeypatch.setattr(stream, "LOOK_EVERY_S", 0.001)
+    monkeypatch.setattr(stream, "FIGURES_EVERY_S", 0.0)
+    reader = ask(socket_path)
+    reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
+    wait_until(lambda: "was cut off" in caplog.text)
+    assert len(list(told(reader))) > 1  # what was under way, and then its end
+
+
+def test_the_agents_end_ends_the_stream(socket_path: Path) -> None:
+    with served(FakeAgent(), socket_path):
+        story = told(ask(socket_path))
+        next(story)
+    assert all(kind == "beat" for kind, _, _ in story)

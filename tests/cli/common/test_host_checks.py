@@ -1,0 +1,186 @@
+"""`kage check` on a node: what protects the cluster is tried before it is needed."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from agent.arbiters.cluster_identity import ClusterMark
+from agent.arbiters.factory import open_arbiter
+from agent.cli.common import host_checks
+from agent.cli.main import main
+from agent.comm import keys
+from agent.config.schema.arbiter import DynamoDbParameters
+from recovery_kits.contract import Finding
+from recovery_kits.generic import GenericKit
+from tests.aws_server import REGION, AwsServer, World
+from tests.aws_server.fixtures import aws_process, aws_server, only_loopback, world
+from tests.support.small_cluster import ALONE, cluster_toml
+
+__all__ = ["aws_process", "aws_server", "only_loopback", "world"]
+
+ARBITER = '[arbiter]\nkind = "dynamodb"\ntable = "kagemusha"\n'
+
+
+class Checked:
+    """What `kage check --node db-01` says of a cluster."""
+
+    def __init__(self, directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+        self._directory, self._capsys, self.text = directory, capsys, ""
+        keys.generate(directory / "key")
+
+    def findings(self, tables: str = "", settings: str = "") -> list[str]:
+        """Its findings, each as `tag: problem`."""
+        file, key = self._directory / "cluster.toml", self._directory / "key"
+        text = cluster_toml(key=key, settings=settings)
+        file.write_text(f'{text}\n[aws]\nregion = "{REGION}"\n{tables}')
+        code = main(["check", str(file), "--node", "db-01"])
+        text = self.text = self._capsys.readouterr().out
+        found = [line.removeprefix("finding: ") for line in text.splitlines() if line.startswith("finding: ")]
+        assert code == (1 if found else 0), text
+        return found
+
+
+@pytest.fixture
+def checked(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Checked:
+    return Checked(tmp_path, capsys)
+
+
+def test_an_arbiter_without_a_table_is_found_and_one_that_another_cluster_of_this_name_uses(
+    checked: Checked, aws_server: AwsServer
+) -> None:
+    (found,) = checked.findings(ARBITER)
+    assert found == "arbiter: GetItem: ResourceNotFoundException: Requested resource not found"
+    with closing(aws_server.dynamodb()) as client:
+        client.create_table(
+            TableName="kagemusha",
+            BillingMode="PAY_PER_REQUEST",
+            AttributeDefinitions=[{"AttributeName": "id", "AttributeType": "S"}],
+            KeySchema=[{"AttributeName": "id", "KeyType": "HASH"}],
+        )
+    assert checked.findings(ARBITER) == []
+
+    async def come() -> None:
+        """Another cluster of this one's name does."""
+        with closing(open_arbiter(table, "lab", region=REGION, dead_after_ms=30_000)) as arbiter:
+            marks, version = await arbiter.marks()
+            its = ClusterMark(("0badc0de",), {"app-1": ("10.9.0.1",)})
+            await arbiter.leave(marks.after_look_of(its, settled=False), version)
+
+    table = DynamoDbParameters(table="kagemusha")
+    asyncio.run(come())
+    (found,) = checked.findings(ARBITER)
+    assert "another cluster called lab was here, and may still run" in found
+    assert "app-1 (10.9.0.1)" in found
+
+
+def test_what_is_only_worth_knowing_is_a_note_and_no_finding(
+    checked: Checked, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def tell(_kit: GenericKit) -> list[Finding]:
+        return [Finding("it is old", "get a new one", note=True)]
+
+    monkeypatch.setattr(GenericKit, "validate", tell)
+    assert checked.findings(settings=ALONE) == []
+    assert "note: script: it is old: get a new one" in checked.text
+
+
+def test_what_a_resource_below_brings_is_missing_only_until_then(checked: Checked, tmp_path: Path) -> None:
+    volume = f"""
+[hierarchy.app.resource.data]
+kit = "filesystem"
+device = "/dev/nowhere/data"
+mount_point = "{tmp_path}"
+"""
+    below = """depends_on = ["group"]
+[hierarchy.app.resource.group]
+kit = "lvm"
+group = "nowhere"
+"""
+    assert any("/dev/nowhere/data" in each for each in checked.findings(volume, ALONE))
+    assert not any("/dev/nowhere/data" in each for each in checked.findings(volume + below, ALONE))
+    assert "group brings it" in checked.text
+
+
+def test_programs_are_looked_for_where_the_agent_finds_them_whatever_path_the_user_has(
+    checked: Checked, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", "/usr/bin:/bin")  # findfs is in sbin
+    volume = f"""
+[hierarchy.app.resource.data]
+kit = "filesystem"
+device = "/no/disk"
+mount_point = "{tmp_path}"
+"""
+    assert any("/no/disk" in each for each in checked.findings(volume, ALONE))
+
+
+def test_each_fencing_level_is_tried_against_the_other_nodes(
+    checked: Checked, world: World, tmp_path: Path
+) -> None:
+    own, other = (world.node(node).instance_id for node in ("db-01", "db-02"))
+    ec2 = '[fencing.level.stop]\npriority = 1\nkind = "ec2"\nnode.db-01.instance = "{}"\n'.format
+    tables = f'{ec2(own)}node.db-02.instance = "{other}"\n'
+    assert checked.findings(tables, ALONE) == []
+    tables = f'{ec2(own)}node.db-02.instance = "i-0123456789abcdef0"\n'
+    power = (
+        f'[fencing.level.power]\npriority = 2\nkind = "agent"\nagent = "{tmp_path}/fence_gone"\n'
+        'node.db-01.options = ["plug=1"]\nnode.db-02.options = ["plug=2"]\n'
+    )
+    stop, gone = checked.findings(tables + power, ALONE)
+    assert stop.startswith("fencing stop: db-02: i-0123456789abcdef0: ")
+    assert gone == f"fencing power: db-02: there is no {tmp_path}/fence_gone"
+
+
+def test_a_watchdog_that_is_not_there_is_found(checked: Checked, tmp_path: Path) -> None:
+    table = '[watchdog]\ndevice = "{}"\n'.format
+    assert checked.findings(table("/dev/null"), ALONE) == []
+    (found,) = checked.findings(table(tmp_path / "watchdog"), ALONE)
+    assert found == f"watchdog: there is no device {tmp_path / 'watchdog'}"
+
+
+def test_a_port_of_ours_that_another_user_took_is_found(checked: Checked, taken: int) -> None:
+    path, console = checked.findings(settings=f"{ALONE}\nport = {taken}")
+    assert path.startswith(f"comm_path.eni-0.db-01: 127.0.3.4 port {taken} belongs to ")
+    assert console.startswith(f"console: port {taken}, where people sign in, belongs to ")
+
+
+@pytest.fixture
+def listening() -> Iterator[int]:
+    """A port of 127.0.0.1 that takes connections."""
+    with closing(socket.create_server(("127.0.0.1", 0))) as server:
+        yield server.getsockname()[1]
+
+
+@pytest.fixture
+def refusing() -> Iterator[int]:
+    """A port of 127.0.0.1 that nobody listens on, and nobody else can get."""
+    with closing(socket.socket()) as bound:
+        bound.bind(("127.0.0.1", 0))
+        yield bound.getsockname()[1]
+
+
+def test_each_address_of_the_isolation_check_is_tried(
+    checked: Checked, listening: int, refusing: int, only_loopback: None
+) -> None:
+    both = f'{ALONE}\nisolation_check = ["127.0.0.1:{listening}", "127.0.0.1:{refusing}"]'
+    (found,) = checked.findings(settings=both)
+    assert found == f"isolation_check: can't connect to 127.0.0.1:{refusing} within 2 s"
+
+
+def test_what_hangs_is_given_up(checked: Checked, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_checks, "WITHIN_S", 0.5)
+    hangs = tmp_path / "fence_hangs"
+    hangs.write_text("#!/bin/sh\nexec sleep 600\n")
+    hangs.chmod(0o755)
+    power = (
+        f'[fencing.level.power]\npriority = 1\nkind = "agent"\nagent = "{hangs}"\n'
+        'node.db-01.options = ["plug=1"]\nnode.db-02.options = ["plug=2"]\n'
+    )
+    # A busy machine may need longer for others, too.
+    assert "fencing power: could not be checked within 0.5 s" in checked.findings(power, ALONE)

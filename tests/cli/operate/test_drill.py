@@ -1,0 +1,100 @@
+"""A drill is done for real, so nothing begins that nobody agreed to or that is planned to end badly."""
+
+from __future__ import annotations
+
+import json
+import socket
+
+import pytest
+from msgspec import structs
+
+from agent.api.reports import PlanReport, PlanWanted
+from agent.cli.common import polling
+from agent.core.ids import HierarchyId, NodeId
+from agent.core.messages import BringInService
+from tests.api.example_reports import hierarchy, moved, resources, status
+from tests.api.fake_agent import FakeAgent
+from tests.cli.conftest import Kage
+from tests.support.ports import free_port
+
+THERE = hierarchy("db-02", ("stopped", "running"), tree=resources("OSU", "ISP"))
+
+
+def test_a_machine_is_reset_after_a_word_and_the_outage_is_measured_by_a_client(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as service:
+        client = f"127.0.0.1:{service.getsockname()[1]}"
+        agent.then = [status(), status(), status(), status(THERE)]
+        assert kage("drill", "node-lost", "db-02", "--client", client, "--yes", "--json") == 0
+    report = json.loads(capsys.readouterr().out)
+    assert [(each.event, each.name) for each in agent.drills] == [("node-lost", "db-02")]
+    assert [each.event for each in agent.drilled] == ["node-lost"], "every node knows how it went"
+    assert report["client_out_ms"] is not None
+    assert report["hierarchies"][0]["planned"]["out_ms"] == 400
+    assert report["hierarchies"][0]["reached"]
+
+
+def test_a_move_is_compared_with_its_plan(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    agent.then = [status(), status(), status(), status(THERE)]
+    assert kage("drill", "in-service", "groupware", "--node", "db-02", "--yes") == 0
+    assert "planned 0.4 s" in capsys.readouterr().out
+    assert [(each.event, each.node) for each in agent.drills] == [("in-service", "db-02")]
+
+
+def test_what_isnt_in_service_is_neither_started_nor_waited_for(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def starts(wanted: PlanWanted) -> PlanReport:
+        plan = moved(wanted)
+        return structs.replace(plan, hierarchies=[structs.replace(plan.hierarchies[0], before=None)])
+
+    monkeypatch.setattr(agent, "plan", starts)
+    assert kage("drill", "in-service", "groupware", "--yes") == 1
+    assert "nothing that is in service would move" in capsys.readouterr().err
+    assert not agent.drills
+
+
+@pytest.mark.parametrize(
+    "why", ["db-01 is this node", "would stay out of service", "no terminal", "doesn't answer"]
+)
+def test_nothing_is_done_that_isnt_agreed_to_or_would_end_badly(
+    agent: FakeAgent,
+    kage: Kage,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    why: str,
+) -> None:
+    async def ends_badly(wanted: PlanWanted) -> PlanReport:
+        plan = moved(wanted)
+        return structs.replace(plan, hierarchies=[structs.replace(plan.hierarchies[0], after=None)])
+
+    monkeypatch.setattr(polling, "POLL_S", 0.001)
+    arguments = ["db-01" if "this node" in why else "db-02"]
+    arguments += [] if why == "no terminal" else ["--yes"]
+    arguments += ["--client", f"127.0.0.1:{free_port()}"] if why == "doesn't answer" else []
+    if "out of service" in why:
+        monkeypatch.setattr(agent, "plan", ends_badly)
+    assert kage("drill", "node-lost", *arguments) == 1
+    assert why in capsys.readouterr().err
+    assert not agent.drills
+
+
+def test_a_path_is_tried_out_only_where_nothing_would_move(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert kage("drill", "path-lost", "eni-0", "--yes") == 1
+    assert "the nodes have no other comm path that is up" in capsys.readouterr().err
+    assert not agent.drills
+
+
+def test_what_moved_goes_back_if_that_is_wanted(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    agent.then = [*([status()] * 4), *([status(THERE)] * 3), status()]
+    assert kage("drill", "in-service", "groupware", "--back", "--yes") == 0
+    assert "It is back on db-01." in capsys.readouterr().out
+    assert [each.node for each in agent.drills] == ["db-02"], "the best standby"
+    assert agent.commands == [BringInService(hierarchy=HierarchyId("groupware"), node=NodeId("db-01"))]

@@ -1,0 +1,136 @@
+"""`kage mirror convert` and `unconvert`, through the API to a fake agent."""
+
+from __future__ import annotations
+
+import io
+import json
+
+import pytest
+
+from agent.api.reports import AnswerReport, StatusReport
+from agent.cli.common import polling
+from agent.cli.operate import mirror_convert
+from agent.core.messages import AskKit
+from tests.api.fake_agent import FakeAgent
+from tests.api.mirrored import DISK, HELD, TAG, told
+from tests.cli.conftest import Kage
+from tests.cli.operate.test_mirror_destructive import ALONE, BEGIN, UNBORN
+
+
+class Nodes:
+    """An agent whose kits end each job as `results` says, and by default successfully."""
+
+    def __init__(self, agent: FakeAgent, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._agent = agent
+        self.status: StatusReport = UNBORN
+        self.results: dict[str, str | None] = {}  # the job's state by its verb; None: the job is forgotten
+        self.peer_disk = "blank"
+        monkeypatch.setattr(agent, "status", lambda: ALONE if BEGIN in agent.commands else self.status)
+        monkeypatch.setattr(agent, "_tell", self._details)
+        monkeypatch.setattr(polling, "POLL_S", 0.001)
+        monkeypatch.setattr(mirror_convert, "POLL_INTERVAL_S", 0.001)
+        monkeypatch.setattr("sys.stdin", io.StringIO())
+
+    def jobs(self, node: str | None = None) -> list[str]:
+        """Return the verbs of the jobs that were started, on one node or on all."""
+        sent = [command for command in self._agent.commands if isinstance(command, AskKit)]
+        return [
+            command.verb + ("-dry-run" if ("dry_run", "yes") in command.arguments else "")
+            for command in sent
+            if node in {None, command.node}
+        ]
+
+    async def _details(self, node: str) -> AnswerReport:
+        disk = {"path": DISK, "size_bytes": 1000, "state": "foreign" if node == "db-01" else self.peer_disk}
+        verb = next(reversed(self.jobs(node)), None)
+        if verb is None or (state := self.results.get(verb, "done")) is None:
+            return told(disk=disk)
+        return told(disk=disk, job={"verb": verb, "state": state, "text": f"result of {verb}"})
+
+
+@pytest.fixture
+def nodes(agent: FakeAgent, monkeypatch: pytest.MonkeyPatch) -> Nodes:
+    return Nodes(agent, monkeypatch)
+
+
+def test_convert_checks_then_erases_the_peer_then_converts_and_starts(
+    agent: FakeAgent, nodes: Nodes, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    nodes.peer_disk = "unrecognised"
+    assert kage("mirror", "convert", TAG, "db-01", "--erase-unrecognised", "db-02", "--json") == 0
+    assert nodes.jobs() == ["convert-dry-run", "wipe", "convert"]
+    conversion, start = agent.commands[-2:]
+    assert isinstance(conversion, AskKit)
+    assert (conversion.node, dict(conversion.arguments)["disk_bytes"], start) == (
+        "db-01",
+        "db-02=1000",
+        BEGIN,
+    )
+    assert json.loads(capsys.readouterr().out)["reached"] is True
+
+
+def test_dry_run_erases_and_starts_nothing(
+    agent: FakeAgent, nodes: Nodes, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    nodes.peer_disk = "unrecognised"
+    assert kage("mirror", "convert", TAG, "db-01", "--dry-run", "--erase-unrecognised", "db-02") == 0
+    assert (nodes.jobs(), len(agent.commands)) == (["convert-dry-run"], 1)
+    assert capsys.readouterr().out == "result of convert-dry-run\n"
+
+
+def test_convert_warns_about_a_peer_with_other_data(
+    nodes: Nodes, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    nodes.peer_disk = "foreign"
+    assert kage("mirror", "convert", TAG, "db-01", "--dry-run") == 0
+    assert f"kage mirror wipe {TAG} db-02" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("results", "code", "message"),
+    [
+        ({"convert-dry-run": "failed"}, 1, "result of convert-dry-run"),
+        ({"convert": "failed"}, 1, "result of convert\n"),
+        ({"convert": None}, 1, "its agent may have restarted"),
+        ({"convert": "running"}, 4, "did not report a result in time"),
+    ],
+)
+def test_unfinished_conversion_is_not_brought_in_service(
+    agent: FakeAgent,
+    nodes: Nodes,
+    kage: Kage,
+    capsys: pytest.CaptureFixture[str],
+    results: dict[str, str | None],
+    code: int,
+    message: str,
+) -> None:
+    nodes.results = results
+    assert kage("mirror", "convert", TAG, "db-01", "--timeout", "200ms") == code
+    assert message in capsys.readouterr().err
+    assert BEGIN not in agent.commands
+
+
+@pytest.mark.parametrize(
+    ("verb", "node", "message"),
+    [
+        ("convert", "db-02", "the copy of db-01 is in sync already"),
+        ("unconvert", "db-01", "first: kage out-of-service groupware"),
+        ("convert", "db-9", 'no copy on a node called "db-9"'),
+    ],
+)
+def test_mirror_in_service_is_refused_before_a_kit_is_asked(
+    nodes: Nodes, kage: Kage, capsys: pytest.CaptureFixture[str], verb: str, node: str, message: str
+) -> None:
+    nodes.status = ALONE
+    assert kage("mirror", verb, TAG, node) == 1
+    assert message in capsys.readouterr().err
+    assert nodes.jobs() == []
+
+
+@pytest.mark.parametrize(("options", "job"), [((), "unconvert"), (("--dry-run",), "unconvert-dry-run")])
+def test_unconvert_reports_the_result_of_its_job(
+    nodes: Nodes, kage: Kage, capsys: pytest.CaptureFixture[str], options: tuple[str, ...], job: str
+) -> None:
+    nodes.status = HELD
+    assert kage("mirror", "unconvert", TAG, "db-01", *options) == 0
+    assert (nodes.jobs("db-01"), capsys.readouterr().out) == ([job], f"result of {job}\n")

@@ -1,0 +1,200 @@
+"""`kage backup`: configuration and key come back, and never against a cluster that runs."""
+
+from __future__ import annotations
+
+import os
+import pty
+import shutil
+import stat
+import tarfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from agent.cli.main import main
+from agent.comm import keys
+from agent.comm.passive_probe import overhear
+from agent.reconfig.history import HISTORY
+from tests.support.loopback import Loopback, loopback
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Loopback]:
+    with loopback(tmp_path, grace="0s") as made:
+        yield made
+
+
+@pytest.fixture
+def backup(cluster: Loopback) -> Path:
+    file = cluster.home / "backup.tar.gz"
+    assert kage(cluster, "create", str(file)) == 0
+    return file
+
+
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node that runs is listened for until it is heard: a busy machine may stop its agent for a while."""
+    monkeypatch.setattr("agent.cli.setup.backup.OVERHEAR_INTERVALS", 300)
+
+
+def kage(cluster: Loopback, *argv: str, node: str = "a") -> int:
+    """On that node, whose agent may run."""
+    home = cluster.home
+    places = ("--config", f"{home}/cluster.toml", "--socket", f"{home}/{node}/run/agent.sock")
+    here = ("--state-dir", f"{home}/{node}/state", *(("--node", node) if argv[0] == "restore" else ()))
+    return main(["backup", *argv, *places, *here])
+
+
+def edit(cluster: Loopback) -> str:
+    """Another configuration in the place of the one before, which is returned."""
+    file = cluster.home / "cluster.toml"
+    before = file.read_text()
+    file.write_text(before.replace('name = "loopback"', 'name = "edited"'))
+    return before
+
+
+def test_what_was_lost_comes_back_and_nobody_else_can_read_it(
+    cluster: Loopback, backup: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file, key = cluster.home / "cluster.toml", cluster.home / "key"
+    text, secret = file.read_text(), key.read_text()
+    assert stat.S_IMODE(backup.stat().st_mode) == 0o600
+    assert secret.strip() not in capsys.readouterr().out
+    file.unlink()
+    key.unlink()
+    assert kage(cluster, "restore", str(backup)) == 0
+    assert (file.read_text(), key.read_text()) == (text, secret)
+    assert stat.S_IMODE(key.stat().st_mode) == 0o400
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+    assert kage(cluster, "restore", str(backup)) == 0
+    assert capsys.readouterr().out.endswith("both files are in place already\n")
+
+
+def test_it_holds_configuration_history_and_key_and_no_other_state(cluster: Loopback) -> None:
+    state, file = cluster.home / "a/state", cluster.home / "with-history.tar.gz"
+    agent = cluster.start("a")
+    wait_until(lambda: agent.status() is not None and (state / HISTORY).exists())
+    agent.end()
+    assert (state / "state.db").exists()
+    assert kage(cluster, "create", str(file)) == 0
+    with tarfile.open(file) as archive:
+        assert archive.getnames() == ["cluster.key", "cluster.toml", HISTORY]
+    history = (state / HISTORY).read_bytes()
+    for each in (state / HISTORY, cluster.home / "cluster.toml"):
+        each.unlink()
+    assert kage(cluster, "restore", str(file)) == 0
+    assert (state / HISTORY).read_bytes() == history
+
+
+def test_files_are_replaced_only_when_somebody_said_yes_to_the_difference(
+    cluster: Loopback, backup: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = cluster.home / "cluster.toml"
+    text = edit(cluster)
+    edited = file.read_text()
+    ours, theirs = pty.openpty()
+    with os.fdopen(os.dup(theirs)) as terminal:
+        monkeypatch.setattr("sys.stdin", terminal)
+        os.write(ours, b"no\n")
+        assert kage(cluster, "restore", str(backup)) == 1
+        assert file.read_text() == edited
+        said = capfd.readouterr().err
+        assert '-name = "edited"\n+name = "loopback"\n' in said
+        assert "nothing was done" in said
+        os.write(ours, b"yes\n")
+        assert kage(cluster, "restore", str(backup)) == 0
+    os.close(ours)
+    os.close(theirs)
+    assert file.read_text() == text
+
+
+def test_without_a_terminal_nothing_is_replaced_unless_told(
+    cluster: Loopback, backup: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = edit(cluster)
+    with Path(os.devnull).open() as nothing:
+        monkeypatch.setattr("sys.stdin", nothing)
+        assert kage(cluster, "restore", str(backup)) == 2
+        assert kage(cluster, "restore", str(backup), "--yes") == 0
+    assert (cluster.home / "cluster.toml").read_text() == text
+
+
+def test_a_running_agent_keeps_its_files_and_the_way_to_change_them_is_told(
+    cluster: Loopback, backup: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    agent = cluster.start("a")
+    wait_until(lambda: agent.status() is not None)
+    edit(cluster)
+    (cluster.home / "key").unlink()
+    keys.generate(cluster.home / "key")
+    before = [(cluster.home / name).read_text() for name in ("cluster.toml", "key")]
+    assert kage(cluster, "restore", str(backup), "--yes") == 1
+    assert [(cluster.home / name).read_text() for name in ("cluster.toml", "key")] == before
+    said = capsys.readouterr().err
+    assert "an agent runs here with another configuration" in said
+    assert "kage config apply cluster.toml" in said
+    assert "an agent runs here with another key" in said
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize("what", ["configuration", "key"])
+def test_a_node_whose_cluster_runs_gets_the_files_of_the_cluster_and_not_old_ones(
+    cluster: Loopback,
+    backup: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    what: str,
+) -> None:
+    """The backup is older than what the other node runs with."""
+    if what == "key":
+        (cluster.home / "key").unlink()
+        keys.generate(cluster.home / "key")
+    else:
+        edit(cluster)
+    other = cluster.start("b")
+    wait_until(lambda: other.status() is not None)
+    shutil.copy(cluster.home / "cluster.toml", cluster.home / "of-b.toml")
+    (cluster.home / "cluster.toml").unlink()
+    (cluster.home / "key").unlink()
+    if what == "key":  # nobody is heard by that key, however long one listens
+        monkeypatch.setattr("agent.cli.setup.backup.overhear", lambda *how: overhear(*how[:-1], 0.3))
+    assert kage(cluster, "restore", str(backup), "--yes") == 1
+    assert f"b runs with another {what}: copy " in capsys.readouterr().err
+    assert not (cluster.home / "cluster.toml").exists()
+
+
+@pytest.mark.usefixtures("patient")
+def test_a_node_whose_cluster_runs_with_the_same_files_gets_them(cluster: Loopback, backup: Path) -> None:
+    other = cluster.start("b")
+    wait_until(lambda: other.status() is not None)
+    (cluster.home / "cluster.toml").unlink()
+    assert kage(cluster, "restore", str(backup)) == 0
+
+
+@pytest.mark.parametrize("content", [b"", b"no archive", b"\x1f\x8b\x08\x00cut off"])
+def test_what_is_no_backup_is_said_to_be_none(
+    cluster: Loopback, capsys: pytest.CaptureFixture[str], content: bytes
+) -> None:
+    file = cluster.home / "strange"
+    file.write_bytes(content)
+    assert kage(cluster, "restore", str(file)) == 2
+    assert "strange is not an archive" in capsys.readouterr().err
+
+
+def test_another_archive_is_no_backup(cluster: Loopback, capsys: pytest.CaptureFixture[str]) -> None:
+    file = cluster.home / "other.tar.gz"
+    with tarfile.open(file, "w:gz") as archive:
+        archive.add(cluster.home / "script", "etc/passwd")
+    assert kage(cluster, "restore", str(file)) == 2
+    assert "cluster.key, cluster.toml isn't in it" in capsys.readouterr().err
+
+
+def test_a_backup_is_never_overwritten(
+    cluster: Loopback, backup: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    before = backup.read_bytes()
+    assert kage(cluster, "create", str(backup)) == 1
+    assert backup.read_bytes() == before
+    assert "exists already" in capsys.readouterr().err

@@ -1,0 +1,259 @@
+"""`kage node invite` and `kage join`: a new machine gets configuration and key, and nobody else does."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import socket
+import ssl
+import stat
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agent.cli.main import main
+from agent.cli.setup import join
+from agent.cli.setup.join_protocol import BadInvitation, Invitation
+from agent.comm import keys
+from agent.system.instance_lock import only_agent
+from tests.support.loopback import KAGE, ROOT, Loopback, loopback
+
+LIMIT_S = 30.0
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Loopback]:
+    with loopback(tmp_path, grace="0s") as made:
+        yield made
+
+
+class Inviting:
+    """`kage node invite b` on a, as a process."""
+
+    def __init__(self, cluster: Loopback, *more: str) -> None:
+        home = cluster.home
+        places = ("--config", f"{home}/cluster.toml", "--socket", f"{home}/a/run/agent.sock")
+        self.process = subprocess.Popen(
+            [*KAGE, "node", "invite", "b", "--json", "--state-dir", f"{home}/a/state", *places, *more],
+            stdout=subprocess.PIPE,
+            env={**os.environ, "PYTHONPATH": str(ROOT)},
+            text=True,
+        )
+        assert self.process.stdout is not None
+        self.text: str = json.loads(self.process.stdout.readline())["invitation"]
+
+    def end(self) -> tuple[int, str]:
+        """Its exit code, and what it printed last."""
+        said, _ = self.process.communicate(timeout=LIMIT_S)
+        return self.process.returncode, said
+
+
+@pytest.fixture
+def inviting(cluster: Loopback) -> Iterator[Inviting]:
+    made = Inviting(cluster)
+    yield made
+    made.process.kill()
+    made.process.communicate()
+
+
+class New:
+    """A machine that has nothing yet."""
+
+    def __init__(self, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.home, self._monkeypatch = home, monkeypatch
+        self.file = home / "etc/cluster.toml"
+
+    def join(self, invitation: str, *more: str, node: str = "b") -> int:
+        """Typed there."""
+        self._monkeypatch.setattr(sys, "stdin", io.StringIO(f"{invitation}\n"))
+        places = ("--config", str(self.file), "--socket", f"{self.home}/run/agent.sock")
+        return main(["join", *places, "--state-dir", f"{self.home}/state", "--node", node, *more])
+
+
+@pytest.fixture
+def new(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> New:
+    return New(tmp_path / "new", monkeypatch)
+
+
+def test_a_new_machine_gets_the_configuration_and_the_key_by_one_command(
+    cluster: Loopback, inviting: Inviting, new: New, capsys: pytest.CaptureFixture[str]
+) -> None:
+    key, text = cluster.home / "key", (cluster.home / "cluster.toml").read_text()
+    before = keys.load(key).ids
+    assert new.join(inviting.text.lower().replace("-", " ")) == 0
+    assert new.file.read_text() == text
+    assert keys.load(key).ids == before
+    assert stat.S_IMODE(new.file.stat().st_mode) == 0o600
+    assert "systemctl enable --now kagemusha" in capsys.readouterr().out
+    code, said = inviting.end()
+    assert code == 0
+    assert json.loads(said)["accepted"]
+
+
+def test_a_machine_of_another_name_gets_nothing(
+    inviting: Inviting, new: New, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert new.join(inviting.text, node="c") == 1
+    assert not new.file.exists()
+    assert "this machine is called c, and b is invited" in capsys.readouterr().err
+    assert inviting.end()[0] == 1
+
+
+def test_what_is_there_already_is_replaced_only_by_a_yes(inviting: Inviting, new: New) -> None:
+    new.file.parent.mkdir(parents=True)
+    new.file.write_text("# another cluster's\n")
+    assert new.join(inviting.text) == 1
+    assert new.file.read_text() == "# another cluster's\n"
+    assert inviting.end()[0] == 1
+
+
+def test_nobody_gets_anything_by_another_invitation(
+    inviting: Inviting, new: New, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    met = list[socket.socket]()
+
+    def counted(invitation: Invitation, sock: socket.socket, *, serves: bool) -> ssl.SSLSocket:
+        met.append(sock)
+        return secure(invitation, sock, serves=serves)
+
+    # Its time is over once somebody was refused twice, however late a busy machine lets him come.
+    secure, clock = Invitation.secure, SimpleNamespace(monotonic=lambda: 20.0 * len(met))
+    monkeypatch.setattr(Invitation, "secure", counted)
+    monkeypatch.setattr(join, "time", clock)
+    other = str(Invitation(Invitation.read(inviting.text).port))
+    assert new.join(other, "--timeout", "30s") == 4
+    said = capsys.readouterr().err
+    assert said.startswith("kage: 127.")
+    assert said.count("came with another invitation") == 1
+    assert "TCP port" not in said, "the network isn't at fault"
+    assert not new.file.exists()
+    assert inviting.process.poll() is None, "it goes on waiting"
+
+
+def test_nothing_is_taken_from_who_has_no_invitation() -> None:
+    mine, his = Invitation(7400), Invitation(7400)
+    ours, theirs = socket.socketpair()
+    for each in (ours, theirs):
+        each.settimeout(LIMIT_S)
+    pid = os.fork()
+    if pid == 0:
+        try:
+            his.secure(theirs, serves=False)
+        finally:
+            os._exit(0)
+    theirs.close()
+    with pytest.raises(ssl.SSLError):
+        mine.secure(ours, serves=True)
+    ours.close()
+    os.waitpid(pid, 0)
+
+
+def test_no_configuration_is_replaced_under_a_running_agent(
+    new: New, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with only_agent((new.home / "state",)):
+        assert new.join(str(Invitation(7400))) == 1
+    assert "an agent runs here" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "pasted",
+    [
+        "{head}\n{tail}",
+        "\n {head}\r\n {tail} ",
+        "the invitation: {head}{tail}",
+        "run there: kage join\nthe invitation: {head}\n{tail}",
+    ],
+)
+def test_an_invitation_may_be_pasted_over_lines_and_with_its_label(
+    pasted: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    invitation = Invitation(7400)
+    text = pasted.format(head=str(invitation)[:20], tail=str(invitation)[20:])
+    monkeypatch.setattr(sys, "stdin", io.StringIO(f"{text}\nyes\n"))
+    assert join._ask() == invitation
+    assert sys.stdin.read() == "yes\n", "the answer to a later question is left"
+
+
+def test_an_empty_line_ends_an_invitation_that_is_too_short(new: New) -> None:
+    text = str(Invitation(7400))
+    assert new.join(f"{text[:20]}\n\n{text[20:]}") == 2
+
+
+@pytest.mark.parametrize("verb", [("join",), ("node", "invite", "b")])
+def test_who_isnt_root_is_told_to_use_sudo(verb: tuple[str, ...], tmp_path: Path) -> None:
+    (closed := tmp_path / "closed").mkdir(mode=0)
+    places = ["--config", f"{closed}/cluster.toml", "--socket", f"{closed}/run/agent.sock"]
+    argv = [*verb, *places, "--state-dir", f"{closed}/state"]
+    program = (  # what it needs is imported first: another user may not be able to read it
+        "import os, sys, agent.cli.setup.invite, agent.cli.setup.join; from agent.cli import main; "
+        "main.build_parser(); agent.cli.common.config_file.kits(); "
+        "os.geteuid() or os.seteuid(65534); sys.exit(main.main())"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", program, *argv],
+        input="",
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=LIMIT_S,
+        check=False,
+    )
+    closed.chmod(0o700)
+    assert done.stderr.endswith("Permission denied\n  hint: use sudo\n")
+
+
+def test_an_invitation_ends(cluster: Loopback) -> None:
+    code, _ = Inviting(cluster, "--timeout", "1s").end()
+    assert code == 4
+
+
+def test_an_invitation_says_first_which_machine_it_waits_for(
+    cluster: Loopback, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home = cluster.home
+    places = ("--config", f"{home}/cluster.toml", "--socket", f"{home}/a/run/agent.sock")
+    invite = ["node", "invite", "b", *places, "--state-dir", f"{home}/a/state", "--timeout", "1s"]
+    monkeypatch.setattr(socket, "gethostname", lambda: "a")
+    assert main(invite) == 4
+    assert "the host name b, and 127." in capsys.readouterr().out.splitlines()[0]
+    monkeypatch.setattr(socket, "gethostname", lambda: "b")
+    assert main(invite) == 1
+    said = capsys.readouterr()
+    assert (said.out, said.err.splitlines()[0]) == ("", "kage: this machine is b")
+
+
+def test_who_isnt_in_the_configuration_is_added_first(
+    cluster: Loopback, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["node", "invite", "z", "--config", f"{cluster.home}/cluster.toml"]) == 1
+    assert "kage node add" in capsys.readouterr().err
+
+
+@given(port=st.integers(1, 65_535), secret=st.binary(min_size=20, max_size=20))
+def test_an_invitation_is_read_as_it_is_written(port: int, secret: bytes) -> None:
+    invitation = Invitation(port, secret)
+    assert Invitation.read(str(invitation)) == invitation
+    assert Invitation.read(str(invitation).replace("O", "0").replace("I", "1")) == invitation
+    assert secret.hex() not in repr(invitation)
+
+
+@given(st.text(max_size=60))
+def test_anything_else_is_none(text: str) -> None:
+    with pytest.raises(BadInvitation, match="type all 40"):
+        Invitation.read(text)
+
+
+@given(st.integers(0, 39), st.sampled_from("ABCDEFGH234567"))
+def test_a_slip_is_noticed(at: int, letter: str) -> None:
+    letters = str(Invitation(7400, b"x" * 20)).replace("-", "")
+    if letters[at] != letter:
+        with pytest.raises(BadInvitation):
+            Invitation.read(letters[:at] + letter + letters[at + 1 :])

@@ -1,0 +1,156 @@
+"""`kage support`: what a helper needs, in one file, and nothing that is secret."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import stat
+import tarfile
+import time
+from pathlib import Path
+
+import pytest
+
+from agent.cli.main import main
+from agent.cli.show import support
+from agent.comm import keys
+from tests.api.example_reports import event
+from tests.api.fake_agent import FakeAgent
+from tests.cli.conftest import Kage
+from tests.support.loopback import loopback
+from tests.support.waiting import wait_until
+
+SECRETS = ("hunter2-of-smtp", "T0001/B0002/XYZ", "a-typed-password", "in-a-url", "of-a-file")
+
+
+@pytest.fixture
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A node's files and programs, full of secrets; nothing of this machine is looked at."""
+    programs, state = tmp_path / "bin", tmp_path / "state"
+    programs.mkdir()
+    (state / "journal").mkdir(parents=True)
+    for real in ("setpriv", "prlimit", "sh", "sleep"):
+        found = shutil.which(real)
+        assert found, real
+        (programs / real).symlink_to(found)
+    for name in {program[0] for program in support.PROGRAMS.values()} - {"lsblk"}:
+        _program(programs / name, f"echo {name} says of-a-file, and --password {SECRETS[0]}")
+    monkeypatch.setenv("PATH", str(programs))
+    keys.generate(tmp_path / "cluster.key")
+    (tmp_path / "secret").write_text("of-a-file\n")
+    (tmp_path / "cluster.toml").write_text(
+        f"""
+        [cluster]
+        name = "garoon"
+        key_file = "{tmp_path}/cluster.key"
+        # a comment: https://root:in-a-url@example.com/
+        [notify.mail]
+        password_file = "{tmp_path}/secret"
+        [notify.chat]
+        url = "https://hooks.example.com/T0001/B0002/XYZ"
+        [hierarchy.app.resource.db]
+        admin_password = "a-typed-password"
+        """
+    )
+    (state / "journal/journal-0.jsonl").write_text(
+        '{"event": {"why": "a-typed-password was refused"}, "decided": 5}\n'
+    )
+    return tmp_path
+
+
+def _program(path: Path, script: str) -> None:
+    path.write_text(f"#!/bin/sh\n{script}\n")
+    path.chmod(0o755)
+
+
+def bundle(kage: Kage, node: Path) -> dict[str, str]:
+    file = node / "bundle.tar.gz"
+    places = ("--config", str(node / "cluster.toml"), "--state-dir", str(node / "state"))
+    assert kage("support", str(file), *places) == 0
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+    with tarfile.open(file) as archive:
+        read = {Path(each.name).name: archive.extractfile(each) for each in archive.getmembers()}
+        return {name: content.read().decode() for name, content in read.items() if content is not None}
+
+
+def test_it_has_what_agent_machine_and_files_tell_and_none_of_their_secrets(
+    kage: Kage, node: Path, agent: FakeAgent, capsys: pytest.CaptureFixture[str]
+) -> None:
+    agent.events_kept = [event(1, text="the script said a-typed-password")]
+    parts = bundle(kage, node)
+    assert "groupware" in parts["status.txt"]
+    assert json.loads(parts["status.json"])["node"] == "db-01"
+    assert "the script said (hidden)" in parts["events.txt"]
+    assert parts["journal-0.jsonl"] == '{"event": {"why": "(hidden) was refused"}, "decided": 5}\n'
+    assert parts["log.txt"] == "journalctl says (hidden), and --password (hidden)\n"
+    assert "cluster.toml: invalid" in parts["check.txt"]
+    assert 'name = "garoon"' in parts["cluster.toml"]
+    assert parts["versions.txt"].startswith("kage ")
+    everything = "\n".join([*parts.values(), capsys.readouterr().out])
+    for secret in (*SECRETS, (node / "cluster.key").read_text().strip()):
+        assert secret not in everything
+
+
+def test_without_an_agent_it_has_the_rest_and_says_what_it_lacks(
+    kage: Kage, node: Path, capsys: pytest.CaptureFixture[str], socket_path: Path
+) -> None:
+    parts = bundle(kage, node)
+    assert {"cluster.toml", "journal-0.jsonl", "log.txt", "check.txt"} <= parts.keys()
+    said = capsys.readouterr().out
+    for told in (said, parts["README.txt"]):
+        assert "status.txt" in told
+        assert f"no agent answers at {socket_path}" in told
+        assert "lsblk isn't installed" in told
+
+
+def test_the_journal_of_a_real_agent_can_be_replayed_from_it(
+    node: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(support, "REPORTS", {})
+    (home := node / "cluster").mkdir()
+    with monkeypatch.context() as outside, loopback(home, grace="0s") as cluster:
+        outside.setenv("PATH", os.defpath)
+        agent = cluster.start("a")
+        wait_until(lambda: agent.sees("a", "ISP", "ISP"))
+        assert agent.end() == 0
+    journal = home / "a/state/journal/journal-0.jsonl"
+    file = home / "bundle.tar.gz"
+    places = ("--config", f"{home}/cluster.toml", "--state-dir", f"{home}/a/state")
+    assert main(["support", str(file), *places]) == 0
+    with tarfile.open(file) as archive:
+        [member] = [each for each in archive.getmembers() if each.name.endswith(journal.name)]
+        found = archive.extractfile(member)
+        assert found is not None
+        (home / "from-bundle").write_bytes(found.read())
+    capsys.readouterr()
+    assert main(["replay", str(journal)]) == 0
+    replayed = capsys.readouterr().out
+    assert "decides differently" not in replayed
+    assert main(["replay", str(home / "from-bundle")]) == 0
+    assert capsys.readouterr().out == replayed
+
+
+def test_what_hangs_or_never_stops_printing_holds_it_up_for_a_bounded_time(
+    kage: Kage, node: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(support, "WITHIN_S", 1.0)
+    monkeypatch.setattr(support, "REPORTS", {})
+    _program(node / "bin/ip", "echo begun; sleep 600")
+    _program(
+        node / "bin/journalctl", "while :; do echo xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx; done"
+    )
+    began = time.monotonic()
+    parts = bundle(kage, node)
+    assert time.monotonic() - began < 30
+    assert "addresses.txt: took longer than 1 s" in parts["README.txt"]
+    assert len(parts.get("log.txt", "")) <= support.LARGEST_BYTES
+
+
+def test_a_file_that_exists_is_never_overwritten(
+    kage: Kage, node: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (node / "taken").write_text("mine")
+    assert kage("support", str(node / "taken"), "--config", str(node / "none"), "--state-dir", str(node)) == 1
+    assert (node / "taken").read_text() == "mine"
+    assert "taken exists already" in capsys.readouterr().err

@@ -1,0 +1,85 @@
+"""`kage console` prints an address that lets one browser in, with the rights that were asked for."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import pwd
+import socket
+import tomllib
+
+import pytest
+
+from agent.api.transport import passwords, tokens
+from agent.console import ports
+from tests.api.fake_agent import FakeAgent
+from tests.cli.conftest import NOBODY, Kage
+from tests.support.ports import free_port
+
+SECRETS = [bytes.fromhex("5a" * 32)]
+
+
+def test_the_address_has_a_token_of_the_cluster(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SUDO_USER", "m.sato")
+    for role in ("operator", "guest", "administrator"):
+        assert kage("console", "--json", *(() if role == "operator" else (f"--{role}",))) == 0
+        address, _, text = json.loads(capsys.readouterr().out)["address"].partition("/#token=")
+        token = tokens.read(text, SECRETS)
+        assert address == "http://127.0.0.1:7441"
+        assert token is not None
+        assert (token.kind, token.user, token.role) == ("link", "m.sato", role)
+
+
+def test_people_read_how_to_get_there_from_their_own_machine(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert kage("console") == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[:4] == [
+        "On your own machine, keep this running:",
+        "  ssh -N -L 7441:127.0.0.1:7441 db-01",
+        "and, so that the page still works when this node dies:",
+        "  ssh -N -L 7442:127.0.0.1:7442 db-02",
+    ]
+    assert lines[4] == "Then open, once and within 5 minutes:"
+
+
+def test_no_address_leads_to_a_port_that_another_user_took(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], taken: int
+) -> None:
+    assert kage("console") == 1
+    told = capsys.readouterr()
+    assert told.out == ""
+    user = pwd.getpwuid(NOBODY).pw_name
+    assert f"port {taken} belongs to " in told.err
+    assert f" (pid {os.getpid()}) of the user {user}, not to the console" in told.err
+
+
+def test_an_address_for_a_console_that_does_not_run_comes_with_a_warning(
+    agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    port = free_port()
+    with socket.create_server((ports.HOST, port)):
+        monkeypatch.setattr(ports, "FIRST_PORT", port)
+        assert kage("console") == 0
+        assert capsys.readouterr().err == ""
+    assert kage("console") == 0
+    told = capsys.readouterr()
+    assert f"nothing listens on port {port} here" in told.err
+    assert "systemctl enable --now kagemusha-console" in told.err
+    assert "#token=" in told.out
+
+
+def test_a_password_becomes_a_line_of_the_configuration(
+    kage: Kage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.stdin", io.StringIO("correct horse battery\n"))
+    assert kage("console", "passwd") == 0
+    line = tomllib.loads(capsys.readouterr().out)["password"]
+    assert passwords.fits("correct horse battery", line)
+    assert not passwords.fits("correct horse", line)
+    monkeypatch.setattr("sys.stdin", io.StringIO("short\n"))
+    assert kage("console", "passwd") == 1

@@ -1,0 +1,72 @@
+"""`kage kit try`: one action, as an agent would run it, where there is none."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+
+from agent.cli import exits
+from agent.cli.main import main
+from agent.cli.tools import kit_try
+from tests.support.small_cluster import cluster_toml
+
+SCRIPT = """\
+kit = "generic"
+id = "web"
+restore = "{script}"
+remove = "/bin/true"
+limits = {{ restore = "5s" }}
+"""
+
+
+@pytest.fixture
+def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setattr(kit_try, "STATE", tmp_path / "state.db")
+    monkeypatch.setenv("KAGE_SOCKET", str(tmp_path / "agent.sock"))
+    script = tmp_path / "start"
+    script.write_text('#!/bin/sh\necho "starting on $KAGE_NODE"\n[ -e "$0.good" ] || exit 3\n')
+    script.chmod(0o755)
+    path = tmp_path / "cluster.toml"
+    path.write_text(cluster_toml(SCRIPT.format(script=script), tag="web"))
+    return path
+
+
+def test_an_action_is_run_and_shown_with_its_end(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["kit", "try", str(file), "web", "restore", "--node", "db-02"]) == exits.REFUSED
+    told = capsys.readouterr()
+    assert told.err == "starting on db-02\n"
+    assert told.out.startswith("restore: failed: ")
+    assert "exited with 3" in told.out
+    file.with_name("start.good").touch()
+    assert main(["kit", "try", str(file), "web", "restore"]) == exits.OK
+    assert capsys.readouterr().out == "restore: ok\n"
+
+
+@pytest.mark.parametrize("trace", ["state.db", "agent.sock"])
+def test_on_a_node_nothing_is_tried(file: Path, trace: str, capsys: pytest.CaptureFixture[str]) -> None:
+    file.with_name(trace).touch()
+    assert main(["kit", "try", str(file), "web", "restore"]) == exits.REFUSED
+    told = capsys.readouterr()
+    assert "another one may run the same thing" in told.err
+    assert "starting" not in told.err
+
+
+@pytest.mark.parametrize("words", [["wbe", "restore"], ["web", "restore", "--node", "db-03"]])
+def test_a_wrong_name_is_said(file: Path, words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["kit", "try", str(file), *words]) == exits.USAGE
+    assert capsys.readouterr().err
+
+
+def test_ctrl_c_ends_the_action_and_all_that_it_began(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    began = file.with_name("began")
+    script = f"#!/bin/sh\nsleep 60 &\necho $! >{began}\nkill -INT $PPID\nwait\n"
+    file.with_name("start").write_text(script)
+    assert main(["kit", "try", str(file), "web", "restore"]) == exits.INTERRUPTED
+    with suppress(psutil.NoSuchProcess):
+        assert psutil.Process(int(began.read_text())).status() == psutil.STATUS_ZOMBIE
+    told = capsys.readouterr()
+    assert told.out.startswith("restore: cancelled")
+    assert f"kage kit try {file} web remove" in told.err

@@ -1,0 +1,65 @@
+"""One of three nodes is dead, so each vote is needed; and a restart takes longer than a grant lasts."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.cluster.reconfig.test_adding import FIRST, SECOND, THIRD, Three
+from tests.machines.machine import wait_until
+from tests.machines.plain import ENVIRONMENT, START_S
+from tests.machines.reference import CONFIG, agent_argv, answered
+from tests.machines.settings import Settings
+from tests.machines.supervisor import Supervised
+from tests.support.logs import LOGS, tails
+from tests.support.reset_guard import PROGRAM
+
+pytestmark = pytest.mark.cluster
+
+DEAD_AFTER_S = 4
+SLOWLY = ("sh", "-c", f'sleep {DEAD_AFTER_S}; exec "$@"', "sh")
+OWNERS = {"database": FIRST, "reports": SECOND}
+
+
+class TwoOwners(Three):
+    """Each of the first two nodes runs a service."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.agents = {
+            name: Supervised(
+                self.machines[name], (*SLOWLY, *agent_argv(name)), ENVIRONMENT, (*PROGRAM, CONFIG)
+            )
+            for name in (FIRST, SECOND, THIRD)
+        }
+
+    def _settings(self) -> Settings:
+        first = {key: value for key, value in super()._settings().items() if not key.endswith(".info")}
+        second = {key.replace("database.resource.db", "reports.resource.job"): first[key] for key in first}
+        nodes = {f"hierarchy.{name}.nodes": (node, THIRD) for name, node in OWNERS.items()}
+        times = {"cluster.dead_after": f"{DEAD_AFTER_S}s", "cluster.startup_grace": "8s"}
+        return {**first, **second, **nodes, **times, "hierarchy.reports.resource.job.id": "job"}
+
+    def _is_in_service(self) -> bool:
+        return all(map(self.application, OWNERS.values()))
+
+    def has_taken_up(self, node: str) -> bool:
+        """Does its agent go by the change, and look after its service again?"""
+        assert all(self.machines[each].on for each in OWNERS.values()), "an owner was reset"
+        own = (each for each in self.api(node).status().hierarchies if OWNERS[each.name] == node)
+        return next(own).nodes[node].phase == "running" and "replaced" in self.api(node).config_of(node).text
+
+
+def test_the_dead_machine_is_replaced_and_no_owner_is_reset(request: pytest.FixtureRequest) -> None:
+    with TwoOwners() as cluster:
+        request.node.stash[LOGS] = lambda: tails(cluster.logs)
+        cluster.start()
+        cluster.wait_voting(FIRST, SECOND, THIRD)
+        running = {node: cluster.application(node) for node in OWNERS.values()}
+        cluster.machines[THIRD].power_off()
+        for node in running:
+            is_lost = answered(lambda node=node: "lost" in cluster.kage(node, "nodes"))
+            wait_until(is_lost, START_S, f"{node} has lost {THIRD}", 1)
+
+        cluster.kage(FIRST, "node", "replace", THIRD)
+        wait_until(answered(lambda: all(map(cluster.has_taken_up, running))), START_S, "both have it", 0.5)
+        assert {node: cluster.application(node) for node in running} == running

@@ -1,0 +1,145 @@
+"""All at once: ordinary users on both nodes, other clusters beside this one, and a wire full of garbage."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from agent.api.client import AgentClient
+from agent.api.errors import ApiError
+from agent.api.reports import HierarchyView
+from agent.reconfig.active import KEYS, NAME
+from tests.cluster.cluster import PATIENT, WITHIN_S, Cluster, now_ms
+from tests.machines.lab import HIERARCHY, NODES
+from tests.machines.machine import wait_until
+from tests.machines.reference import KAGE, RUNTIME, environment
+from tests.support.reset_guard import PROGRAM
+
+pytestmark = pytest.mark.cluster
+
+PORT, ADDRESSES = 7400, "10.0.3.4,10.0.12.4,10.0.6.4,10.0.14.4"
+SECONDS = "5"
+HERE = Path(__file__).parent
+STATE = "/mnt/disk/state"  # which anybody may look into here
+PRIVATE = (
+    f"{RUNTIME}/agent.sock",
+    "/mnt/disk/etc/cluster.key",
+    *(f"{STATE}/{each}" for each in (KEYS, NAME, "state.db", "events.jsonl", "journal/any")),
+)
+NEIGHBOUR = f"""
+[cluster]
+name = "neighbour"
+key_file = "/mnt/disk/neighbour/key"
+port = 7500
+dead_after = "8s"
+
+[arbiter]
+kind = "dynamodb"
+table = "kagemusha"
+
+[self_fence]
+command = ["/bin/false"]
+
+[comm_path.eni-0]
+priority = 1
+db-01 = "10.0.3.4"
+db-02 = "10.0.6.4"
+
+[comm_path.eni-1]
+priority = 2
+db-01 = "10.0.12.4"
+db-02 = "10.0.14.4"
+
+[hierarchy.{HIERARCHY}]
+nodes = ["db-01", "db-02"]
+
+[hierarchy.{HIERARCHY}.resource.till]
+kit = "generic"
+id = "till"
+restore = "/bin/true"
+remove = "/bin/true"
+quick_check = "/bin/true"
+"""
+
+
+@contextmanager
+def neighbour(cluster: Cluster) -> Iterator[None]:
+    """Another cluster that has a hierarchy of the same name in service, and votes in the same table."""
+    key, running = secrets.token_hex(32), []
+    try:
+        for node in NODES:
+            folder = cluster.disk(node) / "neighbour"
+            folder.mkdir()
+            (folder / "cluster.toml").write_text(NEIGHBOUR)
+            (folder / "key").write_text(key)
+            (folder / "key").chmod(0o400)
+            machine, inside = cluster.machines[node], "/mnt/disk/neighbour"
+            machine.run(*PROGRAM, f"{inside}/cluster.toml")
+            where = ("--state-dir", f"{inside}/state", "--runtime-dir", "/run/neighbour")
+            argv = (KAGE, "agent", "--config", f"{inside}/cluster.toml", "--node", node, *where)
+            running.append(machine.spawn(*argv, log=f"{node}.neighbour.log", env=environment(node)))
+
+        def serves() -> bool:
+            api = AgentClient(cluster.machines["db-02"].path("/run/neighbour/agent.sock"), 5.0)
+            try:
+                return "running" in {each.phase for each in api.status().hierarchies[0].nodes.values()}
+            except ApiError:
+                return False
+
+        wait_until(serves, 3 * WITHIN_S, "the neighbour's hierarchy is in service", 0.1)
+        yield
+    finally:
+        for each in running:
+            each.stop()
+
+
+def seen(cluster: Cluster) -> HierarchyView:
+    """Without the time that grants have left, and the term, which rises above that of a stranger's vote."""
+    return replace(cluster.hierarchy("db-01"), authority=None, term=0)
+
+
+def dropped(cluster: Cluster) -> int:
+    """What both agents heard in vain."""
+    return sum(sum(cluster.status(node).counters.dropped.values()) for node in NODES)
+
+
+@pytest.mark.parametrize("cluster", [PATIENT], indirect=True)
+def test_ordinary_users_other_clusters_and_a_wire_full_of_garbage_change_nothing_and_learn_nothing(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    if os.geteuid() != 0:
+        pytest.skip("it needs another user on the nodes: run as root")
+    recording = tmp_path / "recording"
+    cluster.vpc.run(sys.executable, str(HERE / "capture.py"), str(recording), str(PORT), "20")
+    before, touched, mark = seen(cluster), cluster.touched(), now_ms()
+    noise = dropped(cluster)
+    agents = {node: cluster.agents[node].pid() for node in NODES}
+    program = (sys.executable, str(HERE / "trespass.py"), SECONDS)
+    namesake = (sys.executable, str(HERE / "namesake.py"), HIERARCHY)
+    cluster.machines["db-02"].run(*namesake, env=environment("db-02"))
+    with neighbour(cluster):
+        flood = (sys.executable, str(HERE.parent / "comm/flood.py"), SECONDS, str(recording), str(PORT))
+        wire = cluster.vpc.spawn(*flood, *ADDRESSES.split(","), log="flood.log")
+        users = [
+            cluster.machines[node].spawn(
+                *program, str(agents[node]), str(PORT), ADDRESSES, *PRIVATE, log=f"{node}.trespass.log"
+            )
+            for node in NODES
+        ]
+        assert [each.wait(60) for each in (wire, *users)] == [0, 0, 0]
+        assert [json.loads(each.log.read_text()) for each in users] == [[], []]
+    assert dropped(cluster) > noise + 1_000
+    cluster.wait_for(mark, "db-01", "arbiter-trouble", within_s=60)
+    assert {node: cluster.agents[node].pid() for node in NODES} == agents
+    assert seen(cluster) == before
+    assert cluster.touched() == touched
+    lost = ("peer-lost", "path-down", "ownership-sought", "ownership-lost", "resource-failed")
+    assert not [event for node in NODES for event in cluster.since(mark, node, *lost)]

@@ -1,0 +1,118 @@
+"""The console beside real agents: a click does what was planned, and the page outlives its node."""
+
+from __future__ import annotations
+
+import json
+import signal
+import socket
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import Any
+
+import pytest
+
+from agent.api.analysis.event_filter import Wanted
+from tests.cluster.cluster import GRANT_MS, WITHIN_S, Cluster
+from tests.console.windows import launched, opened
+from tests.machines.lab import HIERARCHY, NODES
+from tests.machines.reference import RUNTIME
+from tests.support.ports import free_port
+
+pytestmark = pytest.mark.cluster
+
+FIRST_PORT = free_port(in_a_row=len(NODES))
+SERVE = (
+    "import asyncio, sys; from pathlib import Path; from agent.console import places, server; "
+    "places.FIRST_PORT = int(sys.argv[1]); asyncio.run(server.serve(Path(sys.argv[2])))"
+)
+
+
+@pytest.fixture
+def consoles(cluster: Cluster) -> Iterator[dict[str, subprocess.Popen[bytes]]]:
+    """One beside each node's agent, on this machine, where the browser is."""
+    with ExitStack() as stack:
+        started = dict[str, subprocess.Popen[bytes]]()
+        for node in NODES:
+            path = cluster.machines[node].path(f"{RUNTIME}-console/agent.sock")
+            cluster.wait_until(path.exists, WITHIN_S, f"{node} has a socket for the console")
+            process = subprocess.Popen([sys.executable, "-c", SERVE, str(FIRST_PORT), str(path)])
+            started[node] = stack.enter_context(process)
+            stack.callback(process.kill)
+        yield started
+
+
+def listens(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def took_s(what: Callable[[], object]) -> float:
+    began = time.monotonic()
+    what()
+    return time.monotonic() - began
+
+
+def test_a_click_does_what_was_planned_and_the_page_outlives_its_node(
+    cluster: Cluster,
+    consoles: dict[str, subprocess.Popen[bytes]],
+) -> None:
+    url = f"http://127.0.0.1:{FIRST_PORT + 1}/"
+    cluster.wait_until(lambda: listens(FIRST_PORT + 1), WITHIN_S, "the console listens")
+    token = cluster.kage("db-02", "console")["address"].partition("#")[2]
+    cluster.kage("db-02", "drill", "in-service", HIERARCHY, "--back", "--yes")  # a plan rests on such times
+    with launched() as browser:
+        page = opened(browser, f"{url}#{token}")
+        page.get_by_role("heading", name=f"{HIERARCHY} is in service on db-01").wait_for()
+        since = cluster.status("db-02").time
+        with page.expect_response("**/v1/plan") as answer:
+            page.get_by_text("Move to db-02…").click()
+        (planned,) = answer.value.json()["hierarchies"]
+        page.get_by_text("Move to db-02 now").click()
+        page.get_by_role("heading", name=f"{HIERARCHY} is in service on db-02").wait_for()
+        (known,) = cluster.api("db-02").availability(Wanted(since=since)).hierarchies
+        measured_ms = 1_000 * known.planned_s
+        print(f"planned {planned['out_ms']} ms, measured {measured_ms:.0f} ms")
+        names = [step.name for step in cluster.timelines("db-02")[0].steps if "remove" not in step.name]
+        assert names == [each["name"] for each in planned["steps"] if "remove" not in each["name"]]
+
+        cluster.wait_eligible("db-01")
+        consoles["db-02"].send_signal(signal.SIGSTOP)  # as a dead machine: its connections hang
+        cluster.power_off("db-02")
+        heading = page.get_by_role("heading", name=f"{HIERARCHY} is in service on db-01")
+        late_s = took_s(heading.wait_for)
+        print(f"the headline is right {late_s:.1f} s after a power cut; dead_after is {GRANT_MS} ms")
+        page.get_by_text("live from db-01").wait_for()
+
+
+def test_an_administrator_tries_out_the_loss_of_a_node(
+    cluster: Cluster,
+    consoles: dict[str, subprocess.Popen[bytes]],
+) -> None:
+    url = f"http://127.0.0.1:{FIRST_PORT + 1}"
+
+    def ask(target: str, token: str, body: object = None) -> Any:
+        content = None if body is None else json.dumps(body).encode()
+        asked = urllib.request.Request(f"{url}{target}", content, {"Authorization": f"Bearer {token}"})
+        with urllib.request.urlopen(asked, timeout=10 * WITHIN_S) as answer:
+            return json.load(answer)
+
+    cluster.wait_until(lambda: listens(FIRST_PORT + 1), WITHIN_S, "the console listens")
+    address = cluster.kage("db-02", "console", "--administrator", "--user", "m.sato")["address"]
+    session = ask("/v1/session", address.partition("#token=")[2], {})["token"]
+    answer = ask("/v1/drills", session, {"event": "node-lost", "name": "db-01"})
+    assert answer["text"] == f"{HIERARCHY} is in service on db-02"
+    (drill,) = ask("/v1/drills", session)["drills"]
+    (moved,) = drill["hierarchies"]
+    planned, measured = (
+        [step["name"] for step in told["steps"]] for told in (moved["planned"], moved["timeline"])
+    )
+    assert planned == measured
+    assert (drill["node"], drill["user"]) == ("db-02", "m.sato")
+    assert "</svg>" in cluster.machines["db-02"].path(drill["picture"]).read_text()
+    events = cluster.api("db-02").history(Wanted(since=drill["start_time"], here=True)).events
+    (told,) = [each.text for each in events if each.kind == "drill"]
+    assert told.startswith("node-lost db-01, asked for by m.sato: ")

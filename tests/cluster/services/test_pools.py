@@ -1,0 +1,278 @@
+"""A real application on workers, behind a real load balancer, while visitors ask all the time."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from agent.config.toml.host_port import HostPort
+from tests.kits.haproxy.asking import Visitor, answer
+from tests.support.control_groups import control_group
+from tests.support.loopback import KAGE, AgentProcess
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
+from tests.support.workers import WITHIN_S, WORKERS, Workers
+
+pytestmark = pytest.mark.cluster
+
+PAGES = ("/quick", "/slow") * 3  # a visitor for each
+APACHE = """
+ServerName localhost
+Listen {address}:{port}
+DefaultRuntimeDir {here}
+PidFile {here}/pid
+ErrorLog {here}/error.log
+DocumentRoot {here}
+LoadModule mpm_event_module /usr/lib/apache2/modules/mod_mpm_event.so
+LoadModule authz_core_module /usr/lib/apache2/modules/mod_authz_core.so
+LoadModule env_module /usr/lib/apache2/modules/mod_env.so
+LoadModule ratelimit_module /usr/lib/apache2/modules/mod_ratelimit.so
+SetOutputFilter RATE_LIMIT
+<Location /quick>
+SetEnv rate-limit 50
+</Location>
+<Location /slow>
+SetEnv rate-limit 6
+</Location>
+"""
+SCRIPT = """#!/bin/sh
+cd {home}/site-$KAGE_NODE || exit 9
+case $KAGE_ACTION in
+restore)
+    test ! -e broken || exit 1
+    echo "$KAGE_NODE begins" >> {home}/turns
+    {{ echo "$KAGE_NODE $(cat {home}/version)"; head -c 20000 /dev/zero | tr '\\0' .; }} > quick
+    ln -f quick slow
+    test ! -e {home}/leaks || setsid python3 -c "$(cat {home}/leaks)" &
+    apache2 -f "$PWD/apache.conf" -k start ;;
+remove)
+    test ! -e pid || apache2 -f "$PWD/apache.conf" -k stop
+    while test -e pid; do sleep 0.1; done
+    echo "$KAGE_NODE has ended" >> {home}/turns ;;
+quick-check)
+    kill -0 "$(cat pid)" ;;
+esac
+"""
+TABLES = """
+[hierarchy.web]
+nodes = ["a"]
+
+[hierarchy.web.resource.lb-web]
+kit = "haproxy"
+listen = ["{at}"]
+pool = "shop"
+
+[pool.shop]
+nodes = ["w1", "w2", "w3"]
+port = {port}
+check_path = "/health"
+requests_at_once = 100
+
+[pool.shop.resource.shop-app]
+kit = "generic"
+id = "shop"
+restore = "{home}/site"
+remove = "{home}/site"
+quick_check = "{home}/site"
+check_interval = "500ms"
+"""
+WORN = """
+[health.worn]
+of = ["shop"]
+requests_above = 10
+mode = "automatic"
+"""
+LEAK = """
+[health.leak]
+of = ["shop"]
+memory_above = 1
+lasting = "10s"
+mode = "automatic"
+"""
+LEAKS = """
+import time
+kept = []
+while len(kept) < 60:
+    kept.append(b"x" * 10_000_000)
+    time.sleep(0.2)
+time.sleep(600)
+"""
+
+
+class Shop(Workers):
+    """Apache on one worker; it takes a moment for one page, and three seconds for the other."""
+
+    def __init__(self, home: Path, apps: Path) -> None:
+        super().__init__(home)
+        self.apps = apps
+        self.at = HostPort("127.91.1.100", free_port())
+        config, port = home / "cluster.toml", free_port()
+        before, _, _ = config.read_text().partition("[pool.shop]")
+        config.write_text(before + TABLES.format(at=self.at, port=port, home=home))
+        (home / "version").write_text("1")
+        (home / "site").write_text(SCRIPT.format(home=home))
+        (home / "site").chmod(0o755)
+        for number, node in enumerate(WORKERS, 11):
+            here = home / f"site-{node}"
+            here.mkdir()
+            (here / "health").touch()
+            text = APACHE.format(address=f"127.91.1.{number}", port=port, here=here)
+            (here / "apache.conf").write_text(text)
+
+    def start(self, node: str, *options: str, **environment: Any) -> AgentProcess:
+        """With a control group for its applications, as its unit gives it one."""
+        (self.apps / node).mkdir()
+        return super().start(node, *options, KAGE_APPS_CGROUP=str(self.apps / node), **environment)
+
+    def up(self) -> set[str]:
+        """Where Apache runs."""
+        return {node for node in WORKERS if (self.home / f"site-{node}/pid").exists()}
+
+    def visit(self, page: str = "/quick") -> str:
+        """Who answers, and by which version. HAProxy gives no POST request to a second server."""
+        status, body, headers = answer(self.at, page, method="POST")
+        if status != 200 or len(body) != int(headers["Content-Length"]):
+            raise ConnectionError(f"{status}, {len(body)} bytes")
+        return body.partition("\n")[0]
+
+    def serves(self) -> bool:
+        """Is a visitor served?"""
+        with suppress(OSError):
+            return bool(self.visit())
+        return False
+
+    @contextmanager
+    def visited(self) -> Iterator[list[Visitor]]:
+        """Visitors ask meanwhile, each again and again, and get no error."""
+        with ExitStack() as stack:
+            visitors = [stack.enter_context(Visitor(partial(self.visit, page))) for page in PAGES]
+            yield visitors
+            before = [len(each.answers) for each in visitors]
+            wait_until(
+                lambda: all(
+                    len(each.answers) > count + 1 for each, count in zip(visitors, before, strict=True)
+                ),
+                WITHIN_S,
+            )
+        assert [error for each in visitors for error in each.errors] == []
+
+    def members_lost(self) -> int:
+        """How often people were told of one."""
+        return len(self.agents["a"].events("member-down"))
+
+    def turns(self) -> list[str]:
+        """When Apache began and ended."""
+        return (self.home / "turns").read_text().splitlines()
+
+    def kage(self, *words: str) -> None:
+        """An operator's command, on the node that doesn't plan."""
+        argv = (*KAGE, *words, "--socket", str(self.home / "b/run/agent.sock"))
+        subprocess.run(argv, check=True, timeout=20, capture_output=True)
+
+    def close(self) -> None:
+        """End Apache and HAProxy, too."""
+        super().close()
+        for each in psutil.process_iter(["cmdline"]):
+            if any(str(self.home) in word for word in each.info["cmdline"] or ()):
+                with suppress(psutil.NoSuchProcess):
+                    each.kill()
+        for group in self.apps.glob("*/*/"):
+            for pid in (group / "cgroup.procs").read_text().split():
+                with suppress(ProcessLookupError):
+                    os.kill(int(pid), signal.SIGKILL)
+            events = group / "cgroup.events"  # cgroup.procs leaves out who is ending still
+            wait_until(lambda events=events: "populated 0" in events.read_text(), WITHIN_S)
+            group.rmdir()
+
+
+@pytest.fixture(scope="module")
+def shop() -> Iterator[Shop]:
+    """In service on one worker."""
+    with ExitStack() as stack:
+        try:
+            apps = stack.enter_context(control_group())
+        except LookupError as error:
+            pytest.skip(str(error))
+        folder = stack.enter_context(
+            tempfile.TemporaryDirectory(prefix="kage-shop-")
+        )  # sockets' paths are short
+        made = Shop(Path(folder), apps)
+        try:
+            made.begin("a", "b", *WORKERS)
+            wait_until(made.serves, WITHIN_S)
+            yield made
+        finally:
+            made.close()
+
+
+def test_no_visitor_notices_that_an_application_is_rolled(shop: Shop) -> None:
+    upgrade, runs, before = shop.home / "upgrade", shop.up(), shop.members_lost()
+    upgrade.write_text(f"#!/bin/sh\necho 2 > {shop.home}/version\n")
+    upgrade.chmod(0o755)
+    with shop.visited() as visitors:
+        shop.kage("pool", "roll", "shop", "--run", str(upgrade), "--settle", "100ms")
+        wait_until(lambda: (pool := shop.pool("a")) is not None and not pool.rolling, WITHIN_S)
+        wait_until(lambda: shop.up() == runs, WITHIN_S)
+    assert {each.answers[-1] for each in visitors} == {f"{node} 2" for node in runs}
+    assert shop.members_lost() == before, "nobody is alarmed by what is meant"
+
+
+def test_an_application_that_leaks_begins_anew_and_no_visitor_notices(shop: Shop) -> None:
+    (shop.home / "leaks").write_text(LEAKS)
+    config = shop.home / "cluster.toml"
+    before = config.read_text()
+    with shop.visited():
+        shop.kage("pool", "roll", "shop", "--settle", "100ms")  # from now on it leaks
+        wait_until(lambda: (pool := shop.pool("a")) is not None and not pool.rolling, WITHIN_S)
+        (shop.home / "leaks").unlink()
+        assert shop.agents["a"].api.apply_config(before + LEAK, dry_run=False).accepted
+        wait_until(
+            lambda: any("is restarted" in each.text for each in shop.agents["a"].events("unwell")), WITHIN_S
+        )
+        wait_until(lambda: (pool := shop.pool("a")) is not None and not pool.rolling, WITHIN_S)
+    assert shop.agents["a"].api.apply_config(before, dry_run=False).accepted
+    wait_until(lambda: len(shop.up()) == 1, WITHIN_S)
+
+
+def test_instances_that_have_had_many_requests_begin_anew_one_after_the_other(shop: Shop) -> None:
+    (first,) = shop.up()
+    second = next(node for node in WORKERS if node != first)
+    shop.kage("pool", "start", "shop", "--node", second)
+    wait_until(lambda: shop.up() == {first, second}, WITHIN_S)
+    before = len(shop.turns())
+    with shop.visited():
+        text = (shop.home / "cluster.toml").read_text()
+        applied = shop.agents["a"].api.apply_config(text + WORN, dry_run=False)
+        assert applied.accepted, applied.text
+        wait_until(lambda: len(shop.turns()) >= before + 4, WITHIN_S)
+    turns = [[f"{node} has ended", f"{node} begins"] for node in (first, second)]
+    done = shop.turns()[before : before + 4]  # visitors went on asking, so another turn may have come
+    assert done in (turns[0] + turns[1], turns[1] + turns[0])
+    assert shop.agents["a"].api.apply_config(text, dry_run=False).accepted
+
+
+def test_a_broken_version_gets_no_further_than_the_first_node_and_no_visitor_notices(shop: Shop) -> None:
+    upgrade = shop.home / "upgrade"
+    upgrade.write_text(f"#!/bin/sh\ntouch {shop.home}/site-$KAGE_NODE/broken\n")
+    upgrade.chmod(0o755)
+    wait_until(lambda: (pool := shop.pool("a")) is not None and not pool.rolling, WITHIN_S)
+    with shop.visited():
+        assert shop.agents["b"].api.order_pool("shop", "roll", program=str(upgrade), settle_s=0.1).accepted
+        wait_until(lambda: (pool := shop.pool("a")) is not None and pool.halted, WITHIN_S)
+    (broken,) = (node for node in WORKERS if (shop.home / f"site-{node}/broken").exists())
+
+    def told() -> list[str]:
+        return [each.text for each in shop.agents["a"].events("pool-changed") if each.severity == "alarm"]
+
+    wait_until(told, WITHIN_S)  # the halt is shown before it is on disk, and told after that
+    assert told() == [f"shop: the rolling change halted: it failed on {broken}"]

@@ -1,0 +1,146 @@
+"""Debian's servers under real agents: killed, moved under load, started with a mistake in their file.
+
+`KAGE_SERVERS=all` tries each of `servers.py`; without it, Redis stands for them, PostgreSQL for databases.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+
+import psutil
+import pytest
+
+from tests.cluster.cluster import RESOURCE, Cluster, now_ms
+from tests.cluster.conftest import Kept
+from tests.cluster.servers import LAYERS, SERVERS, TREE, Server, prepare
+from tests.machines.lab import HIERARCHY, NODES, VIRTUAL_ADDRESS
+from tests.support.logs import LOGS
+
+pytestmark = pytest.mark.cluster
+
+WITHIN_S = 60.0
+ALL = os.environ.get("KAGE_SERVERS") == "all"
+WANTED = list(SERVERS) if ALL else ["redis"]
+DATABASES = ["postgresql", "mariadb"] if ALL else ["postgresql"]
+CLIENTS = 16  # twice as many as the databases have connections
+ASKING = 'while :; do if sh -c "$1" >/dev/null 2>&1; then echo served; else echo not; sleep 0.05; fi; done'
+
+
+def processes(cluster: Cluster, node: str, server: Server) -> list[psutil.Process]:
+    """The server's, on that node."""
+    found = []
+    for pid in cluster.machines[node].processes():
+        try:
+            each = psutil.Process(pid)
+            found += [each] if each.name() == server.process else []
+        except psutil.NoSuchProcess:
+            continue
+    return found
+
+
+def kill(cluster: Cluster, node: str, server: Server) -> None:
+    """All at once."""
+    victims = processes(cluster, node, server)
+    assert victims
+    for each in victims:
+        with suppress(psutil.NoSuchProcess):  # a child that ended with its parent
+            each.kill()
+
+
+@pytest.fixture(params=WANTED)
+def server(request: pytest.FixtureRequest) -> Server:
+    if os.geteuid() != 0:
+        pytest.skip("needs root, for the servers' users")
+    return SERVERS[request.param]
+
+
+@pytest.fixture
+def bare(kept: Kept, server: Server, request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    """No machine is on yet; the server is in place of the example's applications."""
+    request.node.stash[LOGS] = kept.log_tails
+    cluster = kept.make(
+        {
+            f"{RESOURCE}.cyde_5_0": None,
+            f"{RESOURCE}.cyss_cbgrn": None,
+            f"{RESOURCE}.server": {"check_interval": "1s", "depends_on": ["fs-dir1"], **server.table},
+            f"{RESOURCE}.route-vip.depends_on": ["server"],
+        }
+    )
+    yield cluster
+    kept.close()  # with what is laid over the machines' folders
+
+
+@pytest.fixture
+def running(bare: Cluster, server: Server) -> Cluster:
+    """In service on db-01."""
+    bare.cloud.lead(bare.vpc, VIRTUAL_ADDRESS)
+    bare.vpc.run("sh", "-euc", LAYERS, "layers", str(TREE))
+    prepare(server, *(bare.disk(node) / "DIR1/server" for node in NODES))
+    bare.boot()
+    for node in NODES:
+        if server.folder:
+            bare.machines[node].run("install", "-d", "-o", server.user, f"/run/{server.folder}")
+        bare.agents[node].start()
+    bare.begin_on("db-01")
+    bare.wait_eligible("db-02")
+    return bare
+
+
+def test_it_is_repaired_where_it_is_moves_under_load_and_leaves_a_node_that_it_cannot_start_on(
+    running: Cluster, server: Server
+) -> None:
+    mark = now_ms()
+    kill(running, "db-01", server)
+    running.wait_for(mark, "db-01", "resource-recovered", tag="server", within_s=WITHIN_S)
+    assert not running.since(mark, "db-01", "failover-begun", "move-begun")
+
+    clients = [running.vpc.spawn("sh", "-c", ASKING, "ask", server.ask, log=f"asking-{n}") for n in range(3)]
+
+    def wait_served(by: str) -> None:
+        """From now on, each of them."""
+        before = [each.log.stat().st_size for each in clients]
+        running.wait_until(
+            lambda: all(
+                each.log.read_text()[seen:].endswith("served\n" * 3)
+                for each, seen in zip(clients, before, strict=True)
+            ),
+            WITHIN_S,
+            f"clients are served by {by}",
+        )
+
+    wait_served("db-01")
+    running.kage("db-01", "in-service", HIERARCHY, "--node", "db-02")
+    assert processes(running, "db-01", server) == []
+    wait_served("db-02")
+
+    with (running.disk("db-02") / "DIR1/server" / server.config).open("a") as config:
+        config.write(f"{server.wrong}\n")
+    mark = now_ms()
+    kill(running, "db-02", server)
+    begun = running.wait_for(mark, "db-02", "failover-begun", within_s=WITHIN_S)
+    print(begun.text)
+    assert server.said in begun.text
+    running.wait_in_service("db-01", WITHIN_S)
+    assert processes(running, "db-02", server) == []
+    wait_served("db-01")
+    for each in clients:
+        each.stop()
+
+
+@pytest.mark.parametrize("server", DATABASES, indirect=True)
+def test_a_database_without_a_free_connection_raises_an_alarm_and_stays_where_it_is(
+    running: Cluster, server: Server
+) -> None:
+    mark = now_ms()
+    for number in range(CLIENTS):
+        running.vpc.spawn(*server.hold, log=f"holding-{number}")
+    alarm = running.wait_for(mark, "db-01", "resource-unknown", tag="server", within_s=WITHIN_S)
+    assert "it takes connections, but not this one" in alarm.text
+    running.wait_past(alarm.at_ms + 5_000)  # some more checks
+    done = running.since(
+        mark, "db-01", "resource-failed", "resource-recovered", "failover-begun", "move-begun"
+    )
+    assert not [each for each in done if each.tag in ("server", None)]
+    assert running.hierarchy("db-01").owner == "db-01"

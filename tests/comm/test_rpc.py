@@ -1,0 +1,198 @@
+"""What agents ask each other is answered, though the network loses some of it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from typing import cast
+
+import pytest
+
+from agent.comm import rpc
+from agent.comm.comm import Comm
+from agent.comm.rpc import (
+    TEXT,
+    Codec,
+    Method,
+    PeerRpc,
+    PeerUnavailableError,
+    UnreadableReplyError,
+    compressed,
+    json_of,
+)
+from agent.core.ids import NodeId
+from agent.core.messages import Aside, Question, Told
+from tests.support.services import FakeClock, reraise
+from tests.support.waiting import on_loop, until
+
+A, B = NodeId("a"), NodeId("")
+WORD = Method("word", TEXT, TEXT, 20.0)
+
+
+class Wire:
+    """One of two nodes' comm, as far as colleagues need it; loses what `loses` says."""
+
+    def __init__(self, me: NodeId) -> None:
+        self._me, self.other, self.said = me, self, 0
+        self.on_aside: Callable[[NodeId, Aside], None] = lambda _sender, _aside: None
+        self.loses: Callable[[Aside], bool] = lambda _aside: False
+
+    def why_no_aside(self, _peer: NodeId) -> str:
+        return ""
+
+    def say_aside(self, _peer: NodeId, aside: Aside) -> None:
+        self.said += 1
+        if not self.loses(aside):
+            asyncio.get_running_loop().call_soon(self.other.on_aside, self._me, aside)
+
+
+@asynccontextmanager
+async def two() -> AsyncIterator[tuple[Wire, PeerRpc, Wire, PeerRpc]]:
+    """Both nodes, with their colleagues at work."""
+    wires = Wire(A), Wire(B)
+    wires[0].other, wires[1].other = wires[1], wires[0]
+    a, b = (PeerRpc(cast(Comm, wire), reraise) for wire in wires)
+    tasks = [asyncio.create_task(each.run()) for each in (a, b)]
+    await asyncio.sleep(0)
+    try:
+        yield wires[0], a, wires[1], b
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+def once(kind: type[Aside]) -> Callable[[Aside], bool]:
+    """The first one of that kind."""
+    lost = list[Aside]()
+
+    def loses(aside: Aside) -> bool:
+        if isinstance(aside, kind) and not lost:
+            lost.append(aside)
+            return True
+        return False
+
+    return loses
+
+
+@pytest.mark.parametrize("kind", [Question, Told])
+@on_loop
+async def test_a_question_or_an_answer_that_is_lost_is_said_again_in_time(
+    kind: type[Aside], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rpc, "RETRANSMIT_S", 0.1)
+    async with two() as (one, a, other, b):
+        one.loses = other.loses = once(kind)
+
+        asked = list[str]()
+
+        async def tell(body: str) -> str:
+            asked.append(body)
+            return body.upper()
+
+        b.register(WORD, tell)
+        assert await a.call(B, WORD, "x") == "X"
+        assert asked == ["x"], "it is done once"
+
+
+@on_loop
+async def test_what_takes_long_is_done_once_and_its_end_is_waited_for(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(rpc, "RETRANSMIT_S", 0.1)
+    async with two() as (one, a, _, b):
+        begun = list[str]()
+
+        async def tell(body: str) -> str:
+            begun.append(body)
+            await until(lambda: one.said >= 2)
+            return "done"
+
+        b.register(WORD, tell)
+        assert await a.call(B, WORD, "x") == "done"
+        assert begun == ["x"]
+
+
+@on_loop
+async def test_a_peer_that_never_answers_is_given_up_in_time() -> None:
+    async with two() as (one, a, _, _):
+        one.loses = lambda _aside: True
+        with pytest.raises(PeerUnavailableError, match=r"no answer within 0\.1 s"):
+            await a.call(B, WORD, "x", timeout_s=0.1)
+
+
+@on_loop
+async def test_a_peer_that_has_just_started_is_not_taken_for_another_version() -> None:
+    async with two() as (_, a, _, _):
+        with pytest.raises(PeerUnavailableError, match="it has just started, or is another version"):
+            await a.call(B, WORD, "x", timeout_s=5)
+
+
+async def upper(text: str) -> str:
+    return text.upper()
+
+
+@on_loop
+async def test_lost_reply_is_retained_while_many_other_calls_complete(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(rpc, "RETRANSMIT_S", 0.1)
+    handled = list[str]()
+
+    async def record(text: str) -> str:
+        handled.append(text)
+        return text
+
+    async with two() as (_, a, wire, b):
+        b.register(WORD, record)
+        wire.loses = lambda reply: reply.body == b"commit"
+        commit = asyncio.create_task(a.call(B, WORD, "commit"))
+        await until(lambda: handled)
+        for _ in range(100):
+            await a.call(B, WORD, "status")
+        wire.loses = lambda _reply: False
+        assert await commit == "commit"
+    assert handled.count("commit") == 1
+
+
+def retained(cache: rpc._ReplyCache, count: int) -> list[int]:
+    return [number for number in range(count) if cache.get(number) is not None]
+
+
+@pytest.mark.parametrize(
+    ("size", "expected"), [(1, rpc.MAX_RETAINED_REPLIES), (rpc.MAX_RETAINED_BYTES // 4, 4)]
+)
+def test_reply_cache_drops_oldest_replies_beyond_its_bounds(size: int, expected: int) -> None:
+    cache, count, body = rpc._ReplyCache(), expected + 3, bytes(size)
+    for number in range(count):
+        cache.add(Told(number=number, body=body), deadline=float("inf"))
+    assert retained(cache, count) == list(range(3, count))
+
+
+def test_reply_cache_drops_expired_replies_except_the_newest(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rpc, "time", FakeClock(lambda: 100.0))
+    cache = rpc._ReplyCache()
+    for number in range(20):
+        cache.add(Told(number=number, body=b""), deadline=101.0 if number == 2 else 99.0)
+    assert retained(cache, 20) == [2, *range(20 - rpc.MIN_RETAINED_REPLIES, 20)]
+
+
+@pytest.mark.parametrize("codec", [json_of(int), compressed(json_of(int), 100)])
+@on_loop
+async def test_undecodable_reply_raises_unreadable_reply_error(codec: Codec[object]) -> None:
+    async with two() as (_, a, _, b):
+        b.register(WORD, upper)
+        with pytest.raises(UnreadableReplyError):
+            await a.call(B, replace(WORD, response=codec), "x")
+
+
+@on_loop
+async def test_call_all_separates_responses_from_failures() -> None:
+    unreachable = NodeId("c")
+    async with two() as (wire, a, _, b):
+        wire.why_no_aside = lambda peer: "it isn't heard" if peer == unreachable else ""
+        b.register(WORD, upper)
+        replies, failures = await a.call_all([unreachable, B], WORD, "x")
+    assert replies == {B: "X"}
+    assert {peer: str(failure) for peer, failure in failures.items()} == {unreachable: "it isn't heard"}

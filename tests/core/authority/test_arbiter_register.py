@@ -1,0 +1,55 @@
+"""What a node that was away doesn't know is with the arbiter: it may come back with nobody else."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from agent.core.enums import Quorum
+from agent.core.messages import BringInService
+from agent.core.model import Thing
+from tests.core.reference import GROUPWARE, A, B, cluster, groupware, take_out
+from tests.simulated.world import World
+
+
+def without_its_peer() -> World:
+    """In service on A, while B is off."""
+    spec = groupware()
+    things = tuple(replace(each, touches=(Thing(each.tag),)) for each in spec.resources)
+    world = World(cluster(replace(spec, resources=things), quorum=Quorum.MAJORITY, arbiter=True))
+    world.start()
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=20_000)
+    world.run(3_000)
+    world.power_off(B)
+    world.run(20_000)
+    return world
+
+
+def comes_back_alone(world: World) -> None:
+    """B reaches the arbiter and not A."""
+    world.network.part(A, B)
+    world.boot(B)
+    world.run(120_000)
+    world.verify()
+
+
+def test_what_an_operator_took_out_of_service_stays_so() -> None:
+    world = without_its_peer()
+    world.command(A, take_out())
+    world.run(5_000)
+    comes_back_alone(world)
+    assert not world.occupied(GROUPWARE)
+
+
+def test_what_has_another_name_by_now_is_not_started_under_the_old_one() -> None:
+    world = without_its_peer()
+    world.command(A, take_out())
+    world.run(5_000)
+    spec = world.cluster.hierarchies[0]
+    office = replace(spec, name=type(spec.name)("office"))
+    world.reload(replace(world.cluster, hierarchies=(office,)), A)
+    world.run(1_000)  # it is known what runs
+    world.command(A, BringInService(hierarchy=office.name, owner_is_off=B))
+    world.run(5_000)
+    assert world.machines[A].occupied
+    comes_back_alone(world)
+    assert not world.machines[B].occupied

@@ -1,0 +1,176 @@
+"""A node whose memory is gone, or another machine's, and a copy of a node."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from agent.core.effects import Durable
+from agent.core.enums import Phase, Quorum
+from agent.core.events import Addressed
+from agent.core.ids import Instant, NodeId
+from agent.core.initial_state import UNKNOWN_MACHINE
+from agent.core.messages import BringInService, HierarchyReport, Register, Report, Stance, VoteRecord
+from agent.core.node import Node
+from tests.core.host import CLUSTER, DB, ME, PEER, Host
+from tests.core.reference import FS, GROUPWARE, A, B, C, cluster, groupware, running, with_resource
+from tests.core.seen import why_not
+from tests.simulated.world import World
+
+MAJORITY = replace(CLUSTER, quorum=Quorum.MAJORITY)
+
+
+def owner(term: int) -> Report:
+    """The peer owns it in that term."""
+    hierarchy = HierarchyReport(
+        register=Register(hierarchy=DB, term=term, owner=PEER),
+        stance=Stance(claims=term, vote=VoteRecord(hierarchy=DB, term=term, candidate=PEER)),
+        phase=Phase.RUNNING,
+        probed=True,
+        eligible=True,
+    )
+    return Report(revision=1, hierarchies=(hierarchy,))
+
+
+def vote(host: Host) -> VoteRecord | None:
+    """As it is said to peers."""
+    assert host.node.state.published is not None
+    stance = host.node.state.published.hierarchies[0].stance
+    assert stance is not None
+    return stance.vote
+
+
+def test_it_grants_nobody_before_it_has_heard_every_other_voter() -> None:
+    host = Host(MAJORITY, machine="i-1")
+    assert vote(host) is None
+    host.pass_time(60_000)
+    assert vote(host) is None
+    (alarm,) = host.told("the state directory is empty, or another machine's")
+    assert "kage in-service NAME --owner-is-off b" in alarm.text
+
+
+@pytest.mark.parametrize("machine", ["i-1", UNKNOWN_MACHINE])
+def test_a_replaced_machine_that_takes_its_own_place_learns_once_what_its_successor_voted(
+    machine: str,
+) -> None:
+    def starts(replaced: tuple[NodeId, ...], disk: Durable) -> tuple[bool, Durable]:
+        node = Node.starting(
+            ME, replace(MAJORITY, replaced=replaced), disk, Instant(1), same_boot=False, machine=machine
+        )
+        return node.state.quorum.learning is not None, replace(disk, machine=node.state.machine)
+
+    disk = Durable(registers=(Register(hierarchy=DB, term=3),), machine=machine)
+    assert starts((PEER,), disk) == (False, disk)
+    learns, disk = starts((ME,), disk)
+    assert learns
+    assert starts((ME,), disk) == (False, disk)
+
+
+def test_then_it_votes_in_later_terms_only() -> None:
+    host = Host(MAJORITY, machine="i-1")
+    host.peer_says(owner(7))
+    host.pass_time(1_000)
+    known = vote(host)
+    assert known is None or known.term >= 7
+    host.pass_time(5_000)
+    assert vote(host) == VoteRecord(hierarchy=DB, term=7)
+    assert not host.disk.learning
+
+
+def test_state_that_is_another_machines_is_no_memory() -> None:
+    first = Host(MAJORITY, machine="i-1")
+    first.peer_says(owner(7))
+    first.pass_time(5_000)
+    first.begin(same_boot=False)
+    assert vote(first) is not None, "the same machine remembers"
+    copy = Host(MAJORITY, machine="i-2", disk=first.disk)
+    assert vote(copy) is None
+
+
+def test_a_restart_of_the_agent_does_not_make_it_remember() -> None:
+    host = Host(MAJORITY, machine="i-1")
+    host.disk = replace(host.disk, learning=True, registers=(Register(hierarchy=DB),))
+    host.begin(same_boot=True)
+    assert vote(host) is None
+
+
+def test_nor_does_it_own_anything_by_a_vote_of_the_time_before() -> None:
+    known = Register(hierarchy=DB, term=1, owner=ME)  # from the arbiter, which may be behind
+    forgotten = VoteRecord(hierarchy=DB, term=1, candidate=ME)
+    disk = Durable(learning=True, machine="i-1", registers=(known,), votes=(forgotten,))
+    node = Node.starting(ME, MAJORITY, disk, Instant(1_000), same_boot=True, machine="i-1")
+    assert node.state.quorum.seats[DB].claim is None
+
+
+def test_state_of_the_released_version_is_believed() -> None:
+    disk = Durable(registers=(Register(hierarchy=DB, term=3),), votes=(VoteRecord(hierarchy=DB, term=3),))
+    assert vote(Host(MAJORITY, machine="i-1", disk=disk)) == VoteRecord(hierarchy=DB, term=3)
+
+
+def test_an_operators_word_stands_for_a_voter_that_is_off_for_good() -> None:
+    host = Host(MAJORITY, machine="i-1")
+    host.asks(BringInService(hierarchy=DB, node=ME, owner_is_off=PEER))
+    host.pass_time(5_000)
+    assert vote(host) is not None
+
+
+def test_two_nodes_that_need_the_word_each_name_the_command_that_gives_it() -> None:
+    nodes = (A, B, C)
+    world = World(cluster(groupware(nodes=nodes), nodes=nodes, quorum=Quorum.MAJORITY))
+    for name in nodes:
+        world.machines[name].id = f"i-{name}"
+    world.start(A, B)  # C was never there
+    world.run(60_000)
+    for node in (A, B):
+        assert world.in_service(GROUPWARE) == []
+        word = f"if db-03 is off permanently, run on {node}: kage in-service groupware --owner-is-off db-03"
+        assert (
+            why_not(world, node)
+            == f"its stored state is new or lost, so it must first hear from db-03; {word}"
+        )
+        world.command(node, BringInService(hierarchy=GROUPWARE, owner_is_off=C))
+        world.run(10_000)
+    assert world.in_service(GROUPWARE) != []
+
+
+def test_a_copy_of_a_node_that_has_none_of_its_addresses_takes_nothing_over() -> None:
+    host = Host(replace(CLUSTER, startup_grace_ms=10_000))
+    host.happens(Addressed(Instant(host.now), own=False))
+    host.pass_time(30_000)
+    assert not host.runs
+    (alarm,) = host.told("has none of a's comm path addresses")
+    assert "systemctl disable --now kagemusha" in alarm.text
+    host.happens(Addressed(Instant(host.now), own=True))
+    host.pass_time(5_000)
+    assert host.runs
+
+
+def test_a_last_owner_with_a_new_disk_leaves_it_to_the_node_that_has_the_data() -> None:
+    spec = with_resource(groupware(), FS, replicated=True)
+    world = World(cluster(spec, quorum=Quorum.MAJORITY, arbiter=True))
+    register = Register(hierarchy=GROUPWARE, term=5, revision=9, owner=A, in_sync=(B,))
+    vote_for_a = VoteRecord(hierarchy=GROUPWARE, term=5, candidate=A)
+    world.machines[B].disk = Durable(registers=(register,), votes=(vote_for_a,))
+    world.machines[A].disk = Durable(learning=True)
+    world.start()
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=60_000)
+    assert world.node(B).parts.authority.register(GROUPWARE).in_sync == (B,)
+
+
+def test_an_agent_that_is_killed_and_cut_off_with_its_state_lost_ends_its_node_in_time() -> None:
+    world = running(quorum=Quorum.MAJORITY, arbiter=True)
+    world.crash(A)
+    world.machines[A].disk, world.machines[A].disk_boot = Durable(learning=True), 0
+    world.network.part(A, B)
+    world.start(A)
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=60_000)  # and never on both
+
+
+def test_a_copy_of_the_owner_starts_nothing_either() -> None:
+    owner = Host()
+    copy = Host(disk=owner.disk, starts=False)
+    copy.begin(same_boot=True, addressed=False)
+    copy.pass_time(30_000)
+    assert owner.runs
+    assert not copy.runs

@@ -1,0 +1,215 @@
+"""A hierarchy goes where more of its targets are reached, and stays where no other node reaches more."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from agent.core.effects import Kind
+from agent.core.enums import Action, Switchback
+from agent.core.events import ReachFound
+from agent.core.ids import NodeId
+from agent.core.messages import Maintain, Maintenance, Reach
+from agent.core.policy.explanation import explain
+from agent.core.policy.reachability import CALM_MS
+from tests.core.reference import CYDE, FS, GROUPWARE, A, B, C, bring, groupware, recover, running
+from tests.simulated.script import FAILS
+from tests.simulated.world import World
+
+MOST_MS = CALM_MS + 1_000
+LONG_MS = 3 * CALM_MS
+TIMEOUT_MS = 40_000
+
+
+def reaches(world: World, node: NodeId, reached: int | None, mark: str = "members") -> None:
+    machine = world.machines[node]
+    assert machine.agent is not None
+    found = Reach(reached=reached, asked=3, mark=mark) if reached is not None else None
+    world.step(machine, machine.agent, ReachFound(machine.clock(world.now), GROUPWARE, found))
+
+
+def seen(reached: dict[NodeId, int | None], **settings: object) -> World:
+    spec = groupware(nodes=tuple(reached), failure_timeout_ms=TIMEOUT_MS, **settings)
+    world = running(spec, nodes=tuple(reached))
+    for node, count in reached.items():
+        reaches(world, node, count)
+    world.run(100)
+    return world
+
+
+def why(world: World, node: NodeId) -> str:
+    return explain(world.node(node).parts, GROUPWARE, world.machines[node].clock(world.now)).text
+
+
+def test_a_node_that_is_cut_off_at_its_back_gives_it_to_one_that_isnt() -> None:
+    world = seen({A: 3, B: 3})
+    world.run(LONG_MS)
+    assert world.in_service(GROUPWARE) == [A]
+    reaches(world, A, 0)
+    world.run(CALM_MS - 500)
+    assert world.in_service(GROUPWARE) == [A]
+    assert why(world, A) == (
+        "this node owns it; db-02 reaches 3 of 3 targets, and this node 0: it goes there if that lasts 5 s"
+    )
+    world.run(1_500)
+    assert world.in_service(GROUPWARE) == [B]
+    told = [each.text for _, _, each in world.notices if each.kind is Kind.FAILOVER_BEGUN]
+    assert told == ["failing over to db-02: db-02 reaches 3 of 3 targets, and this node 0"]
+
+
+@pytest.mark.parametrize("left", [2, 0])
+def test_what_no_node_reaches_moves_nothing(left: int) -> None:
+    world = seen({A: 3, B: 3})
+    reaches(world, A, left)
+    world.run(2_000)  # the other notices it later
+    reaches(world, B, left)
+    world.run(LONG_MS)
+    assert world.in_service(GROUPWARE) == [A]
+
+
+@pytest.mark.parametrize("unknown", [A, B])
+def test_what_nobody_can_tell_is_no_number(unknown: NodeId) -> None:
+    world = seen({A: 0, B: 3})
+    reaches(world, unknown, None)
+    world.run(LONG_MS)
+    assert world.in_service(GROUPWARE) == [A]
+
+
+def test_numbers_of_other_targets_are_not_compared() -> None:
+    world = seen({A: 3, B: 3})
+    reaches(world, A, 0, mark="a list that only this node has")
+    world.run(LONG_MS)
+    assert world.in_service(GROUPWARE) == [A]
+
+
+def test_a_break_begins_the_wait_anew() -> None:
+    world = seen({A: 3, B: 3})
+    for _ in range(10):
+        reaches(world, A, 0)
+        world.run(CALM_MS - 1_000)
+        reaches(world, A, 3)
+        world.run(500)
+    assert world.in_service(GROUPWARE) == [A]
+
+
+def test_what_a_node_slept_through_may_have_been_a_break() -> None:
+    world = seen({A: 0, B: 3})
+    world.run(CALM_MS - 1_000)
+    world.pause(A, 1_500)  # below dead_after: nobody takes it over
+    world.run(2_500)
+    assert world.in_service(GROUPWARE) == [A]
+    world.run(CALM_MS)
+    assert world.in_service(GROUPWARE) == [B]
+
+
+def test_when_the_other_back_dies_next_it_stays_until_the_failure_timeout_is_over() -> None:
+    world = seen({A: 0, B: 3})
+    world.run(MOST_MS)
+    assert world.in_service(GROUPWARE) == [B]
+    reaches(world, A, 3)
+    reaches(world, B, 0)
+    world.run(TIMEOUT_MS - LONG_MS)
+    assert world.in_service(GROUPWARE) == [B]
+    assert "it stays, because it was moved recently" in why(world, B)
+    assert "kage in-service groupware --node db-01" in why(world, B)
+    world.run(LONG_MS + MOST_MS)
+    assert world.in_service(GROUPWARE) == [A]
+
+
+def test_an_operator_ends_that_time() -> None:
+    world = seen({A: 0, B: 3})
+    world.run(MOST_MS)
+    reaches(world, A, 3)
+    reaches(world, B, 0)
+    world.run(LONG_MS)
+    world.command(B, recover())
+    world.run(MOST_MS)
+    assert world.in_service(GROUPWARE) == [A]
+
+
+def test_a_node_that_gave_it_away_takes_it_back_when_it_is_needed() -> None:
+    world = seen({A: 0, B: 3})
+    world.run(MOST_MS)
+    world.script.always(B, CYDE, Action.RECOVER, FAILS)
+    world.breaks(B, CYDE, killed=True)
+    world.run(5_000)
+    assert world.in_service(GROUPWARE) == [A]
+
+
+def test_it_goes_back_by_priority_only_to_a_node_that_reaches_as_much() -> None:
+    world = seen({A: 0, B: 3}, switchback=Switchback.AUTOMATIC)
+    world.run(TIMEOUT_MS + LONG_MS)
+    moves = [each.kind for _, _, each in world.notices if each.kind in (Kind.MOVE_BEGUN, Kind.FAILOVER_BEGUN)]
+    assert moves == [Kind.FAILOVER_BEGUN]
+    assert world.in_service(GROUPWARE) == [B]
+    reaches(world, A, 3)
+    world.run(MOST_MS + 5_000)
+    assert world.in_service(GROUPWARE) == [A]
+
+
+@pytest.mark.parametrize("switchback", Switchback)
+def test_a_way_that_fails_again_and_again_costs_one_move(switchback: Switchback) -> None:
+    world = seen({A: 3, B: 3}, switchback=switchback)
+    for _ in range(2):
+        reaches(world, A, 0)
+        world.run(2 * CALM_MS)
+        reaches(world, A, 3)
+        world.run(MOST_MS + 500)
+    assert sum(each.kind is Kind.FAILOVER_BEGUN for _, _, each in world.notices) == 1
+    assert world.in_service(GROUPWARE) == [B]
+
+
+def test_an_operator_who_moves_it_to_a_node_that_reaches_less_is_told_and_obeyed() -> None:
+    world = seen({A: 3, B: 0})
+    request = world.command(A, bring(B))
+    assert "though db-02 reaches 0 of 3 targets, and this node 3" in world.answers[request].text
+    world.run(LONG_MS)
+    assert world.in_service(GROUPWARE) == [B]
+
+
+def test_in_maintenance_it_stays() -> None:
+    world = seen({A: 3, B: 3})
+    until_ms = world.now + 2 * LONG_MS
+    world.command(A, Maintain(word=Maintenance(hierarchy=GROUPWARE, until_ms=until_ms)))
+    reaches(world, A, 0)
+    world.run(LONG_MS)
+    assert world.in_service(GROUPWARE) == [A]
+    assert "it stays while it is in maintenance" in why(world, A)
+
+
+def test_of_several_nodes_the_one_gets_it_that_reaches_most() -> None:
+    world = seen({A: 0, B: 1, C: 3})
+    world.run(MOST_MS)
+    assert world.in_service(GROUPWARE) == [C]
+
+
+def test_a_failure_moves_it_to_the_node_that_reaches_most() -> None:
+    world = seen({A: 3, B: 0, C: 3})
+    world.script.always(A, CYDE, Action.RECOVER, FAILS)
+    world.breaks(A, CYDE, killed=True)
+    world.run(3_000)
+    assert world.in_service(GROUPWARE) == [C]
+
+
+def test_a_node_that_cant_take_it_doesnt_get_it() -> None:
+    world = seen({A: 3, B: 3})
+    world.script.always(B, FS, Action.RESTORE, FAILS)
+    world.command(A, bring(B))
+    world.run(5_000)
+    assert world.in_service(GROUPWARE) == [A]
+    reaches(world, A, 0)
+    world.run(LONG_MS)
+    assert world.in_service(GROUPWARE) == [A]
+    assert "db-02 can't take it" in why(world, A)
+
+
+def test_an_agent_that_doesnt_count_says_nothing_and_gets_nothing() -> None:
+    world = running()
+    reaches(world, A, 0)
+    world.run(LONG_MS)
+    report = world.node(A).state.published
+    assert report is not None
+    assert report.hierarchies[0].reach == Reach(reached=0, asked=3, mark="members")
+    assert replace(report.hierarchies[0], reach=None).yielded is False
+    assert world.in_service(GROUPWARE) == [A]

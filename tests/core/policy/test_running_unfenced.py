@@ -1,0 +1,153 @@
+"""What runs while a required fence is missing is watched, and isn't stopped for a start that would wait."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from agent.core.effects import Kind
+from agent.core.enums import Action, Fencing, Quorum, Switchback
+from agent.core.events import BeginningAnew
+from agent.core.messages import AskKit, BringInService, Maintain, Maintenance
+from agent.core.model import Hierarchy
+from tests.core.reference import (
+    CYDE,
+    FS,
+    GROUPWARE,
+    IP,
+    A,
+    B,
+    C,
+    bring,
+    groupware,
+    running,
+    take_out,
+    with_resource,
+)
+from tests.core.seen import of_kind, starts
+from tests.simulated.script import HANGS, UNANSWERED, Turn
+from tests.simulated.world import World
+
+MINUTE_MS = 60_000
+ON_THREE = groupware(nodes=(A, B, C))
+
+
+def required_later(hierarchy: Hierarchy, first_check: Turn | None = None) -> World:
+    """db-01 can't be fenced; db-02 runs it, and only its next agent requires the fence."""
+    world = running(hierarchy, quorum=Quorum.MAJORITY, nodes=(A, B, C), fencing=Fencing.BESIDE)
+    world.script.fence_works = False
+    world.power_off(A)
+    world.run(10_000)
+    for node in (C, B):
+        world.stop(node)
+        world.run(1_000)
+        world.machines[node].cluster = replace(world.cluster, fencing=Fencing.REQUIRED)
+        if first_check is not None and node == B:
+            world.script.once(B, FS, Action.CHECK, first_check)
+        world.start(node)
+        world.run(40_000)
+    return world
+
+
+def test_what_runs_when_fencing_becomes_required_is_not_stopped_for_a_restart() -> None:
+    world = required_later(ON_THREE)
+    owner, removed = world.machines[B], starts(world, Action.REMOVE, B)
+    world.step(owner, owner.agent, BeginningAnew(owner.clock(world.now), GROUPWARE, "it is slow"))
+    world.run(MINUTE_MS)
+    assert world.in_service(GROUPWARE) == [B]
+    assert starts(world, Action.REMOVE, B) == removed
+
+
+def test_it_is_not_moved_to_a_node_that_could_not_start_it() -> None:
+    world = required_later(ON_THREE)
+    removed, request = starts(world, Action.REMOVE, B), world.command(B, bring(C))
+    world.run(MINUTE_MS)
+    assert "kage in-service groupware --owner-is-off db-01" in world.answers[request].text
+    assert starts(world, Action.REMOVE, B) == removed
+
+
+def test_it_is_switched_back_only_after_the_fence() -> None:
+    world = required_later(ON_THREE)
+    back = groupware(nodes=(A, C, B), switchback=Switchback.AUTOMATIC, switchback_after_ms=1_000)
+    for node in (C, B):
+        world.stop(node)
+        world.run(1_000)
+        world.machines[node].cluster = replace(world.machines[node].cluster, hierarchies=(back,))
+        world.start(node)
+        world.run(40_000)
+    assert world.in_service(GROUPWARE) == [B]
+    world.script.fence_works = True
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [C], within_ms=MINUTE_MS)
+
+
+@pytest.mark.parametrize("interval_ms", [0, 2_000])
+def test_it_is_watched_though_a_first_check_got_no_answer(interval_ms: int) -> None:
+    world = required_later(with_resource(ON_THREE, FS, check_interval_ms=interval_ms), UNANSWERED)
+    world.breaks(B, CYDE)
+    assert world.run_until(lambda: bool(of_kind(world, Kind.RESOURCE_FAILED, B)), within_ms=MINUTE_MS)
+
+
+def test_it_is_moved_with_an_operators_word_in_the_same_command() -> None:
+    world = required_later(ON_THREE)
+    world.command(B, BringInService(hierarchy=GROUPWARE, node=C, owner_is_off=A))
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [C], within_ms=MINUTE_MS)
+
+
+def test_what_is_being_removed_is_not_taken_to_run() -> None:
+    world = required_later(with_resource(ON_THREE, IP, check_interval_ms=0))
+    restored = starts(world, Action.RESTORE, B)
+    world.script.once(B, IP, Action.REMOVE, Turn(takes_ms=2_000))
+    world.command(B, take_out())
+    world.run(500)
+    world.command(B, bring(B))
+    world.run(MINUTE_MS)
+    assert starts(world, Action.RESTORE, B) == restored
+
+
+def restart_owner(world: World) -> None:
+    world.stop(B)
+    world.run(1_000)
+    world.start(B)
+    world.run(40_000)
+
+
+def test_it_is_not_moved_while_one_check_gets_no_answer() -> None:
+    world = required_later(ON_THREE)
+    world.script.always(B, FS, Action.CHECK, UNANSWERED)
+    restart_owner(world)
+    request = world.command(B, bring(C))
+    world.run(MINUTE_MS)
+    assert "--owner-is-off db-01" in world.answers[request].text
+    assert world.in_service(GROUPWARE) == [B]
+
+
+def test_what_an_operator_stopped_is_not_asked_about_again() -> None:
+    world = required_later(ON_THREE)
+    world.command(B, AskKit(hierarchy=GROUPWARE, tag=IP, node=B, verb="stop"))
+    world.run(5_000)
+    checks = len(starts(world, Action.CHECK, B, IP))
+    world.script.once(B, IP, Action.CHECK, UNANSWERED)
+    world.script.always(B, FS, Action.CHECK, UNANSWERED)
+    restart_owner(world)
+    assert len(starts(world, Action.CHECK, B, IP)) == checks + 1
+
+
+def test_a_check_that_hangs_does_not_delay_the_start_after_an_operators_word() -> None:
+    world = required_later(ON_THREE)
+    world.script.always(B, FS, Action.CHECK, HANGS)
+    restart_owner(world)
+    checks = starts(world, Action.CHECK, B, FS)
+    assert world.run_until(lambda: starts(world, Action.CHECK, B, FS) != checks, within_ms=MINUTE_MS)
+    world.command(B, BringInService(hierarchy=GROUPWARE, owner_is_off=A))
+    assert world.run_until(lambda: bool(starts(world, Action.RESTORE, B, FS)[1:]), within_ms=1_000)
+
+
+def test_maintenance_of_its_node_does_not_stop_it_at_an_agents_restart() -> None:
+    world = required_later(ON_THREE)
+    removed = starts(world, Action.REMOVE, B)
+    word = Maintenance(node=B, moves=True, since_ms=world.now, until_ms=world.now + 10 * MINUTE_MS)
+    world.command(B, Maintain(word=word))
+    world.run(5_000)
+    restart_owner(world)
+    assert starts(world, Action.REMOVE, B) == removed

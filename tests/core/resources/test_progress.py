@@ -1,0 +1,49 @@
+"""A database that recovers for long: its limit is renewed while it makes progress, up to `restore_most`."""
+
+from __future__ import annotations
+
+import pytest
+
+from agent.core.enums import Action
+from agent.core.model import Limits
+from tests.core.reference import CYDE, GROUPWARE, A, B, bring, groupware, running, with_resource
+from tests.simulated.script import Turn
+from tests.simulated.world import World
+
+LIMITS = Limits(restore_ms=5_000, recover_ms=5_000, remove_ms=5_000, restore_most_ms=60_000)
+
+
+def with_short_limits() -> World:
+    return running(with_resource(groupware(), CYDE, limits=LIMITS))
+
+
+@pytest.mark.parametrize(
+    ("turn", "owner"),
+    [
+        (Turn(takes_ms=50_000, progress=True), B),
+        (Turn(takes_ms=50_000), A),
+        (Turn(takes_ms=70_000, progress=True), A),
+    ],
+)
+def test_a_restore_goes_on_while_it_makes_progress_but_not_for_ever(turn: Turn, owner: str) -> None:
+    world = with_short_limits()
+    world.script.once(B, CYDE, Action.RESTORE, turn)
+    world.command(A, bring(B))
+    world.run(90_000)
+    assert world.in_service(GROUPWARE) == [owner]
+
+
+@pytest.mark.parametrize(("progress", "owner"), [(True, A), (False, B)])
+def test_a_repair_that_makes_progress_is_no_reason_to_move(progress: bool, owner: str) -> None:
+    world = with_short_limits()
+    world.script.once(A, CYDE, Action.RECOVER, Turn(takes_ms=50_000, progress=progress))
+    world.breaks(A, CYDE)
+    world.run(90_000)
+    assert world.in_service(GROUPWARE) == [owner]
+
+
+def test_progress_gives_a_remove_no_more_time() -> None:
+    world = with_short_limits()
+    world.script.once(A, CYDE, Action.REMOVE, Turn(takes_ms=50_000, progress=True))
+    world.command(A, bring(B))
+    assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=20_000)

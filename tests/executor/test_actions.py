@@ -1,0 +1,344 @@
+"""For every StartAction exactly one ActionFinished, whatever the kit does."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import gc
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agent.core.effects import StartAction
+from agent.core.enums import Action, Outcome
+from agent.core.ids import ActionId, HierarchyId, Instant, Tag
+from agent.executor import actions as module
+from agent.executor.actions import Actions
+from agent.executor.fault_injection import FaultInjector
+from agent.process.runner import Runner
+from recovery_kits.contract import Check, KitError, Unanswered
+from tests.support.kit_world import TAG, Behaviour, FakeKit, World, forever, raising, returning, world
+from tests.support.waiting import on_loop, until, wait_until
+
+
+@pytest.mark.parametrize(
+    ("action", "method"),
+    [
+        (Action.CHECK, "quick_check"),
+        (Action.RESTORE, "restore"),
+        (Action.REMOVE, "remove"),
+        (Action.FORCE_REMOVE, "force_remove"),
+        (Action.RECOVER, "recover"),
+    ],
+)
+@on_loop
+async def test_each_action_calls_its_method_once(action: Action, method: str) -> None:
+    async with world(returning(Check.ok())) as each:
+        each.start(action)
+        assert await each.end() == (Outcome.OK, "")
+        assert each.kit.called == [method]
+
+
+def lacking() -> KitError:
+    """A kit's error for want of memory."""
+    error = KitError("t", "recover", "no process")
+    error.__cause__ = OSError(errno.ENOMEM, "Cannot allocate memory")
+    return error
+
+
+LACKS = "this machine is out of a resource: "
+BROKE = "the kit has a defect: "
+NOT_TEXT: Any = ValueError("no text")
+
+
+@on_loop
+async def test_an_action_out_of_time_tells_what_its_command_said_last(tmp_path: Path) -> None:
+    run = Runner(tmp_path / "output", grace_ms=100)
+
+    async def wait(_kit: FakeKit) -> None:
+        said = tmp_path / "said"
+        asyncio.get_running_loop().call_soon(wait_until, said.exists)  # it holds up the loop's time limits
+        await run("sh", "-c", f"echo starting; echo >&2 'no such file: it.conf'; : >{said}; sleep 60")
+
+    async with world(wait) as each:
+        each.start(limit_ms=100)
+        _, detail = await each.end()
+        assert detail == "not done within 0.1 s; ended; sh said last: starting; no such file: it.conf"
+
+
+@on_loop
+async def test_an_action_that_makes_progress_has_its_limit_anew_from_then_on() -> None:
+    async def recover(_kit: FakeKit) -> None:
+        for second in range(30):
+            each.actions.progressed(TAG, f"recovering, {second}")
+            assert each.actions.progress_of(TAG) == f"recovering, {second}"
+            await asyncio.sleep(0.05)
+
+    async with world(recover) as each:
+        each.start(limit_ms=1_000, most_ms=60_000)
+        assert await each.end() == (Outcome.OK, "")
+        assert each.actions.progress_of(TAG) == ""
+
+
+@pytest.mark.parametrize("most_ms", [0, 100])
+@on_loop
+async def test_progress_gives_no_more_time_than_there_is_in_all(most_ms: int) -> None:
+    async def never_ready(_kit: FakeKit) -> None:
+        while True:
+            each.actions.progressed(TAG, "recovering")
+            await asyncio.sleep(0.01)
+
+    async with world(never_ready) as each:
+        each.start(limit_ms=50, most_ms=most_ms)
+        outcome, detail = await each.end()
+        assert outcome is Outcome.TIMED_OUT
+        assert detail.endswith("its last progress: recovering")
+
+
+@pytest.mark.parametrize(
+    ("action", "behave", "outcome", "detail"),
+    [
+        (Action.CHECK, returning(Check.failed("gone")), Outcome.FAILED, "gone"),
+        (Action.CHECK, returning(Check.unknown("IMDS is silent")), Outcome.UNKNOWN, "IMDS is silent"),
+        (Action.RESTORE, raising(KitError("t", "restore", "no eth9")), Outcome.FAILED, "no eth9"),
+        (Action.RESTORE, raising(Unanswered("t", "restore", "throttled")), Outcome.UNKNOWN, "throttled"),
+        (Action.CHECK, raising(OSError(errno.EMFILE, "Too many open files")), Outcome.UNKNOWN, LACKS),
+        (Action.CHECK, raising(RuntimeError("can't start new thread")), Outcome.UNKNOWN, LACKS),
+        (Action.CHECK, raising(MemoryError()), Outcome.UNKNOWN, LACKS),
+        (Action.RECOVER, raising(lacking()), Outcome.UNKNOWN, f"{LACKS}t: recover: no process"),
+        (Action.REMOVE, raising(lacking()), Outcome.FAILED, "no process"),  # else nothing would follow
+        (Action.CHECK, raising(Unanswered("t", "quick-check", "no answer")), Outcome.UNKNOWN, "no answer"),
+        (Action.REMOVE, raising(asyncio.CancelledError()), Outcome.FAILED, "the kit cancelled itself"),
+        # Kits that are broken, each in its own way:
+        (
+            Action.REMOVE,
+            raising(ZeroDivisionError("oops")),
+            Outcome.FAILED,
+            f"{BROKE}ZeroDivisionError: oops",
+        ),
+        (
+            Action.REMOVE,
+            raising(SystemExit(3)),
+            Outcome.FAILED,
+            f"{BROKE}RuntimeError: it called sys.exit(3)",
+        ),
+        (Action.CHECK, returning(None), Outcome.FAILED, f"{BROKE}TypeError: quick_check returned None"),
+        (Action.CHECK, returning(Check.failed(NOT_TEXT)), Outcome.FAILED, "no text"),
+        (Action.REMOVE, raising(KitError("t", "remove", NOT_TEXT)), Outcome.FAILED, "no text"),
+    ],
+)
+@on_loop
+async def test_how_a_kit_ends_is_the_outcome(
+    action: Action, behave: Behaviour, outcome: Outcome, detail: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with world(behave) as each:
+        each.start(action)
+        ended, told = await each.end()
+        assert ended is outcome
+        assert told.startswith(detail)
+    broke = [record for record in caplog.records if record.exc_info]
+    assert bool(broke) == told.startswith(BROKE), "a defect is logged with its traceback"
+
+
+@on_loop
+async def test_details_are_bounded_and_keep_their_beginning_and_their_end() -> None:
+    async with world(raising(KitError("t", "restore", "it failed: " + "x" * 100_000 + "the end"))) as each:
+        each.start()
+        _, detail = await each.end()
+        assert len(detail) == module.MOST_DETAIL
+        assert detail.startswith("it failed: ")
+        assert detail.endswith("the end")
+
+
+@on_loop
+async def test_an_action_out_of_time_is_ended() -> None:
+    async with world(forever) as each:
+        each.start(limit_ms=20)
+        assert await each.end() == (Outcome.TIMED_OUT, "not done within 0.02 s; ended")
+        assert each.kit.cancelled == 1
+
+
+async def _stubborn(kit: FakeKit) -> None:
+    while kit.cancelled < 100:
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            kit.cancelled += 1
+            if kit.called[-1:] == ["let go"]:
+                raise
+
+
+@pytest.mark.parametrize("early", [False, True])
+@on_loop
+async def test_a_kit_that_ignores_its_end_does_not_hold_up_the_rest(
+    early: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "GIVE_UP_S", 0.05)
+    async with world(_stubborn) as each:
+        action = each.start(limit_ms=20 if not early else 60_000)
+        await until(lambda: each.kit.called)
+        if early:
+            each.actions.cancel(action)
+        outcome, detail = await each.end()
+        assert outcome is Outcome.TIMED_OUT
+        assert detail.startswith("it can't be ended")
+        each.kit.called.append("let go")
+        (left,) = [task for task in asyncio.all_tasks() if task.get_name() == f"kit of {TAG}"]
+        left.cancel()
+        await asyncio.wait([left])
+
+
+@on_loop
+async def test_cancelling_ends_it_early_and_once() -> None:
+    async with world(forever) as each:
+        action = each.start()
+        await until(lambda: each.kit.called)
+        each.actions.cancel(action)
+        each.actions.cancel(action)
+        assert await each.end() == (Outcome.CANCELLED, "")
+
+
+@on_loop
+async def test_cancelling_before_it_begins_never_calls_the_kit() -> None:
+    async with world(forever) as each:
+        each.actions.cancel(each.start())
+        assert await each.end() == (Outcome.CANCELLED, "")
+        assert not each.kit.called
+
+
+@on_loop
+async def test_cancelling_what_has_ended_changes_nothing() -> None:
+    async with world(returning(Check.ok())) as each:
+        action = each.start()
+        assert await each.end() == (Outcome.OK, "")
+        each.actions.cancel(action)
+        each.actions.cancel(ActionId(99))
+
+
+@on_loop
+async def test_work_that_was_done_when_it_was_cancelled_counts_as_done() -> None:
+    async with world(forever) as each:
+        begun = asyncio.Event()
+
+        async def finish_when_cancelled(_kit: FakeKit) -> None:
+            begun.set()
+            try:
+                await asyncio.Event().wait()
+            except asyncio.CancelledError:
+                return
+
+        each.kit.behave = finish_when_cancelled
+        action = each.start()
+        await begun.wait()
+        each.actions.cancel(action)
+        assert await each.end() == (Outcome.OK, "")
+
+
+@on_loop
+async def test_a_tag_that_this_node_has_no_kit_for_is_a_failure() -> None:
+    async with world(forever) as each:
+        each.start(tag=Tag("elsewhere"))
+        assert await each.end() == (Outcome.FAILED, "this node has no parameters for it")
+
+
+@on_loop
+async def test_actions_in_progress_go_on_with_the_kit_they_began_with() -> None:
+    async with world(forever) as each:
+        let_go = asyncio.Event()
+
+        async def wait(_kit: FakeKit) -> None:
+            await let_go.wait()
+
+        each.kit.behave = wait
+        each.start()
+        await until(lambda: each.kit.called)
+        other = FakeKit(raising(KitError("t", "restore", "the other kit")))
+        each.actions.use({TAG: other})
+        let_go.set()
+        assert await each.end() == (Outcome.OK, "")
+        each.start()
+        assert await each.end() == (Outcome.FAILED, "the other kit")
+
+
+@on_loop
+async def test_the_agents_end_leaves_no_task() -> None:
+    async with asyncio.TaskGroup() as group:
+        each = World(group, FakeKit(forever))
+        each.start()
+        await until(lambda: each.kit.called)
+        each.actions.abandon()
+    await until(lambda: not [task for task in asyncio.all_tasks() if "vip" in task.get_name()])
+    assert each.kit.cancelled == 1
+
+
+@on_loop
+async def test_thousands_of_actions_leave_nothing_behind() -> None:
+    async with world(returning(Check.ok())) as each:
+
+        async def some(count: int) -> None:
+            for number in range(count):
+                action = each.start(Action.CHECK)
+                if number % 3 == 0:
+                    each.actions.cancel(action)
+                if number % 50 == 49:
+                    await each.actions.idle()
+                    each.actions.cancel(action)
+            assert len(each.told) == count
+            each.told.clear()
+            gc.collect()
+
+        await some(500)
+        before, tasks = sys.getallocatedblocks(), len(asyncio.all_tasks())
+        await some(5_000)
+        each.kit.called.clear()
+        assert sys.getallocatedblocks() - before < 2_000
+        assert len(asyncio.all_tasks()) == tasks
+
+
+def test_the_loop_serves_others_between_any_two_of_many_actions_that_begin_or_end_at_once() -> None:
+    turns, begun, ended = 0, list[int](), list[int]()
+
+    async def count_turns() -> None:
+        nonlocal turns
+        while True:
+            turns += 1
+            await asyncio.sleep(0)
+
+    async def behave(_kit: FakeKit) -> None:
+        begun.append(turns)
+        if len(begun) == 50:
+            all_begun.set()
+        await release.wait()
+
+    async def body() -> None:
+        async with asyncio.TaskGroup() as group:
+            counting = group.create_task(count_turns())
+            actions = Actions(group, lambda: Instant(0), lambda _: ended.append(turns))
+            actions.use({TAG: FakeKit(behave)})
+            for number in range(50):
+                actions.start(StartAction(ActionId(number), HierarchyId("app"), TAG, Action.RESTORE, 20_000))
+            await all_begun.wait()
+            release.set()
+            await actions.idle()
+            counting.cancel()
+
+    release, all_begun = asyncio.Event(), asyncio.Event()
+    asyncio.run(body())
+    assert len(set(begun)) == 50
+    assert len(set(ended)) == 50
+
+
+def test_a_failure_that_a_drill_pretends_ends_when_the_resource_is_stopped_or_by_itself() -> None:
+    def order(action: Action) -> StartAction:
+        return StartAction(ActionId(1), HierarchyId("h"), TAG, action, limit_ms=1_000)
+
+    pretences = FaultInjector()
+    for end in (Action.REMOVE, None):
+        pretences.fail(TAG, Instant(1_000), "a drill")
+        assert pretences.why_failed(order(Action.CHECK), Instant(999)) == "a drill"
+        assert pretences.why_failed(order(Action.RECOVER), Instant(999)) == "a drill"
+        at = Instant(999 if end else 1_000)
+        assert end is None or pretences.why_failed(order(end), at) == ""
+        assert pretences.why_failed(order(Action.CHECK), at) == ""

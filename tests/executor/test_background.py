@@ -1,0 +1,156 @@
+"""Kits attend what runs here and stand by where it doesn't; nothing of it overlaps an action."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from agent.core.messages import BringInService, TakeOutOfService
+from agent.daemon import build_reloader
+from recovery_kits.generic import GenericKit
+from tests.reconfig.test_reload import WEB
+from tests.support.inside import ME, NAME, make_agent, read_config, running, told, write_config
+from tests.support.ports import free_port
+from tests.support.waiting import on_loop, until
+
+STOP = TakeOutOfService(hierarchy=NAME)
+START = BringInService(hierarchy=NAME, node=ME)
+
+
+@pytest.fixture
+def seen(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """What a kit with duties does, in order; each duty needs a moment to end."""
+    seen = list[str]()
+
+    async def for_ever(name: str) -> None:
+        seen.append(name)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.02)
+            seen.append(f"{name} ended")
+
+    remove, restore = GenericKit.remove, GenericKit.restore
+
+    async def removed(kit: GenericKit) -> None:
+        seen.append("remove")
+        await remove(kit)
+        seen.append("removed")
+
+    async def restored(kit: GenericKit) -> None:
+        seen.append("restore")
+        await restore(kit)
+        seen.append("restored")
+
+    monkeypatch.setattr(GenericKit, "attend", lambda _: for_ever("attend"))
+    monkeypatch.setattr(GenericKit, "stand_by", lambda _: for_ever("stand by"))
+    monkeypatch.setattr(GenericKit, "withdraw", lambda kit: for_ever(f"withdraw {kit.tools.tag}"))
+    monkeypatch.setattr(GenericKit, "remove", removed)
+    monkeypatch.setattr(GenericKit, "restore", restored)
+    return seen
+
+
+@on_loop
+async def test_a_duty_ends_before_an_action_begins_and_the_next_begins_after_it(
+    tmp_path: Path, seen: list[str]
+) -> None:
+    agent = await make_agent(tmp_path)
+    async with running(agent):
+        await until(lambda: told(agent, "in-service") and seen)
+        assert (await agent.command(STOP)).accepted
+        await until(lambda: told(agent, "out-of-service") and seen[-1] == "stand by")
+        assert (await agent.command(START)).accepted
+        await until(lambda: seen[-1] == "attend" and len(seen) > 5)
+    moved = ["attend", "attend ended", "remove", "removed", "stand by"]
+    assert seen == [*moved, "stand by ended", "restore", "restored", "attend", "attend ended"]
+
+
+@pytest.mark.parametrize("stopped", [False, True])
+@on_loop
+async def test_what_is_deleted_is_withdrawn_once_it_is_out_of_service_and_until_it_is_back(
+    tmp_path: Path, seen: list[str], stopped: bool
+) -> None:
+    agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more=WEB)))
+    reloader, port = build_reloader(agent), agent.config.paths[0].port
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        if stopped:
+            assert (await agent.command(STOP)).accepted
+            await until(lambda: seen.count("stand by") == 2)
+        write_config(tmp_path, port=port)
+        assert (await reloader.reload()).accepted
+        await until(lambda: "withdraw web" in seen)
+        assert seen.count("removed") == seen.count("remove") == 1 + stopped
+        write_config(tmp_path, port=port, more=WEB)
+        assert (await reloader.reload()).accepted
+        await until(lambda: "withdraw web ended" in seen)
+        assert seen.count("withdraw web") == 1
+        assert "withdraw db" not in seen
+
+
+@on_loop
+async def test_a_kit_is_withdrawn_when_another_one_gets_its_resources_name(
+    tmp_path: Path, seen: list[str]
+) -> None:
+    agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more=WEB)))
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        assert (await agent.command(STOP)).accepted
+        await until(lambda: seen.count("stand by") == 2)
+        other = f'[hierarchy.app.resource.web]\nkit = "lb-health"\nport = {free_port()}\n'
+        write_config(tmp_path, port=agent.config.paths[0].port, more=other)
+        result = await build_reloader(agent).reload()
+        assert result.accepted, result.text
+        await until(lambda: "withdraw web" in seen)
+
+
+@on_loop
+async def test_checks_go_on_beside_a_duty(tmp_path: Path, seen: list[str]) -> None:
+    agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more='check_interval = "100ms"\n')))
+    async with running(agent):
+        await until(lambda: told(agent, "in-service") and seen)
+        checks = 0
+
+        async def counted(kit: GenericKit) -> object:
+            nonlocal checks
+            checks += 1
+            return await check(kit)
+
+        check, GenericKit.quick_check = GenericKit.quick_check, counted  # type: ignore[method-assign, assignment]
+        try:
+            await until(lambda: checks >= 2)
+        finally:
+            GenericKit.quick_check = check  # type: ignore[method-assign]
+        assert seen == ["attend"]
+
+
+@on_loop
+async def test_a_duty_that_breaks_is_told_once_and_begun_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tries = list[float]()
+
+    async def breaks(_kit: GenericKit) -> None:
+        tries.append(asyncio.get_running_loop().time())
+        raise RuntimeError("the disk is on fire")
+
+    monkeypatch.setattr(GenericKit, "attend", breaks)
+    monkeypatch.setattr("agent.executor.background.PAUSES_S", (0.01, 0.02))
+    agent = await make_agent(tmp_path)
+    async with running(agent):
+        await until(lambda: len(tries) >= 4)
+        notices = [
+            each.notice for each in agent.notices.newest(100) if each.notice.kind.value == "duty-broke"
+        ]
+    assert [each.text for each in notices] == ["attend: RuntimeError: the disk is on fire"]
+
+
+@on_loop
+async def test_kits_without_duties_cost_no_task(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        names = [each.get_name() for each in asyncio.all_tasks()]
+    assert not [name for name in names if name.startswith(("attend ", "stand-by "))]

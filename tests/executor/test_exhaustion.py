@@ -1,0 +1,46 @@
+"""An agent whose machine has no descriptors left: that is no failure of what it runs."""
+
+from __future__ import annotations
+
+import contextlib
+import resource
+import socket
+import time
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from tests.support.loopback import KAGE, AgentProcess, loopback
+from tests.support.waiting import wait_until
+
+SHORT_FOR_S = 5.0  # more than twice `dead_after`
+
+
+@contextlib.contextmanager
+def without_descriptors(agent: AgentProcess) -> Iterator[None]:
+    """It may open nothing more, until the end of the block."""
+    pid, kind = agent.process.pid, resource.RLIMIT_NOFILE
+    usual, most = resource.prlimit(pid, kind)
+    resource.prlimit(pid, kind, (0, most))
+    try:
+        yield
+    finally:
+        resource.prlimit(pid, kind, (usual, most))
+
+
+def test_without_descriptors_an_agent_and_what_it_runs_go_on_though_somebody_asks_it(tmp_path: Path) -> None:
+    with loopback(tmp_path) as cluster:
+        cluster.program = KAGE  # a forked one has modules that this one could still have to open
+        a, b = cluster.start_both()
+        began = time.monotonic()
+        with without_descriptors(a), socket.socket(socket.AF_UNIX) as client:
+            client.connect(str(a.runtime / "agent.sock"))
+            time.sleep(SHORT_FOR_S)
+        short_for_s = time.monotonic() - began
+        assert a.process.poll() is None, a.log.read_text()
+        wait_until(partial(a.sees, "a", "ISP", "ISP"))
+        assert cluster.calls("quick-check") == ["a restore db", "a restore web"]
+        assert not b.events("peer-lost")
+        tries = a.log.read_text().count("accept() out of system resource")
+        assert 0 < tries <= short_for_s + 1  # the loop has better things to do
+        assert {each.tag for each in a.events("resource-unknown")} == {"db", "web"}

@@ -1,0 +1,111 @@
+"""An application that is killed is checked at once; one that was asked to end, or ends by itself, isn't."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from agent.core.ids import Tag
+from agent.executor.exit_monitor import ExitMonitor
+from agent.fencing.reset_scope import FIRST
+from agent.process.app_cgroup import Apart
+from tests.support.control_groups import apps
+from tests.support.inside import make_agent, read_config, running, told, write_config
+from tests.support.waiting import on_loop, until
+
+__all__ = ["apps"]
+
+pytestmark = pytest.mark.skipif(
+    os.geteuid() != 0 or Path("/proc/self/ns/pid").stat().st_ino != FIRST,
+    reason="the kernel tells of deaths in no container, and an older one only root",
+)
+
+WEB, DB = Tag("web"), Tag("db")
+SCRIPT = """#!/bin/sh
+case $KAGE_ACTION in
+    restore | recover)
+        sleep 600 >/dev/null 2>&1 & echo $! >{home}/pid
+        until grep -q sleep /proc/$!/cmdline; do :; done ;; # it is this script at first
+    remove) kill $(cat {home}/pid) || true ;;
+    *) grep -q sleep /proc/$(cat {home}/pid)/cmdline ;;
+esac
+"""
+
+
+class Applications:
+    """Two applications of a process each, and whose death was told."""
+
+    def __init__(self) -> None:
+        self.processes = {tag: subprocess.Popen(["sleep", "600"]) for tag in (WEB, DB)}
+        self.killed = list[Tag]()
+        kits = {tag: SimpleNamespace(processes=lambda tag=tag: (self.pid(tag),)) for tag in self.processes}
+        self.deaths = ExitMonitor(lambda: kits, self.killed.append)
+
+    def pid(self, tag: Tag) -> int:
+        return self.processes[tag].pid
+
+    def end(self, tag: Tag, how: signal.Signals) -> None:
+        self.processes[tag].send_signal(how)
+        self.processes[tag].wait()
+
+
+@asynccontextmanager
+async def followed() -> AsyncIterator[Applications]:
+    both = Applications()
+    both.deaths.open()
+    try:
+        for tag in both.processes:
+            both.deaths.look(tag)
+        yield both
+    finally:
+        both.deaths.close()
+        for tag in both.processes:
+            both.end(tag, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSEGV, signal.SIGABRT])
+@on_loop
+async def test_a_killed_process_is_told_with_its_resource(how: signal.Signals) -> None:
+    async with followed() as both:
+        both.end(WEB, how)
+        await until(lambda: both.killed == [WEB])
+
+
+@on_loop
+async def test_an_end_that_was_asked_for_and_the_death_of_strangers_are_not_told() -> None:
+    async with followed() as both:
+        await asyncio.to_thread(subprocess.run, ["sh", "-c", "kill -9 $$"], check=False)
+        both.end(WEB, signal.SIGTERM)
+        both.end(DB, signal.SIGKILL)  # what came before would have been told before
+        await until(lambda: both.killed)
+        assert both.killed == [DB]
+
+
+@on_loop
+async def test_a_killed_application_is_repaired_long_before_its_next_check(
+    tmp_path: Path, apps: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (own := apps / "own.resource").mkdir()
+    monkeypatch.setattr(Apart, "from_environment", lambda: Apart(own, apps))
+    (script := tmp_path / "app.sh").write_text(SCRIPT.format(home=tmp_path))
+    script.chmod(0o700)
+    path = write_config(tmp_path, more=f'recover = "{script}"\ncheck_interval = "1h"\n')
+    path.write_text(path.read_text().replace("/bin/true", str(script)))
+    agent = await make_agent(tmp_path, read_config(path))
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        was = (tmp_path / "pid").read_text()
+        os.kill(int(was), signal.SIGKILL)
+        await until(lambda: told(agent, "resource-recovered"))
+        assert (tmp_path / "pid").read_text() != was
+        assert len(told(agent, "resource-failed")) == 1
+    os.kill(int((tmp_path / "pid").read_text()), signal.SIGKILL)
+    await until(lambda: not (apps / "db.resource/cgroup.procs").read_text())

@@ -1,0 +1,76 @@
+"""Hundreds of actions at once cost no more than so many times one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from agent.core.context import NodeContext
+from agent.core.effects import Durable, Effect, Publish, StartAction
+from agent.core.enums import Outcome
+from agent.core.events import ActionFinished, Tick
+from agent.core.ids import Instant, Tag
+from agent.core.model import Resource
+from agent.core.node import Node
+from agent.executor.actions import MANY_ENDS, Actions
+from agent.runtime.driver import CoreDriver
+from agent.storage.journal import Journal
+from agent.system.clock import boottime_ms
+from recovery_kits.contract import Check
+from tests.core.host import DB, ME, with_resources
+from tests.support.kit_world import FakeKit, returning
+from tests.support.waiting import on_loop
+
+TAGS = [Tag(f"r{number}") for number in range(300)]
+CLUSTER = with_resources(*(Resource(tag=tag, kit="k") for tag in TAGS))
+
+
+@pytest.fixture
+def journal(tmp_path: Path) -> Iterator[Journal]:
+    made = Journal(tmp_path, "test")
+    yield made
+    made.close()
+
+
+@on_loop
+async def test_hundreds_of_ends_at_once_make_few_reports_and_the_last_tells_all(journal: Journal) -> None:
+    reports = list[Publish]()
+
+    def perform(_parts: NodeContext, effects: list[Effect]) -> None:
+        reports.extend(each for each in effects if isinstance(each, Publish))
+        for each in effects:
+            if isinstance(each, StartAction):
+                actions.start(each)
+
+    at = boottime_ms() + 3_600_000  # its clock stands still, and no tick comes
+    steps = CoreDriver(journal, perform, lambda: None)
+    steps.begin(Node.starting(ME, CLUSTER, Durable(), Instant(at), same_boot=False))
+    async with asyncio.TaskGroup() as group:
+        actions = Actions(group, boottime_ms, steps.feed)
+        actions.use({tag: FakeKit(returning(Check.failed("it doesn't run"))) for tag in TAGS})
+        steps.feed(Tick(boottime_ms()))
+    steps.close()
+    assert steps.defect is None
+    assert len(reports) <= 2 * MANY_ENDS
+    (told,) = reports[-1].report.hierarchies
+    assert [each.state.value for each in told.resources] == ["OSU"] * len(TAGS)
+
+
+@on_loop
+async def test_what_is_due_does_not_wait_for_more_ends(journal: Journal) -> None:
+    done = list[list[Effect]]()
+    steps = CoreDriver(journal, lambda _parts, effects: done.append(effects), lambda: None)
+    node = Node.starting(ME, CLUSTER, Durable(), Instant(0), same_boot=False)
+    steps.begin(node)
+    steps.feed(Tick(Instant(0)))
+    first, second, *_ = (each.id for each in done[0] if isinstance(each, StartAction))
+    due = node.parts.deadlines.next_at
+    assert due == CLUSTER.startup_grace_ms
+    steps.feed(ActionFinished(Instant(due - 1), first, Outcome.FAILED, more=True))
+    assert not any(isinstance(each, Publish) for each in done[-1])
+    steps.feed(ActionFinished(due, second, Outcome.FAILED, more=True))
+    steps.close()
+    assert node.parts.machines[DB].life.settled

@@ -1,0 +1,87 @@
+"""What only the host can tell of a new configuration."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from agent.core.ids import Tag
+from agent.executor.factory import KitFactory
+from agent.executor.preflight import doubles, objections
+from recovery_kits.contract import Kit
+from recovery_kits.filesystem import FilesystemKit
+from recovery_kits.filesystem.device import FilesystemParameters
+from recovery_kits.testing import tools
+from tests.kits.fakes import Table
+from tests.support.inside import ME, read_config, write_config
+from tests.support.waiting import on_loop
+
+
+def mounted(device: str) -> Kit[Any]:
+    run = Table()
+    run.answer("findfs", "UUID=0a3407de", by="/dev/null\n")
+    run.answer("", by=OSError("nothing else is asked here"))
+    return FilesystemKit(FilesystemParameters(device=device, mount_point=Path("/mnt")), tools(run))
+
+
+@on_loop
+async def test_one_device_under_two_names_is_found_and_the_new_resource_is_to_blame(
+    tmp_path: Path,
+) -> None:
+    kits = {
+        Tag("db"): mounted("UUID=0a3407de"),
+        Tag("old"): mounted("/dev/null"),
+        Tag("x"): mounted("/dev/x"),
+    }
+    ((tag, finding),) = await doubles(kits, ["db"])
+    assert (tag, finding.problem) == ("db", "old uses device /dev/null too, under another name")
+    assert await doubles(kits, ["x"]) == []
+    cluster = read_config(write_config(tmp_path)).cluster
+    assert any("under another name" in each for each in await objections(cluster, kits, [Tag("db")], ()))
+
+
+STACK = """
+[hierarchy.files]
+nodes = ["a", "b"]
+
+[hierarchy.files.resource.copies]
+kit = "mirror"
+disk = "/dev/sdb"
+
+[hierarchy.files.resource.data]
+kit = "filesystem"
+device = "/dev/md/copies"
+mount_point = "/no/data"
+depends_on = ["copies"]
+
+[hierarchy.files.resource.program]
+kit = "generic"
+id = "p"
+restore = "/no/data/start"
+remove = "/no/data/stop"
+depends_on = ["data"]
+
+[hierarchy.files.resource.vip]
+kit = "ip"
+address = "10.255.0.1/32"
+device = "ens77"
+depends_on = ["program"]
+"""
+
+
+@on_loop
+async def test_a_standby_objects_to_all_but_what_only_the_active_node_has(tmp_path: Path) -> None:
+    config = read_config(write_config(tmp_path, more=STACK))
+    made = KitFactory(ME, config, tmp_path).build(config)
+    changed = [Tag("data"), Tag("program"), Tag("vip")]
+
+    async def objected(*active: str) -> list[str]:
+        found = await objections(config.cluster, made, changed, [Tag(each) for each in active])
+        return [each.partition(" (")[0].partition(";")[0] for each in found]
+
+    disk, point = "data: /dev/md/copies is not a block device here", "data: /no/data is not a directory"
+    scripts = [f"program: /no/data/{each}: No such file or directory" for each in ("start", "stop")]
+    device = "vip: no such device ens77"
+    assert await objected() == [point, device]
+    assert await objected("copies") == [disk, point, device]
+    assert await objected("copies", "data") == [disk, point, *scripts, device]

@@ -1,0 +1,98 @@
+"""A kit goes on without a copy only once that is agreed, and hears soon when it can't be."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from agent.core.ids import NodeId, Tag
+from agent.core.messages import TakeOutOfService
+from agent.core.model import Resource
+from agent.executor.replicas import Agreements
+from agent.runtime.agent import Agent
+from agent.storage.state import Store, StoreError
+from recovery_kits.contract import NotAgreed
+from recovery_kits.generic import GenericKit
+from tests.simulation.directed import OWNER, SERVICE, Scene
+from tests.support.inside import ME, NAME, PEER, make_agent, running, told
+from tests.support.waiting import ends_when_cancelled, on_loop, until
+
+
+@pytest.fixture(autouse=True)
+def replicated(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The generic kit's data has copies; none of them is asked for before an application starts."""
+    monkeypatch.setattr(GenericKit, "replicated", True)
+    for asker in ("fitness", "reconcile"):
+        monkeypatch.setattr(f"agent.core.{asker}.why_not_in_sync", lambda _parts, _name: "")
+
+
+def resource(agent: Agent) -> Resource:
+    return agent.config.cluster.hierarchies[0].resources[0]
+
+
+@on_loop
+async def test_what_is_agreed_is_in_the_register_and_on_disk(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    copies = agent._agreements.of(NAME, resource(agent).tag)
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        await copies.agree({ME, PEER})
+        assert copies.in_sync() == tuple(agent.config.cluster.hierarchies[0].nodes)
+        await copies.agree({ME})
+        assert copies.in_sync() == (ME,)
+    kept = await Store(agent.state_dir / "state.db", agent.version).load()
+    assert kept.durable.registers[0].in_sync == (ME,)
+
+
+@on_loop
+async def test_nothing_is_agreed_while_the_disk_does_not_take_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent = await make_agent(tmp_path)
+    copies = agent._agreements.of(NAME, resource(agent).tag)
+    save = agent._store.save
+
+    async def fail(*_: object) -> None:
+        raise StoreError("state.db: database or disk is full")
+
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        await copies.agree({ME, PEER})
+        monkeypatch.setattr(agent._store, "save", fail)
+        asked = asyncio.create_task(copies.agree({ME}))
+        await until(lambda: told(agent, "store-failed"))
+        assert not asked.done()
+        monkeypatch.setattr(agent._store, "save", save)
+        await asked
+        assert copies.in_sync() == (ME,)
+
+
+@on_loop
+async def test_a_node_that_does_not_own_it_hears_so(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    copies = agent._agreements.of(NAME, resource(agent).tag)
+    with pytest.raises(NotAgreed):
+        await copies.agree({ME})  # no step was taken yet
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        await agent.command(TakeOutOfService(hierarchy=NAME))
+        await until(lambda: told(agent, "out-of-service"))
+        with pytest.raises(NotAgreed, match=f"this node doesn't own {NAME}"):
+            await copies.agree({ME, NodeId("elsewhere")})
+
+
+@pytest.mark.parametrize("turns", range(6))
+@on_loop
+async def test_a_kit_that_takes_its_word_back_at_a_step_of_the_core_is_let_go(turns: int) -> None:
+    """It has a newer set, which would wait for this one."""
+    scene = Scene()
+    parts = scene.node(OWNER).parts
+    agreements = Agreements(lambda _: None, lambda: scene.machines[OWNER].clock(scene.now))
+    agreements.stepped(parts)
+    asked = asyncio.create_task(agreements.agree(SERVICE, Tag("data"), (NodeId("elsewhere"),)))
+    await asyncio.sleep(0.01)
+    assert not asked.done()
+    agreements.stepped(parts)
+    assert await ends_when_cancelled(asked, after_turns=turns)

@@ -1,0 +1,51 @@
+"""What a hierarchy takes on this node, whoever has started its processes."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from agent.core.ids import HierarchyId, NodeId, Tag
+from agent.core.model import Hierarchy, Resource
+from agent.executor.usage import Consumption
+from agent.process import app_cgroup
+from tests.support.control_groups import apps
+
+__all__ = ["apps"]
+SHOP = Tag("shop-app")
+SPEC = Hierarchy(
+    name=HierarchyId("shop"), resources=(Resource(tag=SHOP, kit="systemd"),), nodes=(NodeId("a"),)
+)
+
+
+def consumption(*processes: int) -> Consumption:
+    """Of a kit that names processes, and has started none itself."""
+    kit: Any = SimpleNamespace(tools=SimpleNamespace(group=None), processes=lambda: processes)
+    return Consumption(lambda: {SHOP: kit}, dict)
+
+
+def test_a_units_memory_is_known_by_its_main_process(apps: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(app_cgroup, "_MOUNT", apps.parent)
+    unit = apps / "shop.service"
+    unit.mkdir()
+    program = "kept = bytearray(64 << 20); print(flush=True); input()"
+    enter = f"echo $$ > {unit}/cgroup.procs; exec {sys.executable} -c '{program}'"
+    with subprocess.Popen(["/bin/sh", "-c", enter], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shop:
+        assert shop.stdout is not None
+        shop.stdout.readline()
+        percent = consumption(shop.pid).memory_percent(SPEC)
+        assert percent == pytest.approx(100 * (70 << 20) / _machine(), rel=0.2)
+        assert consumption(shop.pid).cpu_s(SPEC)
+        shop.communicate(b"\n")
+    assert consumption(shop.pid).memory_percent(SPEC) is None, "it has ended"
+    assert consumption().memory_percent(SPEC) is None
+
+
+def _machine() -> int:
+    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")

@@ -1,0 +1,80 @@
+"""Disks whose names the kernel may give to others, and what the kernel says of them, in a folder here."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from recovery_kits.filesystem import FilesystemKit
+from recovery_kits.filesystem.device import FilesystemParameters
+from recovery_kits.linux.disks import Remembered, identity, is_unsteady
+from recovery_kits.mirror import MirrorKit
+from recovery_kits.mirror.parameters import MirrorParameters
+from tests.support.waiting import on_loop
+
+DATA, OTHER = "nvme.1d0f-766f6c3031", "nvme.1d0f-766f6c3032"
+
+
+def boot(sys: Path, **disks: str) -> None:
+    """The kernel has found these: name -> what it says of the disk; each has one partition."""
+    (sys / "class/block").mkdir(parents=True, exist_ok=True)
+    for old in (sys / "class/block").iterdir():
+        old.unlink()
+    for name, lasting in disks.items():
+        part = sys / f"devices/{name}/{name}p1"
+        part.mkdir(parents=True, exist_ok=True)
+        (part.parent / "wwid").write_text(f"{lasting}\n")
+        (part / "partition").write_text("1\n")
+        for each in (part.parent, part):
+            (sys / "class/block" / each.name).symlink_to(each)
+
+
+@pytest.mark.parametrize("device", ["/dev/nvme1n1", "/dev/nvme1n1p1"])
+@on_loop
+async def test_a_disk_is_refused_only_where_the_right_one_is_here_under_another_name(
+    tmp_path: Path, device: str
+) -> None:
+    def agent() -> Remembered:
+        return Remembered(tmp_path / "disks/fs", [].append, tmp_path)
+
+    boot(tmp_path, nvme1n1=DATA, nvme2n1=OTHER)
+    assert await agent().why_not(device) == ""  # nothing is known yet
+    await agent().keep(device)
+    assert await agent().why_not(device) == ""
+    boot(tmp_path, nvme1n1=OTHER, nvme2n1=DATA)
+    assert f"is /dev/nvme2n1{device[12:]} now" in await agent().why_not(device)
+    boot(tmp_path, nvme1n1=OTHER)  # it was replaced on purpose
+    assert await agent().why_not(device) == ""
+
+
+def test_a_partition_is_known_by_its_disk_and_number(tmp_path: Path) -> None:
+    boot(tmp_path, nvme1n1=DATA)
+    assert identity("nvme1n1p1", tmp_path) == f"{DATA} 1"
+    assert identity("nvme9n1", tmp_path) == ""
+
+
+@pytest.mark.parametrize(
+    ("device", "unsteady"),
+    [
+        ("/dev/nvme1n1", True),
+        ("/dev/nvme1n1p1", True),
+        ("/dev/sdb1", True),
+        ("/dev/xvdf", True),
+        ("/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_vol0123456789abcdef0", False),
+        ("UUID=0a3407de-014b-458b-b5c1-848e92a327a3", False),
+        ("/dev/md/dir1", False),
+        ("/dev/mapper/data", False),
+    ],
+)
+def test_which_names_may_change(device: str, unsteady: bool) -> None:
+    assert is_unsteady(device) is unsteady
+
+
+def test_each_kit_advises_a_name_that_it_takes() -> None:
+    disk, there = "/dev/nvme1n1", Path("/mnt")
+    (mirrored,) = MirrorKit.notes(MirrorParameters(disk=Path(disk)))
+    (mounted,) = FilesystemKit.notes(FilesystemParameters(device=disk, mount_point=there))
+    assert "/dev/disk/by-id" in mirrored
+    assert "UUID" not in mirrored
+    assert "UUID" in mounted

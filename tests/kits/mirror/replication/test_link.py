@@ -1,0 +1,87 @@
+"""What is known of a node's connections without having made them."""
+
+from __future__ import annotations
+
+import socket
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+
+from recovery_kits.linux.sockets import connected
+from recovery_kits.mirror.nbd import devices
+from recovery_kits.mirror.replication.link import Link
+from tests.kits.mirror.keeper_world import PLACE
+from tests.kits.mirror.nbd_servers import Place
+from tests.support.waiting import on_loop
+
+
+@pytest.mark.parametrize(("address", "other"), [("127.0.0.1", "127.0.0.2"), ("::1", "fd00::1")])
+def test_the_address_of_a_standing_connection_is_found(address: str, other: str) -> None:
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with socket.create_server((address, 0), family=family) as server:
+        port = server.getsockname()[1]
+        assert connected((other, address), port) is None
+        with socket.create_connection((address, port)):
+            assert connected((other, address), port) == address
+            assert connected((other,), port) is None
+
+
+def test_an_agent_that_starts_sees_that_a_connection_died_while_none_listened(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(devices, "find", lambda _identifier: 0)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        here = replace(PLACE, port=server.getsockname()[1], peers={"db-02": ("127.0.0.1",)})
+        with socket.create_connection(server.getsockname()):
+            alive = Link(here, "db-02", place.relays())
+            alive.find()
+        dead = Link(here, "db-02", place.relays())
+        dead.find()
+    assert not alive.dead
+    assert dead.dead
+
+
+@pytest.mark.parametrize(
+    ("preferred", "listening", "used"),
+    [
+        (0, ("127.0.0.1", "127.0.0.2"), "127.0.0.1"),
+        (1, ("127.0.0.1", "127.0.0.2"), "127.0.0.2"),
+        (1, ("127.0.0.1",), "127.0.0.1"),
+    ],
+)
+@on_loop
+async def test_link_uses_the_replication_comm_path_and_falls_back_to_another(
+    place: Place, preferred: int, listening: tuple[str, ...], used: str
+) -> None:
+    sources = ("127.0.0.3", "127.0.0.4")
+    leg = replace(place.export(peers=sources), listen=listening)
+    await place.server(leg).start()
+    here = replace(
+        PLACE,
+        tag=leg.name,
+        port=leg.port,
+        own_addresses=sources,
+        peers={"db-02": ("127.0.0.1", "127.0.0.2")},
+        preferred_path=preferred,
+    )
+    link = Link(here, "db-02", place.relays(only_tls=lambda: False))
+    async with await link.open(limit_s=20):
+        assert link.address == used
+        assert link.preferred_address == here.peers["db-02"][preferred]
+
+
+@pytest.mark.parametrize(("sector_bytes", "current"), [(512, True), (None, False)])
+@on_loop
+async def test_release_of_the_server_is_known_after_an_agent_restart_until_the_disconnect(
+    place: Place, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, sector_bytes: int | None, current: bool
+) -> None:
+    monkeypatch.setattr(devices, "connect", AsyncMock(return_value=0))
+    monkeypatch.setattr(devices, "find", lambda _identifier: None)
+    here = replace(PLACE, runtime=tmp_path)
+    await Link(here, "db-02", place.relays()).connect(MagicMock(sector_bytes=sector_bytes))
+    restarted = Link(here, "db-02", place.relays())
+    assert restarted.has_current_server is current
+    await restarted.disconnect()
+    assert not restarted.has_current_server

@@ -1,0 +1,34 @@
+"""A disk server exits when neither an agent nor a client has used it for the timeout."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+
+from recovery_kits.mirror.server import expiry
+from recovery_kits.mirror.server.export import PEERS
+from tests.kits.mirror.nbd_servers import Place
+from tests.kits.mirror.server.test_leg_server import LIMIT_S, client, known, processes, until
+
+
+def test_server_expires_only_without_agent_and_client(place: Place) -> None:
+    async def scenario() -> None:
+        leg = place.export()
+        server, directory = place.server(leg), place.runtime / leg.name
+        await server.start()
+        async with await client(leg) as session:
+            os.utime(directory / PEERS, (0, 0))
+            await until(lambda: not expiry.has_expired(directory))
+            assert len(await session.read(0, 512)) == 512
+            os.utime(directory / PEERS, (0, 0))
+            server.tell_peers()
+            assert not expiry.has_expired(directory)
+        await processes(place, leg)
+        async with asyncio.timeout(LIMIT_S):
+            while await known(place, leg):
+                os.utime(directory / PEERS, (0, 0))
+                await asyncio.sleep(0.1)
+        await server.start()
+        assert await server.running()
+
+    asyncio.run(scenario())

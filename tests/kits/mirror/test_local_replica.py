@@ -1,0 +1,136 @@
+"""What a node's own disk holds is told as it is, and until when it got every write outlives the machine."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from agent.core.enums import Holds
+from recovery_kits.contract import Site
+from recovery_kits.mirror import disk
+from recovery_kits.mirror.disk import FoundDisk
+from recovery_kits.mirror.local_replica import OwnCopy
+from recovery_kits.testing import tools
+from tests.kits.fakes import Table
+from tests.kits.mirror.legs import MIB, SPARE, DiskLeg, Image
+from tests.kits.mirror.voters import Voters
+from tests.support.waiting import on_loop
+
+UPDATED_S = 1_800_000_000  # of the legs' superblocks
+SITE = Site(nodes={"db-01": ("10.0.3.4",), "db-02": ("10.0.6.4",)})
+RECOVERING = 1 | 2  # a bitmap, and an offset up to which it was copied to
+
+
+class World:
+    """A disk, voters, a clock, and what is said."""
+
+    def __init__(self, folder: Path) -> None:
+        self.voters, self.now_s, self.said = Voters(), UPDATED_S + 1_000.0, list[str]()
+        self.folder, self.image = folder, DiskLeg().image()
+        self.own = self.agent()
+
+    def agent(self) -> OwnCopy:
+        """One that has just started."""
+        given = replace(tools(Table(), self.said.append), node="db-02", replicas=self.voters, site=SITE)
+        return OwnCopy(self.folder / "copy.json", self._read, given, lambda: self.now_s)
+
+    def counts(self, *nodes: str) -> None:
+        self.voters.agreed.append(frozenset(nodes))
+
+    async def look(self) -> tuple[Holds, int]:
+        """What is told after one round of a duty."""
+        await self.own.load()
+        await self.own.glance()
+        await self.own.keep()
+        return self.voters.found_here[-1]
+
+    async def _read(self, offset: int, length: int) -> bytes:
+        return await Image(self.image)(offset, length)
+
+
+@pytest.fixture
+def world(tmp_path: Path) -> World:
+    return World(tmp_path)
+
+
+@on_loop
+async def test_a_copy_that_stopped_counting_is_of_the_time_when_it_last_did(world: World) -> None:
+    world.counts("db-01", "db-02")
+    assert await world.look() == (Holds.WHOLE, 0)
+    world.now_s += 30
+    await world.look()
+    world.counts("db-01")
+    world.now_s += 7_200
+    assert await world.look() == (Holds.WHOLE, UPDATED_S + 1_030)
+    world.own = world.agent()
+    assert await world.look() == (Holds.WHOLE, UPDATED_S + 1_030)
+    assert world.said == []
+
+
+@on_loop
+async def test_a_power_cut_costs_a_minute_of_that_at_most(world: World) -> None:
+    world.counts("db-01", "db-02")
+    for _ in range(100):
+        await world.look()
+        world.now_s += 1
+    world.own = world.agent()
+    world.counts("db-01")
+    _, as_of_s = await world.look()
+    assert 40 <= as_of_s - UPDATED_S - 1_000 <= 100
+
+
+@on_loop
+async def test_a_note_about_another_leg_is_void(world: World) -> None:
+    world.counts("db-02")
+    await world.look()
+    world.image = DiskLeg(device=DiskLeg().array).image()
+    world.counts("db-01")
+    world.own = world.agent()
+    assert await world.look() == (Holds.WHOLE, UPDATED_S)
+
+
+@on_loop
+async def test_since_when_another_copy_lacks_writes_outlives_the_machine(world: World) -> None:
+    world.counts("db-01", "db-02")
+    await world.look()
+    assert world.own.lacking_s("db-01") is None
+    world.counts("db-02")
+    await world.look()
+    world.now_s += 7_200
+    world.own = world.agent()
+    await world.look()
+    assert world.own.lacking_s("db-01") == 7_200
+    world.counts("db-01")  # it was forced: what this one knows is worth nothing any more
+    await world.look()
+    world.counts("db-02")
+    await world.look()
+    assert world.own.lacking_s("db-01") == 0
+
+
+@pytest.mark.parametrize(
+    ("leg", "percent"),
+    [
+        (DiskLeg(features=RECOVERING, recovery_offset=4 * MIB // 512), 6.2),
+        (DiskLeg(roles=[0, SPARE]), 0.0),
+    ],
+)
+@on_loop
+async def test_a_copy_that_was_never_finished_is_told_as_such(
+    world: World, leg: DiskLeg, percent: float
+) -> None:
+    world.counts("db-01", "db-02")  # whatever voters believe
+    world.image = leg.image()
+    assert await world.look() == (Holds.PARTIAL, 0)
+    assert world.own.percent == percent
+
+
+@on_loop
+async def test_what_is_said_twice_is_told_once(world: World) -> None:
+    world.image = bytes(MIB)
+    for _ in range(3):
+        await world.look()
+    world.own.found(FoundDisk(disk.DiskContent.FOREIGN, "/dev/sdx holds xfs"))
+    world.own.found(FoundDisk(disk.DiskContent.UNREADABLE, "no answer"))
+    assert world.voters.found_here == [(Holds.BLANK, 0), (Holds.FOREIGN, 0), (Holds.UNREADABLE, 0)]

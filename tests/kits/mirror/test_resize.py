@@ -1,0 +1,204 @@
+"""A mirror grows with its disks, the filesystem after it, and neither while a copy is missing."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from agent.system.blocking import Blocking
+from recovery_kits.contract import KitError
+from recovery_kits.filesystem.mounts import Mount
+from recovery_kits.mirror import mounted_filesystem, resize
+from recovery_kits.mirror.md.array import Array
+from recovery_kits.mirror.md.sysfs import ArrayState
+from recovery_kits.mirror.resize import Growth
+from tests.kits.fakes import Table
+from tests.kits.mirror.test_kit import RUNNING
+from tests.support.waiting import on_loop
+
+MIB = 1 << 20
+CHUNK_BYTES = 64 << 10
+XFS_GEOMETRY = """meta-data=/dev/md127   isize=512    agcount=4, agsize=65536 blks
+data     =             bsize=4096   blocks={blocks}, imaxpct=25
+log      =internal log bsize=4096   blocks=16384, version=2
+"""
+EXT_HEADER = """Inode count:              65536
+Block count:              {blocks}
+Reserved block count:     13107
+Block size:               4096
+"""
+
+
+class FakeKeeper:
+    """A leg that is taken back at once, unless its node is gone by then."""
+
+    def __init__(self, node: str, *, whole: bool = True, returns: bool = True, current: bool = True) -> None:
+        self.link = SimpleNamespace(has_current_server=current)
+        self.node, self.whole, self.afresh, self.why = node, whole, False, ""
+        self._returns = returns
+
+    def copy_afresh(self, *, full: bool) -> None:
+        assert not full
+        if not self._returns:
+            self.whole, self.why = False, "Connection refused"
+
+
+class World:
+    """An array that has grown to `to_bytes` when asked, and copies that for one look."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, *keepers: FakeKeeper, kind: str = "xfs") -> None:
+        self.keepers = {each.node: each for each in keepers}
+        self.to_bytes = 2 * RUNNING.size_bytes
+        self.states = [replace(RUNNING, chunk_bytes=CHUNK_BYTES)]
+        self.filesystem_bytes, self.smallest_chunk_bytes = RUNNING.size_bytes, CHUNK_BYTES
+        self.done: list[tuple[str | int, ...]] = []
+        self.bitmap_lock = asyncio.Lock()
+        mount = Mount("9:127", "/", "/mnt/DIR1", False, kind, "/dev/md/dir1")
+        monkeypatch.setattr(mounted_filesystem, "_mounted", lambda _device: mount if kind else None)
+        monkeypatch.setattr(resize, "_LOOK_S", 0.0)
+        monkeypatch.setattr(resize, "_RECONNECT_S", 0.1)
+        self.growth = Growth("m", self, self, self.run)  # type: ignore[arg-type]
+        self.told: list[float] = []
+
+    async def run(self, *argv: str, **_options: object) -> str:
+        if argv[1] in {"-n", "-h"}:
+            return (XFS_GEOMETRY if argv[1] == "-n" else EXT_HEADER).format(
+                blocks=self.filesystem_bytes // 4096
+            )
+        assert self.states[0].sync_action == "idle"
+        self.done.append(argv)
+        return ""
+
+    async def state(self) -> ArrayState | None:
+        return self.states.pop(0) if len(self.states) > 1 else self.states[0]
+
+    def preferred_chunk_bytes(self, size_bytes: int) -> int:
+        return size_bytes // 256
+
+    async def max_size_bytes(self) -> int:
+        return self.to_bytes
+
+    async def grow(self, chunk_bytes: int) -> None:
+        assert self.bitmap_lock.locked()
+        self.done.append(("grow", chunk_bytes))
+        self._start_copy()
+
+    async def resync_from(self, offset_bytes: int) -> None:
+        assert self.bitmap_lock.locked()
+        self.done.append(("resync", offset_bytes))
+        self._start_copy()
+
+    async def min_chunk_bytes(self, _size_bytes: int) -> int:
+        return self.smallest_chunk_bytes
+
+    async def thaw(self) -> None:
+        self.states = [RUNNING]
+
+    def _start_copy(self) -> None:
+        larger = replace(RUNNING, size_bytes=self.to_bytes)
+        copying = replace(larger, sync_action="resync", sync_done_bytes=MIB, sync_total_bytes=4 * MIB)
+        self.states = [copying, larger]
+
+
+PAIR = FakeKeeper("db-02"), FakeKeeper("db-03")
+
+
+@pytest.mark.parametrize(
+    ("kind", "call"),
+    [
+        ("xfs", ("xfs_growfs", "/mnt/DIR1")),
+        ("ext4", ("resize2fs", "/dev/md127")),
+        ("", None),
+    ],
+)
+@on_loop
+async def test_the_filesystem_grows_after_the_mirror(
+    monkeypatch: pytest.MonkeyPatch, kind: str, call: tuple[str, ...] | None
+) -> None:
+    world = World(monkeypatch, *PAIR, kind=kind)
+    text = await world.growth.grow(world.told.append)
+    assert world.told == [25.0]
+    assert world.done == [("grow", world.to_bytes // 256), *([call] if call else [])]
+    assert text.startswith(f"{RUNNING.size_bytes} bytes became {world.to_bytes}, and")
+
+
+@on_loop
+async def test_disks_that_are_no_larger_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World(monkeypatch, *PAIR)
+    world.to_bytes = RUNNING.size_bytes
+    world.filesystem_bytes -= 15 * MIB  # a last block group that was left out
+    assert "enlarge every node's disk first" in await world.growth.grow(world.told.append)
+    assert world.done == []
+
+
+@on_loop
+async def test_nothing_grows_while_a_copy_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World(monkeypatch, FakeKeeper("db-02"), FakeKeeper("db-03", whole=False))
+    with pytest.raises(KitError, match="the copy of db-03 isn't complete"):
+        world.growth.require_whole()
+    world = World(monkeypatch, FakeKeeper("db-02"), FakeKeeper("db-03", returns=False))
+    with pytest.raises(KitError, match="db-03 wasn't taken back within"):
+        await world.growth.grow(world.told.append)
+    assert world.done == []
+
+
+@pytest.mark.parametrize(("kind", "program"), [("xfs", "xfs_growfs"), ("ext4", "resize2fs")])
+@pytest.mark.parametrize("factor", [1, 2])
+@on_loop
+async def test_rerun_copies_what_lies_behind_the_filesystem_before_it_grows(
+    monkeypatch: pytest.MonkeyPatch, kind: str, program: str, factor: int
+) -> None:
+    world = World(monkeypatch, *PAIR, kind=kind)
+    world.to_bytes, world.filesystem_bytes = factor * RUNNING.size_bytes, 512 * MIB
+    assert f"so did the {kind}" in await world.growth.grow(world.told.append)
+    assert (world.done[-2], world.done[-1][0]) == (("resync", 512 * MIB), program)
+
+
+@on_loop
+async def test_grow_thaws_an_array_that_was_left_frozen(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World(monkeypatch, *PAIR)
+    world.to_bytes, world.states = RUNNING.size_bytes, [replace(RUNNING, sync_action="frozen")]
+    assert "as before" in await world.growth.grow(world.told.append)
+
+
+@on_loop
+async def test_grow_fails_if_the_copy_does_not_advance(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(resize, "_STALL_TIMEOUT_S", 0.01)
+    world = World(monkeypatch, *PAIR)
+    world.to_bytes, world.states = RUNNING.size_bytes, [replace(RUNNING, sync_action="resync")]
+    with pytest.raises(KitError, match=r"has not advanced .*repeat the command"):
+        await world.growth.grow(world.told.append)
+
+
+@on_loop
+async def test_grow_beside_an_earlier_release_never_replaces_the_bitmap(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = World(monkeypatch, FakeKeeper("db-02"), FakeKeeper("db-03", current=False))
+    world.smallest_chunk_bytes = 2 * CHUNK_BYTES
+    with pytest.raises(KitError, match=r"needs a new bitmap.*upgrade db-03, run kage mirror pause m db-03"):
+        await world.growth.grow(world.told.append)
+    assert world.done == []
+    world.smallest_chunk_bytes = CHUNK_BYTES
+    await world.growth.grow(world.told.append)
+    assert world.done[0] == ("grow", CHUNK_BYTES)
+
+
+@on_loop
+async def test_array_is_thawed_if_freezing_it_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    array = Array("/dev/md/m", RUNNING.uuid, "/dev/sdx", run=Table(), blocking=Blocking("m", limit_s=1))
+    states = [replace(RUNNING, chunk_bytes=CHUNK_BYTES)]
+
+    async def write(_attribute: str, action: str) -> None:
+        states.append(replace(states[-1], sync_action=action))
+        if action == "frozen":
+            raise TimeoutError
+
+    monkeypatch.setattr(array, "_read", lambda: states[-1])
+    monkeypatch.setattr(array, "_write", write)
+    with pytest.raises(TimeoutError):
+        await array.resync_from(0)
+    assert [state.sync_action for state in states] == ["idle", "frozen", "idle"]

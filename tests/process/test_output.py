@@ -1,0 +1,219 @@
+"""What commands print is read and logged as it comes, and bounded, also that of daemons they leave."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+
+from agent.process import output, spool
+from agent.process.runner import Runner
+from tests.support.commands import lives, pids_in, script
+from tests.support.waiting import until
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """Where the runner keeps what commands print."""
+    return tmp_path / "output"
+
+
+@pytest.fixture
+def run(folder: Path) -> Runner:
+    """A runner that keeps it there."""
+    return Runner(folder)
+
+
+def sizes(folder: Path) -> list[int]:
+    """What all output files hold on disk, in bytes, smallest first."""
+    return sorted(path.stat().st_blocks * 512 for path in folder.iterdir())
+
+
+def names(folder: Path) -> set[str]:
+    """Of all output files."""
+    return {path.name for path in folder.iterdir()}
+
+
+def lengths(folder: Path) -> list[int]:
+    """How much was printed into each output file, smallest first."""
+    return sorted(path.stat().st_size for path in folder.iterdir())
+
+
+def tidied(folder: Path) -> list[int]:
+    """What `tidy` leaves, as another life of the agent would."""
+    spool.tidy(folder)
+    return sizes(folder)
+
+
+def test_stdout_comes_back_and_both_streams_are_logged(run: Runner, folder: Path) -> None:
+    lines: list[str] = []
+    printed = asyncio.run(run("sh", "-c", "echo one; echo two >&2; printf three", log=lines.append))
+    assert printed == "one\nthree"
+    assert sorted(lines) == ["one", "three", "two"]
+    assert list(folder.iterdir()) == []
+
+
+def test_lines_are_logged_while_the_command_runs(run: Runner) -> None:
+    async def body() -> None:
+        lines: list[str] = []
+        task = asyncio.create_task(run("sh", "-c", "echo begun; sleep 600", log=lines.append))
+        await until(lambda: lines == ["begun"])
+        assert not task.done()
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    asyncio.run(body())
+
+
+def test_a_daemon_survives_with_the_output_it_inherited(run: Runner, folder: Path, tmp_path: Path) -> None:
+    note = tmp_path / "pid"
+    start = script(tmp_path, f"(while :; do echo alive; sleep 0.05; done) &\necho $! > {note}\necho started")
+
+    async def body() -> None:
+        assert "started" in await run(start)
+        (pid,) = pids_in(note, 1)
+        try:
+            empty, length = lengths(folder)  # stderr isn't written to, but held as well
+            assert empty == 0
+            await until(lambda: lengths(folder)[1] > length)
+            assert len(tidied(folder)) == 2
+            assert lives(pid)
+        finally:
+            psutil.Process(pid).kill()
+        await until(lambda: not tidied(folder))
+
+    asyncio.run(body())
+
+
+def test_silent_commands_use_the_same_files_and_never_those_of_a_daemon(
+    run: Runner, folder: Path, tmp_path: Path
+) -> None:
+    note = tmp_path / "pid"
+    start = script(tmp_path, f"(read _ <{tmp_path}/begin; echo late; exec sleep 600) &\necho $! > {note}")
+    os.mkfifo(tmp_path / "begin")
+
+    async def body() -> None:
+        await run("true")
+        spare = names(folder)
+        await run("true")
+        assert names(folder) == spare
+        await run(start)
+        (pid,) = pids_in(note, 1)
+        try:
+            held = names(folder)
+            assert [name.partition("-")[0] for name in held] == ["script", "script"]
+            await run("true")
+            assert len(names(folder) - held) == 2
+            (tmp_path / "begin").write_text("now\n")
+            await until(lambda: lengths(folder) == [0, 0, 0, 5])
+            assert await run("echo", "printed") == "printed\n"
+        finally:
+            psutil.Process(pid).kill()
+
+    asyncio.run(body())
+
+
+def test_what_a_daemon_prints_for_months_is_bounded(run: Runner, folder: Path, tmp_path: Path) -> None:
+    note = tmp_path / "pid"
+    start = script(tmp_path, f"(yes chatter | head -c 3000000; exec sleep 600) &\necho $! > {note}")
+
+    async def body() -> None:
+        await run(start)
+        (pid,) = pids_in(note, 1)
+        try:
+            await until(lambda: lengths(folder) == [0, 3_000_000])
+            assert tidied(folder)[1] < spool.FILE_BYTES + 65_536  # whole pages of it are kept
+        finally:
+            psutil.Process(pid).kill()
+
+    asyncio.run(body())
+
+
+def test_ten_megabytes_end_and_are_bounded_everywhere(run: Runner, folder: Path) -> None:
+    lines: list[str] = []
+    printed = asyncio.run(run("sh", "-c", "yes 1234567 | head -c 10000000; echo last", log=lines.append))
+    assert printed.endswith("last\n")
+    assert len(printed) <= spool.FILE_BYTES
+    assert "more lines were printed than are logged" in lines[-1]
+    assert len(lines) < 20 * output.LINES_PER_S
+    assert lengths(folder) == [0], "the one that nothing was printed into waits for the next command"
+
+
+def test_what_is_printed_while_the_output_is_read_or_tidied_is_not_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A script that says its next word at the moment when one is read."""
+    monkeypatch.setattr(output, "LINES_PER_S", 1_000_000)
+    words = [f"{number:03} {'x' * 4_000}" for number in range(400)]
+    rest = iter(words)
+    read: list[str] = []
+
+    def speak(heard: str | None = None) -> None:
+        if heard is not None:
+            read.append(heard)
+            spool.tidy(tmp_path)  # as each command does that begins meanwhile
+        os.write(script_end, f"{next(rest, '')}\n".encode())
+
+    stream = output.OutputFile(spool.Spool(tmp_path), "script", output.LineLog(speak))
+    script_end = os.dup(stream.file)
+    speak()
+    while len(read) < len(words):
+        before = len(read)
+        stream.poll()
+        assert len(read) > before, f"lost: {words[before][:3]}"
+    os.close(script_end)
+    stream.end()
+    assert read == words
+    assert stream.text().splitlines()[-200:] == [*words[-199:], ""]
+    stream.close()
+
+
+def test_a_line_without_end_is_cut(run: Runner) -> None:
+    lines: list[str] = []
+    asyncio.run(run("sh", "-c", "head -c 200000 /dev/zero | tr '\\0' x; echo; echo short", log=lines.append))
+    assert lines == ["x" * output.LINE_BYTES + " …", "short"]
+
+
+def test_a_script_that_truncates_its_own_output_is_still_read(run: Runner, tmp_path: Path) -> None:
+    lines: list[str] = []
+
+    def log(line: str) -> None:
+        lines.append(line)
+        (tmp_path / "read").touch()
+
+    until_read = f"until test -e {tmp_path}/read; do sleep 0.01; done"
+    asyncio.run(run("sh", "-c", f"echo before; {until_read}; echo after > /dev/stdout", log=log))
+    assert lines == ["before", "after"]
+
+
+def test_a_full_run_folder_makes_no_command_fail(tmp_path: Path) -> None:
+    """Of a healthy check nothing could be written, it ended with 1, and the service moved."""
+    if os.geteuid() != 0:
+        pytest.skip("it mounts a small disk: run as root")
+    body = """
+import asyncio, sys
+from pathlib import Path
+from agent.process.runner import Runner
+run = Runner(Path(sys.argv[1]) / "output")
+(Path(sys.argv[1]) / "everything").write_bytes(bytes(1 << 19))  # and some room is left
+try:
+    (Path(sys.argv[1]) / "more").write_bytes(bytes(1 << 20))
+except OSError:
+    pass
+print(asyncio.run(run("sh", "-ec", "echo healthy")), end="")
+"""
+    small = f'mount -t tmpfs -o size=1m none {tmp_path}; exec {sys.executable} -c "$0" {tmp_path}'
+    apart = ["unshare", "--mount", "sh", "-ec", small, body]
+    done = subprocess.run(apart, check=True, capture_output=True, text=True, timeout=60)
+    assert done.stdout == "healthy\n"
+
+
+def test_commands_run_although_somebody_cleaned_their_folder_away(run: Runner, folder: Path) -> None:
+    folder.rmdir()
+    assert asyncio.run(run("echo", "printed")) == "printed\n"

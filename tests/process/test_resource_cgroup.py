@@ -1,0 +1,128 @@
+"""Each resource's processes are in a control group of their own, and what a stop left there can be ended."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from agent.process.resource_cgroup import ResourceGroup
+from agent.process.runner import Runner
+from recovery_kits.contract import CommandFailed
+from recovery_kits.generic.kit import GenericKit, GenericParameters
+from recovery_kits.testing import tools
+from tests.kits.fakes import Table
+from tests.support.control_groups import apps
+
+__all__ = ["apps"]
+
+DAEMON = """
+import os, signal, sys, time
+signal.signal(signal.SIGTERM, signal.SIG_IGN if "stubborn" in sys.argv else signal.SIG_DFL)
+if os.fork():
+    os.wait()
+    os._exit(0)
+os.setsid()
+if os.fork():
+    os._exit(0)
+time.sleep(60)
+"""
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Runner:
+    """A runner of commands."""
+    return Runner(tmp_path / "output")
+
+
+def test_what_a_command_leaves_running_is_in_the_group_and_is_ended(apps: Path, run: Runner) -> None:
+    async def scenario() -> None:
+        group = ResourceGroup(apps, "web", run)
+        assert group.is_empty()
+        await group.run("python3", "-c", DAEMON)
+        assert not group.is_empty()
+        (ended,) = await group.end()
+        assert ended.startswith("python3 (pid ")
+        assert group.is_empty()
+        assert await group.end() == ()
+
+    asyncio.run(scenario())
+
+
+def test_it_tells_what_its_processes_take(apps: Path, run: Runner) -> None:
+    async def scenario() -> None:
+        group = ResourceGroup(apps, "web", run)
+        assert group.memory()[0] == 0
+        await group.run("python3", "-c", f"kept = bytearray(64 << 20); sum(range(10**6))\n{DAEMON}")
+        assert group.memory()[0] > 64 << 20
+        assert group.cpu_s()
+        await group.end()
+
+    asyncio.run(scenario())
+
+
+def test_what_does_not_heed_sigterm_is_killed(apps: Path, run: Runner) -> None:
+    async def scenario() -> None:
+        group = ResourceGroup(apps, "web", run)
+        await group.run("python3", "-c", DAEMON, "stubborn")
+        assert len(await group.end()) == 1
+        assert group.is_empty()
+
+    asyncio.run(scenario())
+
+
+def test_the_groups_of_two_resources_are_apart(apps: Path, run: Runner) -> None:
+    async def scenario() -> None:
+        web, till = ResourceGroup(apps, "web", run), ResourceGroup(apps, "till", run)
+        await web.run("python3", "-c", DAEMON)
+        await till.run("python3", "-c", DAEMON)
+        await web.end()
+        assert not till.is_empty()
+        await till.end()
+
+    asyncio.run(scenario())
+
+
+def test_an_application_starts_where_its_group_cannot_be_made(tmp_path: Path, run: Runner) -> None:
+    async def scenario() -> None:
+        group = ResourceGroup(tmp_path / "gone", "web", run)
+        assert await group.run("echo", "started") == "started\n"
+        with pytest.raises(FileNotFoundError):
+            await group.run("/no/such/program")
+        with pytest.raises(CommandFailed, match="exited with 3: "):
+            await group.run("sh", "-c", "exit 3")
+        assert group.is_empty()
+
+    asyncio.run(scenario())
+
+
+def test_scripts_that_start_an_application_run_in_its_group_and_others_do_not(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        inside, outside = Table(), Table()
+        for each in (inside, outside):
+            each.answer()
+
+        class Group:
+            run = inside
+
+            def is_empty(self) -> bool:
+                return True
+
+            async def end(self) -> tuple[str, ...]:
+                return ()
+
+        script = tmp_path / "script"
+        parameters = GenericParameters(
+            id="web", restore=script, remove=script, quick_check=script, recover=script
+        )
+        kit = GenericKit(parameters, replace(tools(outside), group=Group()))
+        await kit.restore()
+        await kit.recover()
+        assert len(inside.calls) == 2
+        await kit.quick_check()
+        await kit.remove()
+        assert len(inside.calls) == len(outside.calls) == 2
+
+    asyncio.run(scenario())

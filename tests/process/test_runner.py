@@ -1,0 +1,186 @@
+"""Commands end when they are told to, leave daemons alone, and can't hang the agent."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import resource
+import signal
+from collections.abc import Callable
+from pathlib import Path
+
+import psutil
+import pytest
+
+from agent.process.runner import MOST_AT_ONCE, Runner
+from recovery_kits.contract import CommandFailed
+from tests.support.commands import lives, pids_in, script
+from tests.support.waiting import until
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """Where the runner keeps what commands print."""
+    return tmp_path / "output"
+
+
+@pytest.fixture
+def run(folder: Path) -> Runner:
+    """A runner that soon kills what ignores SIGTERM."""
+    return Runner(folder, grace_ms=200)
+
+
+async def cancel_after(run: Runner, ready: Callable[[], bool], *argv: str) -> None:
+    """Start a command, cancel it when `ready`, and wait until the runner has finished with it."""
+    task = asyncio.create_task(run(*argv))
+    await until(ready)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+
+
+def test_a_failure_carries_the_code_and_the_last_4_kib(run: Runner) -> None:
+    with pytest.raises(CommandFailed) as caught:
+        asyncio.run(run("sh", "-c", "yes 12345678 | head -n 5000; echo the end >&2; exit 3"))
+    assert caught.value.code == 3
+    assert caught.value.output.endswith("12345678\nthe end")
+    assert len(caught.value.output) <= 4096
+
+
+def test_a_missing_program_is_told_from_one_that_fails(run: Runner) -> None:
+    with pytest.raises(FileNotFoundError, match="/no/such/program"):
+        asyncio.run(run("/no/such/program"))
+    with pytest.raises(CommandFailed, match=r"exited with 126: /etc/passwd: Permission denied"):
+        asyncio.run(run("/etc/passwd"))
+    with pytest.raises(CommandFailed, match="exited with 127"):
+        asyncio.run(run("sh", "-c", "no-such-command"))
+
+
+def test_the_environment_is_minimal(run: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "not for children")
+    printed = asyncio.run(run("env", env={"KAGE_TAG": "app"}))
+    names = {line.partition("=")[0] for line in printed.splitlines()}
+    assert names == {"PATH", "LANG", "HOME", "KAGE_TAG"}
+
+
+def test_stdin_is_empty_and_the_group_is_its_own(run: Runner) -> None:
+    printed = asyncio.run(run("sh", "-c", "cat; echo $$; cut -d ' ' -f 5,6 /proc/$$/stat"))
+    pid, group, session = printed.split()
+    assert pid == group == session
+
+
+def test_a_cancelled_command_ends_with_all_its_descendants(run: Runner, tmp_path: Path) -> None:
+    note = tmp_path / "pids"
+    stubborn = "trap '' TERM; while :; do sleep 0.1; done"
+    start = script(
+        tmp_path,
+        f"""trap '' TERM
+        sh -c "{stubborn}" & echo $! >> {note}
+        setsid sh -c "echo \\$\\$ >> {note}; {stubborn}" &
+        echo $$ >> {note}
+        while :; do sleep 0.1; done""",
+    )
+    asyncio.run(cancel_after(run, lambda: bool(pids_in(note, 3)), start))
+    assert [pid for pid in pids_in(note, 3) if lives(pid)] == []
+
+
+def test_a_command_may_clean_up_after_sigterm(folder: Path, tmp_path: Path) -> None:
+    run = Runner(folder, grace_ms=20_000)  # it ends long before, but on a busy machine
+    note, cleaned = tmp_path / "pids", tmp_path / "cleaned"
+    start = script(
+        tmp_path, f"trap 'touch {cleaned}; exit' TERM\necho $$ > {note}\nwhile :; do sleep 0.01; done"
+    )
+    asyncio.run(cancel_after(run, lambda: bool(pids_in(note, 1)), start))
+    assert cleaned.exists()
+
+
+def test_a_second_cancellation_leaves_nothing_behind(folder: Path, tmp_path: Path) -> None:
+    run = Runner(folder, grace_ms=400)
+    note = tmp_path / "pids"
+    start = script(tmp_path, f"trap '' TERM\necho $$ > {note}\nwhile :; do sleep 0.1; done")
+
+    async def body() -> None:
+        task = asyncio.create_task(run(start))
+        await until(lambda: bool(pids_in(note, 1)))
+        for _ in range(3):
+            task.cancel()
+            await asyncio.sleep(0.02)
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        assert not lives(pids_in(note, 1)[0])
+
+    asyncio.run(body())
+
+
+def test_a_daemon_that_left_before_is_not_killed_with_the_command(run: Runner, tmp_path: Path) -> None:
+    note, left = tmp_path / "pid", tmp_path / "left"  # until setsid has ended the daemon is a descendant
+    start = script(tmp_path, f"setsid -f sh -c 'echo $$ > {note}; exec sleep 600'\n: > {left}\nsleep 600")
+    asyncio.run(cancel_after(run, lambda: left.exists() and bool(pids_in(note, 1)), start))
+    (pid,) = pids_in(note, 1)
+    try:
+        assert lives(pid)
+    finally:
+        psutil.Process(pid).kill()
+
+
+def test_what_cannot_be_killed_is_left_behind_and_not_started_again(
+    folder: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A process that no signal reaches stands for one in an uninterruptible sleep."""
+
+    run = Runner(folder, grace_ms=200, abandon_ms=500)
+
+    def deaf(*_: object) -> None:
+        return None
+
+    async def body() -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr("agent.process.runner._signal", deaf)
+            task = asyncio.create_task(run("sleep", "600"))
+            await until(lambda: any(child.name() == "sleep" for child in psutil.Process().children()))
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+        (stuck,) = (child for child in psutil.Process().children() if child.name() == "sleep")
+        assert f"sleep 600: process {stuck.pid} can't be killed; left behind" in caplog.text
+        with pytest.raises(CommandFailed, match=f"an earlier one, pid {stuck.pid}, still hangs"):
+            await run("sleep", "600")
+        stuck.send_signal(signal.SIGKILL)
+        await until(lambda: not stuck.is_running())  # reaped, too
+        await cancel_after(run, lambda: True, "sleep", "600")
+
+    asyncio.run(body())
+
+
+def test_the_loop_goes_on_while_commands_run(run: Runner, tmp_path: Path) -> None:
+    async def body() -> None:
+        command = asyncio.create_task(run("sh", "-c", f"until test -e {tmp_path}/end; do sleep 0.01; done"))
+        for _ in range(5):
+            await asyncio.sleep(0.01)
+            assert not command.done()
+        (tmp_path / "end").touch()
+        await command
+
+    asyncio.run(body())
+
+
+def test_more_commands_than_there_are_descriptors_for_wait_and_do_not_fail(
+    run: Runner, tmp_path: Path
+) -> None:
+    begun, count = tmp_path / "begun", 400  # three descriptors each would be 1,200
+    os.mkfifo(tmp_path / "gate")
+    command = ("/bin/sh", "-c", f"exec <{tmp_path}/gate; echo $$ >>{begun}; read _")
+
+    async def body() -> None:
+        with (tmp_path / "gate").open("r+b", buffering=0) as gate:
+            commands = asyncio.gather(*(run(*command) for _ in range(count)))
+            await until(lambda: commands.done() or len(pids_in(begun, MOST_AT_ONCE)) > 0)
+            gate.write(b"\n" * count)
+            await commands
+
+    usual, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1_024, most))
+    try:
+        asyncio.run(body())
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (usual, most))

@@ -1,0 +1,308 @@
+"""A configuration is applied on one node and in force on all, or on none."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from agent.config.edit import with_machine, with_node
+from agent.config.load import digest_of
+from agent.core.phrases import say
+from agent.daemon import build_reloader
+from agent.i18n import in_english
+from agent.reconfig.apply import CHECK_S, CONFIGURATION
+from agent.reconfig.drift import LASTS_S
+from agent.reconfig.startup import begin_with
+from tests.support.inside import ME, NAME, PEER, make_agent, running, told
+from tests.support.members import DEAD_AFTER, WEB, both, member, text, until_b_stands_by
+from tests.support.waiting import on_loop, until
+
+__all__ = ["text"]
+
+
+@pytest.fixture
+def compared_by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No agent compares by its own clock between the test's comparisons, however long these take."""
+    monkeypatch.setattr("agent.reconfig.apply.LOOK_EVERY_S", 600.0)
+
+
+@on_loop
+async def test_it_is_in_force_and_in_the_file_on_every_node(tmp_path: Path, text: str) -> None:
+    async with both(tmp_path, text) as (a, b):
+        before = a.digest
+        would = await a.applying.apply(text + WEB, dry_run=True)
+        assert would.accepted, would.text
+        assert "b: new: web" in would.text
+        assert (a.digest, b.digest) == (before, before)
+        result = await a.applying.apply(text + WEB, dry_run=False)
+        assert result.accepted, result.text
+        assert result.text.startswith("version 2\na, b: in force now: ")
+        assert a.digest == b.digest != before
+        assert a.file.read_text() == b.file.read_text() == text + WEB
+        for each in (a, b):
+            newest = each.applying.versions.newest
+            assert newest is not None
+            assert (newest.number, newest.node, newest.applied) == (2, "a", True)
+
+
+@on_loop
+async def test_what_is_allowed_but_not_wise_is_a_warning_before_and_after(tmp_path: Path, text: str) -> None:
+    unwise = f'{text}{WEB}check_interval = "5s"\n'
+    warning = "\nwarning: web has no check, so its check_interval is ignored."
+    async with both(tmp_path, text) as (a, _):
+        for dry_run in (True, False):
+            result = await a.applying.apply(unwise, dry_run=dry_run)
+            assert result.accepted, result.text
+            assert result.all_text.endswith(warning)
+        known = await a.applying.apply(f"{unwise}# the same", dry_run=False)
+        assert "\nit replaces version 2, made on a " in known.text, "a colleague may have made it"
+        assert known.warnings == (), "only the change that brings it is warned of"
+
+
+@on_loop
+async def test_what_one_node_refuses_is_in_force_on_none(tmp_path: Path, text: str) -> None:
+    async with both(tmp_path, text) as (a, b):
+        before = a.digest
+        lacking = WEB.replace('remove = "/bin/true"', 'remove = "/bin/true"\nnode.b.restore = "/no/such"')
+        refused = await a.applying.apply(text + lacking, dry_run=False)
+        assert not refused.accepted
+        assert "b: web: " in refused.text
+        assert "a: " not in refused.text
+        assert refused.text.endswith("\nnothing was changed")
+        assert (a.digest, b.digest, b.file.read_text()) == (before, before, text)
+        assert (await b.applying.apply(text + WEB, dry_run=False)).accepted, (
+            "nobody waits for the refused one"
+        )
+
+
+@on_loop
+async def test_a_change_made_from_an_older_configuration_undoes_nobodys(tmp_path: Path, text: str) -> None:
+    async with both(tmp_path, text) as (a, b):
+        read = b.agent.config.text_digest
+        assert (await a.applying.apply(text + WEB, dry_run=False)).accepted
+        for dry_run in (True, False):
+            refused = await b.applying.apply(f"{text}# mine", dry_run=dry_run, instead_of=read)
+            assert not refused.accepted
+            assert refused.text.startswith("version 2, made on a, is in force instead of ")
+        assert a.file.read_text() == b.file.read_text() == text + WEB
+        again = await b.applying.apply(
+            f"{text}{WEB}# mine", dry_run=False, instead_of=b.agent.config.text_digest
+        )
+        assert again.accepted, again.text
+        assert "only comments, or the order of keys, changed" in again.text
+        unseen = await a.applying.apply(text, dry_run=True, instead_of=digest_of(text + WEB))
+        assert not unseen.accepted, "a colleague's comment would be lost"
+
+
+@on_loop
+async def test_a_refusal_names_the_file_that_was_given(tmp_path: Path, text: str) -> None:
+    async with both(tmp_path, text) as (a, _):
+        refused = await a.applying.apply(f"{text}\nkitt = 1\n", dry_run=False, name="new.toml")
+        assert not refused.accepted
+        assert f"{a.file}" not in refused.text
+        assert "new.toml" in refused.text
+
+
+@on_loop
+async def test_a_node_that_dies_meanwhile_is_not_waited_for(tmp_path: Path, text: str) -> None:
+    async with both(tmp_path, text) as (a, b):
+        asked = asyncio.Event()
+
+        async def hang(_: bytes) -> bytes:
+            asked.set()
+            await asyncio.Event().wait()
+            return b""
+
+        b.agent.colleagues.register(CONFIGURATION, hang)
+        applying = asyncio.create_task(a.applying.apply(text + WEB, dry_run=False))
+        await asked.wait()
+        b.agent.stop()
+        async with asyncio.timeout(CHECK_S / 2):
+            refused = await applying
+        assert "b: it isn't heard" in refused.text
+
+
+@on_loop
+async def test_what_needs_a_restart_is_refused_with_the_way_to_do_it(tmp_path: Path, text: str) -> None:
+    async with both(tmp_path, text) as (a, b):
+        other = text.replace("[cluster]\nname = ", "[cluster]\nname = 'x' #", 1)
+        assert other != text
+        refused = await a.applying.apply(other, dry_run=False)
+        assert not refused.accepted
+        for each in (a, b):
+            assert f"before that, write the new configuration into {each.file}" in refused.text
+            assert each.file.read_text() == text
+
+
+@on_loop
+async def test_other_voters_are_refused_without_the_advice_to_restart_while_services_run(
+    tmp_path: Path, text: str
+) -> None:
+    three = with_node(text, "c", {"lo1": "127.92.1.3", "lo2": "127.92.2.3"})
+    text = three.replace('quorum = "none"', 'quorum = "majority"')
+    async with both(tmp_path, text) as (a, _):
+        refused = await a.applying.apply(with_machine(text, PEER, {"lo1": "127.92.1.9"}), dry_run=False)
+        assert not refused.accepted
+        assert "a: or by hand: take every hierarchy out of service" in refused.text
+        assert "applications keep running" not in refused.text
+
+
+@on_loop
+async def test_a_machine_that_is_replaced_is_not_said_to_get_the_configuration_later(
+    tmp_path: Path, text: str
+) -> None:
+    async with member(tmp_path, ME, text) as a:
+        result = await a.applying.apply(with_machine(text, PEER, {"lo1": "127.92.1.9"}), dry_run=False)
+        assert result.accepted, result.text
+        assert "away" not in result.text
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [
+        (lambda text: text.replace('nodes = ["a", "b"]', 'nodes = ["b"]'), "a may not run it any more"),
+        (lambda text: text.replace("hierarchy.app", "hierarchy.shop"), "the new configuration"),
+        (lambda text: text.partition("[hierarchy.app]")[0], "the new configuration doesn't have it"),
+        (lambda text: with_machine(text, ME, {}), "another machine would take the place of a"),
+    ],
+    ids=["unextended", "renamed", "deleted", "replaced"],
+)
+@on_loop
+async def test_what_would_harm_a_running_service_is_refused_beside_what_needs_a_restart_too(
+    tmp_path: Path, text: str, change: Callable[[str], str], why: str
+) -> None:
+    async with member(tmp_path, ME, text) as a:
+        await until(a.reloader.judge.active)
+        other = change(text).replace(f'dead_after = "{DEAD_AFTER}"', 'dead_after = "9s"')
+        refused = await a.applying.apply(other, dry_run=False)
+        assert not refused.accepted
+        assert f"a: app is in service on a, and {why}" in refused.text
+        assert (a.file.read_text(), a.reloader.renewal.next) == (text, None)
+
+
+@on_loop
+async def test_each_node_explains_for_itself_why_it_doesnt_run_it(tmp_path: Path, text: str) -> None:
+    async with both(tmp_path, text) as (a, _):
+        explaining = a.services.explaining
+        await until_b_stands_by(a)
+        owner, other = sorted(await explaining.all(NAME), key=lambda each: not each.owns)
+        assert (owner.owns, other.owns, other.reason) == (True, False, "owner-runs-it")
+        assert {owner.node, other.node} == {"a", "b"}
+        assert other.why == "its owner is alive"
+
+
+@on_loop
+async def test_versions_count_up_and_only_what_changes_something_is_one(tmp_path: Path, text: str) -> None:
+    async with both(tmp_path, text) as (a, b):
+        assert (await a.applying.apply(text + WEB, dry_run=False)).text.startswith("version 2\n")
+        again = await b.applying.apply(text + WEB, dry_run=False)
+        assert again.accepted
+        assert not again.text.startswith("version ")
+        for by_hand in (text, text + WEB):
+            a.file.write_text(by_hand)
+            assert (await a.reloader.reload()).accepted
+        assert [(each.number, each.applied) for each in a.applying.versions.all()] == [
+            (1, False),
+            (2, True),
+            (3, False),
+            (4, False),
+        ]
+        assert [each.number for each in b.applying.versions.all()] == [1, 2]
+
+
+@on_loop
+async def test_two_at_once_never_part_the_nodes(tmp_path: Path, text: str) -> None:
+    async with both(tmp_path, text) as (a, b):
+        other = WEB.replace('id = "y"', 'id = "z"')
+        await asyncio.gather(
+            a.applying.apply(text + WEB, dry_run=False), b.applying.apply(text + other, dry_run=False)
+        )
+        assert a.digest == b.digest
+
+
+@pytest.mark.usefixtures("compared_by_hand")
+@on_loop
+async def test_nodes_that_stay_apart_are_named_once_with_commands_that_heal_it(
+    tmp_path: Path, text: str
+) -> None:
+    async with both(tmp_path, text) as (a, b):
+        b.file.write_text(text + WEB)
+        assert (await b.reloader.reload()).accepted
+        await until(lambda: a.agent.comm.peer_info()[PEER].config_digest == b.digest)
+        for at_s in (0.0, LASTS_S - 1, LASTS_S, LASTS_S + 1):
+            await b.applying._compare(at_s)
+            await a.applying._compare(at_s)
+            assert len(told(a.agent, "config-apart")) == (at_s >= LASTS_S)
+        assert not told(b.agent, "config-apart"), "the other one has told it"
+        (alarm,) = told(a.agent, "config-apart")
+        assert alarm.notice.text.startswith(
+            "b has another configuration than a (+7 -0 lines), changed on b at "
+        )
+        to_mine, to_theirs = re.findall(r"run\s+there: kage config rollback (\d+)", alarm.notice.text)
+        for member, number in ((b, to_theirs), (a, to_mine)):  # as printed, one after the other
+            chosen = member.applying.versions.find(int(number))
+            assert chosen is not None
+            assert (await member.applying.apply(chosen.text, dry_run=False)).accepted
+            assert a.digest == b.digest == chosen.digest
+        await until(lambda: a.agent.comm.peer_info()[PEER].config_digest == a.digest)
+        await a.applying._compare(LASTS_S + 2)
+        assert told(a.agent, "config-apart")[-1].notice.text == "b and a have the same configuration again"
+
+
+@pytest.mark.usefixtures("compared_by_hand")
+@on_loop
+async def test_only_another_thing_in_the_place_of_one_keeps_a_node_that_is_apart_from_taking_it_over(
+    tmp_path: Path, text: str
+) -> None:
+    """db's script has another id on the node that runs it: another database, for all that anybody knows."""
+    other = text.replace('id = "', 'id = "other-', 1)
+    async with both(tmp_path, text) as (a, b):
+        assert b.agent.node is not None
+        in_turn = ((a, text + WEB, ()), (a, other, (NAME,)), (b, other, ()))
+        for start_s, (member, changed, unlike) in zip((0.0, 200.0, 400.0), in_turn, strict=True):
+            member.file.write_text(changed)
+            result = await member.reloader.reload()
+            assert result.accepted, result.text
+            await until(lambda: b.agent.comm.peer_info()[ME].config_digest == a.digest)
+            for at_s in (start_s, start_s + LASTS_S):
+                await b.applying._compare(at_s)
+            assert b.agent.node.state.peers[ME].unlike == unlike, changed
+
+
+@on_loop
+async def test_a_configuration_in_force_is_told_with_its_version_and_where_it_is_from(
+    tmp_path: Path, text: str
+) -> None:
+    async with both(tmp_path, text) as (a, b):
+        assert (await b.applying.apply(text + WEB, dry_run=False)).accepted
+        a.file.write_text(text)
+        assert (await a.reloader.reload()).accepted
+        assert [each.notice.text for each in told(a.agent, "config-loaded")] == [
+            "version 2, applied on b to all nodes, is in force",
+            "version 3, from this node's file, is in force",
+        ]
+
+
+@on_loop
+async def test_an_agent_that_is_killed_before_its_turn_to_restart_waits_for_it_again(
+    tmp_path: Path, text: str
+) -> None:
+    longer = text.replace(f'"{DEAD_AFTER}"', '"11s"')
+    async with both(tmp_path, text) as (a, _):
+        result = await a.applying.apply(longer, dry_run=False)
+        assert in_english(say("restart-for-config")) in result.text, result.text
+        await a.reloader.keep()
+    home = tmp_path / "a"
+    beginning = await asyncio.to_thread(begin_with, a.file, home / "state", "0.1.0")
+    assert (beginning.config.text, beginning.refused) == (text, "")
+    agent = await make_agent(home, beginning.config)
+    reloader = build_reloader(agent, beginning)
+    async with running(agent):
+        await reloader.begin()
+        assert reloader.renewal.next is not None
+        assert reloader.renewal.next.text == longer
+        assert not told(agent, "config-refused")

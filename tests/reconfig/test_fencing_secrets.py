@@ -1,0 +1,99 @@
+"""A fencing secret that other users can read is taken into force by no way, and costs no running service."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+
+import pytest
+
+from agent.config.errors import ConfigError
+from agent.core.ids import HierarchyId
+from agent.core.messages import Register
+from agent.daemon import build_reloader
+from agent.reconfig.active import keep
+from agent.reconfig.startup import begin_with
+from tests.reconfig.test_startup import VERSION, remember
+from tests.support.inside import PEER, make_agent, read_config, running, told, write_config
+from tests.support.waiting import on_loop, until
+
+FENCING = """
+[fencing.level.switch]
+priority = 1
+kind = "agent"
+agent = "fence_switch"
+secrets = ["password={secret}"]
+node.a.options = ["plug=1"]
+node.b.options = ["plug=2"]
+"""
+
+
+@pytest.fixture
+def secret(tmp_path: Path) -> Path:
+    """One that everybody can read."""
+    path = tmp_path / "password"
+    path.write_text("hunter2\n")
+    path.chmod(0o644)
+    return path
+
+
+def with_fencing(home: Path, secret: Path, port: int | None = None) -> Path:
+    return write_config(home, more=FENCING.format(secret=secret), port=port)
+
+
+@on_loop
+async def test_a_running_agent_refuses_it(tmp_path: Path, secret: Path) -> None:
+    agent = await make_agent(tmp_path)
+    reloader, port = build_reloader(agent), agent.config.paths[0].port
+    async with running(agent):
+        with_fencing(tmp_path, secret, port)
+        for answer in (await reloader.reload(), await reloader.preview()):
+            assert not answer.accepted
+            assert f"chmod 0400 {secret}" in answer.text
+        secret.chmod(0o400)  # noqa: ASYNC240 (a test's own file)
+        assert "chmod" not in (await reloader.reload()).text
+
+
+def test_a_new_node_does_not_start_with_it(tmp_path: Path, secret: Path) -> None:
+    path = with_fencing(tmp_path, secret)
+    with pytest.raises(ConfigError, match=f"chmod 0400 {secret}"):
+        begin_with(path, tmp_path / "state", VERSION)
+
+
+def test_nor_with_one_that_belongs_to_another_user(tmp_path: Path, secret: Path) -> None:
+    if os.geteuid() != 0:
+        pytest.skip("it gives a file away: run as root")
+    secret.chmod(0o400)
+    os.chown(secret, 65_534, -1)
+    with pytest.raises(ConfigError, match=f"chown root {secret}"):
+        begin_with(with_fencing(tmp_path, secret), tmp_path / "state", VERSION)
+
+
+def test_a_restart_takes_it_up_only_once_it_is_for_root_alone(tmp_path: Path, secret: Path) -> None:
+    before = read_config(write_config(tmp_path))
+    (tmp_path / "state").mkdir()
+    keep(tmp_path / "state", before, 1.0)
+    path = with_fencing(tmp_path, secret, before.paths[0].port)
+    beginning = begin_with(path, tmp_path / "state", VERSION)
+    assert beginning.config.digest == before.digest
+    assert f"chmod 0400 {secret}" in beginning.refused
+    secret.chmod(0o400)
+    assert begin_with(path, tmp_path / "state", VERSION).config.fencing_levels
+
+
+@on_loop
+async def test_a_node_that_went_by_it_before_goes_on_with_an_alarm(tmp_path: Path, secret: Path) -> None:
+    path = with_fencing(tmp_path, secret)
+    register = Register(hierarchy=HierarchyId("app"), term=1, owner=PEER)
+    await asyncio.to_thread(remember, tmp_path / "state", register)
+    beginning = await asyncio.to_thread(begin_with, path, tmp_path / "state", VERSION)
+    assert beginning.config.fencing_levels
+    assert not beginning.refused
+    agent = await make_agent(tmp_path, beginning.config)
+    reloader = build_reloader(agent, beginning)
+    async with running(agent):
+        await reloader.begin()
+        await until(lambda: told(agent, "unguarded"))
+        assert str(secret) in told(agent, "unguarded")[0].notice.text
+        assert (await reloader.reload()).accepted

@@ -1,0 +1,168 @@
+"""A file is noticed when it is written, in whatever way editors and tools do that."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import threading
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from agent.reconfig import file_watcher
+from agent.reconfig.file_watcher import ConfigWatch
+from tests.support.waiting import on_loop, until
+
+
+def in_place(path: Path, text: str) -> None:
+    path.write_text(text)
+
+
+def renamed_over(path: Path, text: str) -> None:
+    beside = path.with_name(".cluster.toml.swp")
+    beside.write_text(text)
+    beside.replace(path)
+
+
+def away_for_a_moment(path: Path, text: str) -> None:
+    path.unlink()
+    path.write_text(text)
+
+
+def renamed_with_backup(path: Path, text: str) -> None:
+    path.rename(f"{path}~")
+    path.write_text(text)
+
+
+def in_another_folder(path: Path, text: str) -> None:
+    shutil.rmtree(path.parent)
+    path.parent.mkdir()
+    path.write_text(text)
+
+
+WAYS: list[Callable[[Path, str], None]] = [
+    *(in_place, renamed_over, away_for_a_moment, renamed_with_backup),
+    in_another_folder,
+]
+
+
+class Watched:
+    """A watch, and how often it called."""
+
+    def __init__(self, path: Path) -> None:
+        self.calls = 0
+        self.watch = ConfigWatch(path, self._called)
+
+    def _called(self) -> None:
+        self.calls += 1
+
+    async def until_called(self) -> None:
+        await until(lambda: self.calls)
+        self.calls = 0
+
+
+@pytest.fixture(autouse=True)
+def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(file_watcher, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(file_watcher, "QUIET_S", 0.02)
+
+
+@pytest.mark.parametrize("way", WAYS)
+@on_loop
+async def test_a_written_file_is_noticed_each_time(tmp_path: Path, way: Callable[[Path, str], None]) -> None:
+    path = tmp_path / "etc" / "cluster.toml"
+    path.parent.mkdir()
+    path.write_text("0")
+    watched = Watched(path)
+    with watched.watch:
+        for round_ in range(3):
+            way(path, f"{round_} and more")
+            await watched.until_called()
+            assert path.read_text() == f"{round_} and more"
+
+
+@on_loop
+async def test_a_deleted_file_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(file_watcher, "AWAY_S", 0.02)
+    path = tmp_path / "cluster.toml"
+    path.write_text("0")
+    watched = Watched(path)
+    with watched.watch:
+        path.unlink()
+        await watched.until_called()
+
+
+@on_loop
+async def test_a_directory_that_is_switched_by_its_link_is_noticed(tmp_path: Path) -> None:
+    """As a mounted ConfigMap does: cluster.toml -> ..data/cluster.toml, ..data -> a new directory."""
+    home = tmp_path / "etc"
+    home.mkdir()
+
+    def switch(number: int) -> None:
+        new = home / f"..{number}"
+        new.mkdir()
+        (new / "cluster.toml").write_text(f"{number}")
+        (home / "..new").symlink_to(new.name)
+        (home / "..new").replace(home / "..data")
+
+    switch(0)
+    (home / "cluster.toml").symlink_to("..data/cluster.toml")
+    watched = Watched(home / "cluster.toml")
+    with watched.watch:
+        for number in range(1, 4):
+            switch(number)
+            await watched.until_called()
+            in_place(home / f"..{number}" / "cluster.toml", "written behind the link")
+            await watched.until_called()
+
+
+@on_loop
+async def test_a_link_to_a_file_elsewhere_is_followed(tmp_path: Path) -> None:
+    for name in ("etc", "one", "two"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "real.toml").write_text(name)
+    path = tmp_path / "etc" / "cluster.toml"
+    path.symlink_to("../one/real.toml")
+    (tmp_path / "link").symlink_to("etc")
+    watched = Watched(tmp_path / "link" / "cluster.toml")
+    with watched.watch:
+        in_place(tmp_path / "one" / "real.toml", "other")
+        await watched.until_called()
+        (tmp_path / "etc" / "new").symlink_to("../two/real.toml")
+        (tmp_path / "etc" / "new").replace(path)
+        await watched.until_called()
+        renamed_over(tmp_path / "two" / "real.toml", "third")
+        await watched.until_called()
+        in_place(tmp_path / "one" / "cluster.toml", "a whole other directory")
+        (tmp_path / "link.new").symlink_to("one")
+        (tmp_path / "link.new").replace(tmp_path / "link")
+        await watched.until_called()
+
+
+@pytest.mark.parametrize("touch", [os.utime, partial(os.chmod, mode=0o400)])
+@on_loop
+async def test_a_file_whose_times_or_mode_alone_changed_is_worth_a_look(
+    tmp_path: Path, touch: Callable[[Path], None]
+) -> None:
+    """A key file that was refused because others may read it is mended by chmod alone."""
+    path = tmp_path / "cluster.key"
+    path.write_text("0")
+    watched = Watched(path)
+    with watched.watch:
+        touch(path)
+        await watched.until_called()
+
+
+@on_loop
+async def test_leaving_ends_its_thread_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(file_watcher, "QUIET_S", 60.0)
+    path = tmp_path / "cluster.toml"
+    path.write_text("0")
+    before = set(threading.enumerate())
+    watched = Watched(path)
+    with watched.watch:
+        path.write_text("1")
+    assert set(threading.enumerate()) <= before  # those of others may end meanwhile
+    assert watched.calls == 0

@@ -1,0 +1,65 @@
+"""Earlier configurations are kept, and never written over unread."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from agent.reconfig.history import MOST, ConfigHistory, Version, Versions
+from tests.support.inside import ME, read_config, write_config
+from tests.support.members import text
+from tests.support.waiting import on_loop
+
+__all__ = ["text"]
+
+
+@on_loop
+async def test_nothing_is_written_over_earlier_versions_that_a_slow_disk_hasnt_shown_yet(
+    tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    book = ConfigHistory(tmp_path / "configurations.json", ME)
+    before = Versions(book.versions.path)
+    before.load()
+    before.add(version(7))
+    before.save()
+    monkeypatch.setattr("agent.reconfig.history.LOAD_AGAIN_S", 0.01)
+    monkeypatch.setattr("agent.reconfig.history.OPEN_S", 0.01)
+    load, tries = book.versions.load, list[str]()
+
+    def slow() -> None:
+        tries.append("")
+        if len(tries) < 3:
+            raise TimeoutError(0, "no answer")
+        load()
+
+    monkeypatch.setattr(book.versions, "load", slow)
+    config = read_config(write_config(tmp_path))
+    assert book.enter(config) == "a new configuration"
+    assert "can't be read yet" in str(await book.check_loaded())
+    await book.open(config)
+    assert await book.check_loaded() is None
+    assert [each.number for each in book.versions.all()] == [7, 8]
+
+
+def version(number: int, text: str = "x") -> Version:
+    return Version(number=number, digest=f"d{number}", text=text, time=float(number), node="a")
+
+
+def test_earlier_ones_outlive_the_agent_and_are_bounded(tmp_path: Path) -> None:
+    versions = Versions(tmp_path / "configurations.json")
+    versions.load()
+    for number in range(1, MOST + 10):
+        versions.add(version(number))
+    assert [each.number for each in versions.all()] == list(range(10, MOST + 10))
+    versions.save()
+    again = Versions(tmp_path / "configurations.json")
+    again.load()
+    assert again.all() == versions.all()
+    again.add(version(99, "x" * (5 << 20)))
+    assert [each.number for each in again.all()] == [99]
+    (tmp_path / "configurations.json").write_text("[")
+    again = Versions(tmp_path / "configurations.json")
+    again.load()
+    assert again.newest is None
+    assert (tmp_path / "configurations.json.damaged").read_text() == "["

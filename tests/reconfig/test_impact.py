@@ -1,0 +1,221 @@
+"""A new configuration under which a healthy service would be called failed, or cut off, is refused."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from agent.core.effects import StartAction
+from agent.core.enums import Outcome, Switchback
+from agent.core.events import ActionFinished, Stopping, Tick
+from agent.core.ids import Instant
+from agent.core.node import Node
+from agent.core.state import Goal
+from agent.daemon import build_reloader
+from agent.reconfig import reload as module
+from agent.reconfig import validation
+from agent.reconfig.impact import moved_by, stranded_by, works
+from agent.reconfig.reload import Reloader
+from tests.core.host import APP, CLUSTER, DB, ME, PEER, SPEC, Host
+from tests.core.reference import A, B, C
+from tests.core.replicated import begun, replicated
+from tests.core.test_mistakes import standby
+from tests.reconfig.test_reload import WEB, rewrite
+from tests.support.inside import make_agent, read_config, running, told, write_config
+from tests.support.waiting import on_loop, until
+
+CHECK = 'quick_check = "/bin/true"'
+SHOP = """
+[pool.shop]
+nodes = ["w1", "w2"]
+least = 1
+
+[pool.shop.resource.shop-app]
+kit = "generic"
+id = "s"
+restore = "/bin/true"
+remove = "/bin/true"
+"""
+
+
+def script(home: Path, name: str, text: str) -> Path:
+    path = home / name
+    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.chmod(0o755)
+    return path
+
+
+async def refusal(reloader: Reloader) -> str:
+    """What saving the file is refused for; fails if it isn't."""
+    await reloader.changed()
+    assert reloader.refused is not None
+    return reloader.refused.why
+
+
+@on_loop
+async def test_a_check_that_does_not_answer_within_its_new_limit_refuses_the_file(tmp_path: Path) -> None:
+    slow, hangs = script(tmp_path, "slow", "sleep 0.1"), script(tmp_path, "hangs", "sleep 60")
+    path = write_config(tmp_path)
+    rewrite(tmp_path, (CHECK, f'quick_check = "{slow}"'))
+    agent = await make_agent(tmp_path, read_config(path))
+    reloader = build_reloader(agent)
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        rewrite(tmp_path, (f'"{slow}"', f'"{slow}"\nlimits.quick_check = "20ms"'))
+        assert "db works, and" in (why := await refusal(reloader))
+        assert "its check isn't done within 20ms (limits.quick_check)" in why
+        rewrite(tmp_path, (f'"{slow}"', f'"{hangs}"'), ('"20ms"', '"300ms"'))
+        assert "its check isn't done within 300ms" in await refusal(reloader)
+        rewrite(tmp_path, (f'"{hangs}"', f'"{slow}"'), ('"300ms"', '"10s"'))
+        assert (await reloader.reload()).accepted
+        assert not told(agent, "resource-failed")
+
+
+@on_loop
+async def test_a_check_is_tried_for_as_long_as_it_may_take(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "ANSWER_S", 0.1)
+    fails = script(tmp_path, "fails", "sleep 0.5; exit 1")
+    agent = await make_agent(tmp_path)
+    reloader = build_reloader(agent)
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        rewrite(tmp_path, (CHECK, f'quick_check = "{fails}"'))
+        for text in (None, (tmp_path / "cluster.toml").read_text()):
+            would = await reloader.preview(text)
+            assert "with its new parameters its check fails" in would.text, "a slow check is waited for"
+        assert "in progress" in (await reloader.reload()).text
+        await until(lambda: reloader.refused is not None)
+        assert not told(agent, "config-loaded")
+
+
+@pytest.mark.parametrize(
+    ("limits", "why"),
+    [
+        ('restore = "60ms"', "db: limits.restore would be 60ms, and the action took "),
+        (
+            'remove = "10ms"',
+            "db: limits.remove would be 10ms, and this action never ran here: write at least 1s",
+        ),
+    ],
+)
+@on_loop
+async def test_a_limit_below_what_an_action_takes_is_refused(tmp_path: Path, limits: str, why: str) -> None:
+    path, up = write_config(tmp_path), tmp_path / "up"
+    restore, check = (
+        script(tmp_path, "start", f"sleep 0.2; touch {up}"),
+        script(tmp_path, "is-up", f"test -e {up}"),
+    )
+    rewrite(
+        tmp_path, ('restore = "/bin/true"', f'restore = "{restore}"'), (CHECK, f'quick_check = "{check}"')
+    )
+    agent = await make_agent(tmp_path, read_config(path))
+    reloader = build_reloader(agent)
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        rewrite(tmp_path, (f'"{check}"', f'"{check}"\nlimits = {{ {limits} }}'))
+        assert why in await refusal(reloader)
+        rewrite(tmp_path, (limits, 'restore = "10s", remove = "5s"'))
+        await reloader.changed()
+        assert reloader.refused is None
+
+
+@on_loop
+async def test_what_a_mistake_keeps_down_is_not_protected_from_the_file_that_mends_it(tmp_path: Path) -> None:
+    cannot_start = 'restore = "/bin/false"\nquick_check = "/bin/false"'
+    path = write_config(tmp_path, more=WEB.replace('restore = "/bin/true"', cannot_start))
+    agent = await make_agent(tmp_path, read_config(path))
+    reloader = build_reloader(agent)
+    async with running(agent):
+        await until(lambda: told(agent, "nowhere-to-go"))
+        rewrite(tmp_path, (CHECK, 'quick_check = "/bin/false"'))
+        await reloader.changed()
+        assert reloader.refused is None
+
+
+@on_loop
+async def test_what_is_looked_after_in_another_way_is_looked_at_as_soon_as_the_file_is_saved(
+    tmp_path: Path,
+) -> None:
+    path, looks = write_config(tmp_path), tmp_path / "looks"
+    check = script(tmp_path, "check", f"echo >> {looks}")
+    rewrite(tmp_path, (CHECK, f'quick_check = "{check}"\ncheck_interval = "1h"'))
+    agent = await make_agent(tmp_path, read_config(path))
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        before = looks.read_text()
+        rewrite(tmp_path, ('"1h"', '"1h"\nlimits.quick_check = "30s"'))
+        await build_reloader(agent).changed()
+        await until(lambda: looks.read_text() != before)
+
+
+def test_what_a_starting_agent_finds_running_works_before_it_has_taken_it_up() -> None:
+    host = Host()
+    host.happens(Stopping(Instant(host.now)))
+    at = Instant(host.now + 1_000)
+    node = Node.starting(ME, CLUSTER, host.disk, at, same_boot=True)
+    checks = [each for each in node.step(Tick(at)) if isinstance(each, StartAction)]
+    assert not works(node, APP), "nobody has looked"
+    for each in checks:
+        node.step(ActionFinished(at, each.id, Outcome.OK))
+    assert node.state.hierarchies[DB].goal is Goal.PROBE, "the disk hasn't taken that it goes on"
+    assert works(node, APP)
+
+
+def test_a_new_order_of_the_nodes_moves_what_switches_back_by_itself() -> None:
+    host = Host()
+    host.peer_says(standby())
+    other_order = replace(SPEC, nodes=(PEER, ME), switchback=Switchback.AUTOMATIC)
+    changed = replace(CLUSTER, hierarchies=(other_order,))
+    assert moved_by(host.node, changed) == ["db moves to b (switchback is automatic)"]
+    assert moved_by(host.node, replace(CLUSTER, hierarchies=(replace(other_order, nodes=(ME, PEER)),))) == []
+    alone = Host()
+    alone.peer_says(standby(fit=False))
+    assert moved_by(alone.node, changed) == []
+
+
+@on_loop
+async def test_saving_a_file_moves_nothing_to_another_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for asker in (module, validation):
+        monkeypatch.setattr(asker, "moved_by", lambda *_: ["app moves to b"])
+    agent = await make_agent(tmp_path)
+    reloader = build_reloader(agent)
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        rewrite(tmp_path, ('nodes = ["a", "b"]', 'nodes = ["b", "a"]\nswitchback = "automatic"'))
+        assert "app moves to b, and saving a file moves nothing" in await refusal(reloader)
+        assert "app moves to b" in (await reloader.preview()).text
+        assert (await reloader.reload()).text.endswith("; app moves to b")
+
+
+@on_loop
+async def test_saving_a_file_stops_no_pools_instance(tmp_path: Path) -> None:
+    path = write_config(tmp_path, more=SHOP)
+    rewrite(
+        tmp_path,
+        ('a = "127.92.1.1"', 'a = "127.92.1.1"\nw1 = "127.92.1.3"\nw2 = "127.92.1.4"'),
+        ('a = "127.92.2.1"', 'a = "127.92.2.1"\nw1 = "127.92.2.3"\nw2 = "127.92.2.4"'),
+        ('quorum = "none"', 'quorum = "none"\nworkers = ["w1", "w2"]'),
+    )
+    agent = await make_agent(tmp_path, read_config(path))
+    reloader = build_reloader(agent)
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        rewrite(tmp_path, ('["w1", "w2"]\nleast', '["w1"]\nleast'))
+        assert "pool shop ends on w2, and saving a file stops nothing" in await refusal(reloader)
+        rewrite(tmp_path, ("pool.shop", "pool.store"))
+        assert "pool shop ends on w1, w2" in await refusal(reloader)
+        assert "pool shop ends on w1, w2" in (await reloader.preview()).text
+        assert (await reloader.reload()).accepted
+
+
+@pytest.mark.parametrize(("copies", "refused"), [((A,), True), ((A, C), False)])
+def test_the_last_copy_in_sync_stays_in_its_hierarchy(copies: tuple[str, ...], refused: bool) -> None:
+    world = begun(nodes=(A, B, C), copies=copies)
+    after = replace(world.cluster, hierarchies=(replicated(nodes=(B, C)),))
+    assert ("in sync (db-01)" in "".join(stranded_by(world.node(B), after))) is refused

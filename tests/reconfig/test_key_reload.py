@@ -1,0 +1,94 @@
+"""A changed key file is in force at once, or refused with reasons; the secrets are shown nowhere."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from agent.comm.keys import KEY_BYTES, Keyring
+from agent.daemon import build_reloader
+from tests.support.inside import KEY, make_agent, running, told
+from tests.support.waiting import on_loop
+
+
+def write_keys(home: Path, *keys: bytes) -> None:
+    new = home / "new.key"
+    new.write_text("".join(key.hex() + "\n" for key in keys))
+    new.chmod(0o400)
+    new.replace(home / "cluster.key")
+
+
+@on_loop
+async def test_a_changed_key_file_is_in_force_at_once_and_told_by_ids(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    reloader, new = build_reloader(agent), b"\x02" * KEY_BYTES
+    async with running(agent):
+        for keys in ((KEY, new), (new, KEY), (new,)):
+            write_keys(tmp_path, *keys)
+            await reloader.changed()
+            assert agent.comm.key_ids == Keyring(keys).ids
+        assert [each.notice.text for each in told(agent, "config-loaded")] == [
+            f"keys in force now: {Keyring(keys)}" for keys in ((KEY, new), (new, KEY), (new,))
+        ]
+        await reloader.changed()
+        assert len(told(agent, "config-loaded")) == 3, "what says the same is no reload"
+
+
+@on_loop
+async def test_a_wrong_key_file_is_refused_without_being_quoted_and_the_old_keys_stay(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    reloader, before, path = build_reloader(agent), agent.comm.key_ids, tmp_path / "cluster.key"
+    async with running(agent):
+        write_keys(tmp_path, KEY, KEY)
+        assert "the same key twice" in (await reloader.reload()).text
+        write_keys(tmp_path, b"\x02" * KEY_BYTES)
+        assert "none of the keys in force" in (await reloader.reload()).text
+        path.chmod(0o644)
+        assert f"chmod 0400 {path}" in (await reloader.reload()).text
+        path.unlink()
+        result = await reloader.reload()
+        assert not result.accepted
+        assert "no such file" in result.text
+        assert result.text.startswith("nothing changed"), "the configuration is another matter"
+        assert agent.comm.key_ids == before
+        refused = told(agent, "config-refused")
+        assert len(refused) == 4
+        assert all(each.notice.text.startswith("the previous keys stay in force: ") for each in refused)
+        assert not any("0202" in each.notice.text for each in refused)
+        write_keys(tmp_path, KEY)
+        assert (await reloader.reload()).accepted
+
+
+@on_loop
+async def test_another_key_file_that_is_not_there_is_told_before_anybody_restarts_for_it(
+    tmp_path: Path,
+) -> None:
+    agent = await make_agent(tmp_path)
+    reloader, path = build_reloader(agent), tmp_path / "cluster.toml"
+    async with running(agent):
+        text = path.read_text()
+        path.write_text(text.replace("cluster.key", "cluser.key"))
+        refused = (await reloader.reload()).text
+        assert "cluser.key: no such file" in refused
+        assert "restart" not in refused
+        (tmp_path / "cluster.key").rename(tmp_path / "cluser.key")
+        assert "cluster.key_file changed; restart" in (await reloader.reload()).text
+
+
+@on_loop
+async def test_another_key_file_on_a_disk_that_does_not_answer_refuses_the_reload(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent = await make_agent(tmp_path)
+    reloader, path = build_reloader(agent), tmp_path / "cluster.toml"
+
+    def fail(*_: object) -> None:
+        raise TimeoutError(110, "the disk didn't answer")
+
+    async with running(agent):
+        path.write_text(path.read_text().replace("cluster.key", "other.key"))
+        monkeypatch.setattr("agent.reconfig.validation.cut_off_by", fail)
+        result = await reloader.reload()
+        assert not result.accepted
+        assert "other.key: the disk didn't answer" in result.text

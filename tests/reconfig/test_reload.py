@@ -1,0 +1,437 @@
+"""A changed configuration is taken over or refused with reasons, however the file is written."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import threading
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from agent.config.load import parse, read_text
+from agent.config.model import Config
+from agent.core.events import Stopping
+from agent.core.messages import BringInService, TakeOutOfService
+from agent.core.phrases import say
+from agent.daemon import build_reloader
+from agent.reconfig import reload as module
+from agent.reconfig import validation
+from agent.reconfig.active import KEYS, keep, read_kept
+from agent.reconfig.reload import Reloader
+from agent.reconfig.startup import StartupConfig
+from agent.runtime.result import Result, Status
+from agent.system.clock import boottime_ms
+from recovery_kits.registry import kits
+from tests.support.inside import ME, NAME, make_agent, read_config, running, told, write_config
+from tests.support.waiting import on_loop, until
+
+WEB = """
+[hierarchy.app.resource.web]
+kit = "generic"
+id = "y"
+depends_on = ["db"]
+restore = "/bin/true"
+remove = "/bin/true"
+"""
+
+
+@on_loop
+async def test_a_good_change_is_in_force_at_once_and_told(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    reloader, port = build_reloader(agent), agent.config.paths[0].port
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        assert (await reloader.reload()).text.startswith("nothing changed: ")
+        loaded_time, digest = reloader.loaded_time, agent.config.digest
+        write_config(tmp_path, port=port, more=WEB)
+        result = await reloader.reload()
+        assert result.accepted, result.text
+        assert agent.config.digest in result.text
+        assert digest not in result.text
+        assert WEB in agent.config.text
+        assert reloader.loaded_time > loaded_time
+        assert told(agent, "config-loaded")
+        assert [each.tag for each in agent.node.state.cluster.hierarchies[0].resources] == ["db", "web"]
+        await until(lambda: agent.node and agent.node.parts.machines[NAME].all_active)
+
+
+@on_loop
+async def test_a_wrong_file_is_refused_with_all_problems_and_the_old_one_stays(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    before, reloader, port = agent.config, build_reloader(agent), agent.config.paths[0].port
+    async with running(agent):
+        path = write_config(tmp_path, port=port, more='colour = "red"\n[hierarchies.x]\n')
+        result = await reloader.reload()
+        assert not result.accepted
+        assert "colour" in result.text
+        assert "hierarchies" in result.text
+        assert f"{path}:" in result.text
+        assert agent.config is before
+        (refused,) = told(agent, "config-refused")
+        assert refused.notice.text == f"the previous configuration stays in force: {result.text}"
+        for broken in (b"", b"[", b"\xff\xfe"):
+            path.write_bytes(broken)
+            assert not (await reloader.reload()).accepted
+        path.unlink()
+        assert "doesn't exist" in (await reloader.reload()).text
+        assert agent.config is before
+        write_config(tmp_path, port=port)
+        assert (await reloader.reload()).text.startswith("nothing changed")
+
+
+def rewrite(home: Path, *changes: tuple[str, str]) -> None:
+    """Change what the file says."""
+    path = home / "cluster.toml"
+    text = path.read_text()
+    for old, new in changes:
+        assert old in text, old
+        text = text.replace(old, new)
+    path.write_text(text)
+
+
+def is_refused(reloader: Reloader, why: str = "") -> bool:
+    """Is the file said not to be in force, for that reason?"""
+    return reloader.refused is not None and why in reloader.refused.why
+
+
+@on_loop
+async def test_a_file_without_this_node_is_refused_for_that_alone(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    async with running(agent):
+        rewrite(tmp_path, ('a = "127.92', 'c = "127.92'), ('["a", "b"]', '["c", "b"]'))
+        refused = (await build_reloader(agent).reload()).text
+        assert refused == f"{tmp_path}/cluster.toml: this machine is a, and the file has only b, c"
+
+
+@on_loop
+async def test_what_is_in_service_keeps_its_name_until_it_is_out(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    before, reloader = agent.config, build_reloader(agent)
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        rewrite(tmp_path, ("hierarchy.app", "hierarchy.shop"))
+        result = await reloader.reload()
+        assert not result.accepted
+        assert "app is in service on a, and the new configuration calls it shop" in result.text
+        assert agent.config is before
+        assert is_refused(reloader, result.text)
+        assert (await agent.command(TakeOutOfService(hierarchy=NAME))).accepted
+        await until(lambda: told(agent, "out-of-service"))
+        assert (await reloader.reload()).accepted
+        assert not is_refused(reloader)
+        rewrite(tmp_path, ('"inside"', '"outside"'), ('"50ms"', '"60ms"'))
+        result = await reloader.reload()
+        assert "cluster.name changed" in result.text
+        assert "heartbeat" in result.text
+
+
+@on_loop
+async def test_an_agent_that_is_stopping_leaves_a_new_file_to_the_next_one(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    before, reloader = agent.config, build_reloader(agent)
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        assert (await agent.command(TakeOutOfService(hierarchy=NAME))).accepted
+        await until(lambda: told(agent, "out-of-service"))
+        rewrite(tmp_path, ('id = "x"', 'id = "z"'))
+        agent.feed(Stopping(boottime_ms()))
+        assert "this agent is stopping" in (await reloader.reload()).text
+        assert agent.config is before
+
+
+@pytest.mark.parametrize(
+    ("was", "now", "why"),
+    [
+        ("hierarchy.app", "hierarchy.shop", "app is in service on a"),
+        ('id = "x"', 'id = "z"', "db was started meanwhile"),
+    ],
+    ids=["renamed", "changed"],
+)
+@on_loop
+async def test_what_starts_while_the_file_is_written_down_is_not_forgotten(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, was: str, now: str, why: str
+) -> None:
+    agent = await make_agent(tmp_path)
+    reloader, before = build_reloader(agent), agent.config
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        assert (await agent.command(TakeOutOfService(hierarchy=NAME))).accepted
+        await until(lambda: told(agent, "out-of-service"))
+        keep = reloader._keep
+
+        async def slowly(config: Config) -> None:
+            await keep(config)
+            if config is not before:
+                await agent.command(BringInService(hierarchy=NAME, node=ME))
+                await until(lambda: len(told(agent, "in-service")) == 2)
+
+        monkeypatch.setattr(reloader, "_keep", slowly)
+        rewrite(tmp_path, (was, now))
+        result = await reloader.reload()
+        assert not result.accepted
+        assert why in result.text
+        assert agent.config is before
+        kept = read_kept(tmp_path / "state")
+        assert kept is not None
+        assert kept.text == before.text
+
+
+@on_loop
+async def test_another_way_to_do_the_same_touches_nothing_and_must_find_it_working(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    reloader = build_reloader(agent)
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        done = len(told(agent, "action-finished"))
+        rewrite(tmp_path, ('quick_check = "/bin/true"', 'quick_check = "/bin/false"'))
+        refused = (await reloader.reload()).text
+        assert "with its new parameters its check fails" in refused
+        assert "if db really doesn't work: kage stop db --above" in refused
+        rewrite(tmp_path, ('quick_check = "/bin/false"', 'quick_check = "/bin/echo"\ninfo = "other"'))
+        assert (await reloader.reload()).accepted
+        assert len(told(agent, "action-finished")) == done
+
+
+@on_loop
+async def test_only_an_operators_word_takes_anything_out_of_service(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more=WEB)))
+    reloader, before = build_reloader(agent), agent.config
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        mark = len(told(agent, "action-finished"))
+        rewrite(tmp_path, ('id = "y"', 'id = "z"'))
+        await reloader.changed()
+        assert agent.config is before
+        assert is_refused(reloader, "web would have to be taken out of service")
+        preview = await reloader.preview()
+        assert "taken out of service and restarted: web" in preview.text
+        assert agent.config is before
+        result = await reloader.reload()
+        assert result.accepted
+        assert result.text.endswith("; restarted: web")
+        await until(lambda: len(told(agent, "action-finished")) == mark + 2)
+        done = told(agent, "action-finished")[mark:]
+        assert [(each.notice.tag, each.notice.text) for each in done] == [
+            ("web", "remove: ok"),
+            ("web", "restore: ok"),
+        ]
+
+
+@on_loop
+async def test_what_this_host_lacks_is_said_before_anything_is_touched(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    reloader, before = build_reloader(agent), agent.config
+    async with running(agent):
+        await until(lambda: told(agent, "in-service"))
+        write_config(tmp_path, port=agent.config.paths[0].port, more=WEB.replace("/bin/true", "/opt/strat"))
+        await reloader.changed()
+        assert is_refused(reloader, "web: /opt/strat: No such file or directory")
+        assert agent.config is before
+        await reloader.changed()
+        assert len(told(agent, "config-refused")) == 1, "the same refusal is told once"
+
+
+@on_loop
+async def test_a_disk_that_hangs_refuses_the_reload_in_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent, back = await make_agent(tmp_path), threading.Event()
+    reloader = build_reloader(agent)
+
+    def hang(path: Path) -> str:
+        back.wait(30)
+        return read_text(path)
+
+    monkeypatch.setattr(validation, "read_text", hang)
+    async with running(agent):
+        with patch.object(reloader._disk._accesses, "_limit_s", 0.05):  # only while it hangs
+            assert "the disk didn't answer within 0.05 s" in (await reloader.reload()).text
+        await reloader.changed()
+        back.set()
+        await until(lambda: not reloader._disk.under_way)
+        assert (await reloader.reload()).accepted
+
+
+@on_loop
+async def test_what_a_disk_writes_too_late_is_not_begun_with(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent, back = await make_agent(tmp_path), threading.Event()
+    reloader, before = build_reloader(agent), agent.config
+
+    async def impatiently(config: Config) -> None:
+        with patch.object(reloader._disk._accesses, "_limit_s", 0.05):  # only while it hangs
+            await Reloader._keep(reloader, config)
+
+    def hang(directory: Path, config: Config, accepted_time: float) -> None:
+        back.wait(30)
+        keep(directory, config, accepted_time)
+
+    monkeypatch.setattr(module, "keep", hang)
+    monkeypatch.setattr(reloader, "_keep", impatiently)
+    async with running(agent):
+        write_config(tmp_path, port=before.paths[0].port, more=WEB)
+        assert "can't be saved" in (await reloader.reload()).text
+        back.set()
+        await until(lambda: not reloader._disk.under_way)
+        kept = read_kept(tmp_path / "state")
+        assert kept is not None
+        assert kept.text == before.text
+
+
+@on_loop
+async def test_a_file_that_says_the_same_is_no_reload(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    reloader, port = build_reloader(agent), agent.config.paths[0].port
+    async with running(agent):
+        await reloader.changed()
+        assert not told(agent, "config-loaded")
+        write_config(tmp_path, port=port, more=WEB)
+        await reloader.changed()
+        assert len(told(agent, "config-loaded")) == 1
+        assert reloader.refused is None
+
+
+@on_loop
+async def test_the_last_word_counts_while_a_restart_waits_also_after_one_that_came_too_early(
+    tmp_path: Path,
+) -> None:
+    agent = await make_agent(tmp_path)
+    before = agent.config.text
+    slower = before.replace('dead_after = "500ms"', 'dead_after = "900ms"')
+    refused_digest = parse(slower, agent.config.source, kits()).digest
+    reloader = build_reloader(agent, StartupConfig(agent.config, "not by a restart alone", refused_digest))
+    async with running(agent):
+        for later in (before, f"{before}# another word", before + WEB):
+            assert (await reloader.apply(slower)) == Result(Status.PENDING, say("restart-for-config"))
+            assert reloader.renewal.next is not None
+            early = await reloader.preview(slower + WEB)
+            assert f"restarts with configuration {refused_digest} first: try again" in early.text
+            assert (await reloader.apply(later)).accepted
+            assert reloader.renewal.next is None
+        (tmp_path / "cluster.toml").write_text(slower)
+        assert "not by a restart alone" in (await reloader.reload()).text
+
+
+@on_loop
+async def test_the_next_life_begins_with_what_waited_for_it_unless_the_disk_is_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent = await make_agent(tmp_path)
+    before = agent.config.text
+    slower = before.replace('dead_after = "500ms"', 'dead_after = "900ms"')
+    reloader = build_reloader(agent)
+    async with running(agent):
+        await reloader.keep()
+        assert (await reloader.apply(slower)).accepted
+    with monkeypatch.context() as patched:
+        patched.setattr("agent.reconfig.active.replace_file", full)
+        reloader.renewal.finish()
+    for text in (before, slower):
+        kept = read_kept(agent.state_dir)
+        assert kept is not None
+        assert kept.text == text
+        reloader.renewal.finish()
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [
+        (("hierarchy.app", "hierarchy.shop"), "app is in service on a, and the new configuration calls it"),
+        (('id = "x"', 'id = "z"'), "db would change while in service"),
+    ],
+    ids=["renamed", "another resource"],
+)
+@on_loop
+async def test_a_restart_waits_while_it_would_harm_what_was_started_after_the_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: tuple[str, str], why: str
+) -> None:
+    monkeypatch.setattr("agent.reconfig.rolling_restart.TELL_AFTER_S", 0.0)
+    agent = await make_agent(tmp_path)
+    before, reloader = agent.config.text, build_reloader(agent)
+    async with running(agent):
+        await reloader.keep()
+        await until(lambda: told(agent, "in-service"))
+        await agent.command(TakeOutOfService(hierarchy=NAME))
+        await until(lambda: not reloader.judge.active())
+        changed = before.replace(*change).replace('"50ms"', '"60ms"')
+        assert (await reloader.apply(changed)) == Result(Status.PENDING, say("restart-for-config"))
+        await agent.command(BringInService(hierarchy=NAME, node=ME))
+        await until(lambda: len(told(agent, "in-service")) == 2)
+        waiting = asyncio.create_task(reloader.renewal.run())
+        await until(lambda: told(agent, "config-refused") or waiting.done())
+        assert waiting.cancel()
+        assert why in told(agent, "config-refused")[0].notice.text
+    reloader.renewal.finish()  # somebody else has stopped it
+    kept = read_kept(agent.state_dir)
+    assert kept is not None
+    assert kept.text == before
+
+
+@on_loop
+async def test_who_takes_a_text_up_learns_what_became_of_it_however_long_that_takes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent = await make_agent(tmp_path)
+    reloader = build_reloader(agent)
+    monkeypatch.setattr(module, "ANSWER_S", 0.0)
+    async with running(agent):
+        assert (await reloader.apply("[")).text.startswith("in progress")
+        assert not (await reloader.take_up("[")).accepted
+
+
+@on_loop
+async def test_a_huge_file_in_its_place_is_refused_and_not_read(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    reloader = build_reloader(agent)
+    async with running(agent):
+        os.truncate(tmp_path / "cluster.toml", 1 << 40)
+        await reloader.changed()
+        assert is_refused(reloader, "is larger than 1 MiB")
+
+
+@on_loop
+async def test_a_deleted_file_is_told_once_until_it_is_back(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    reloader = build_reloader(agent)
+    async with running(agent):
+        for name, refused in (
+            ("cluster.toml", lambda: reloader.refused),
+            ("cluster.key", lambda: reloader.key_file.refused),
+        ):
+            (tmp_path / name).rename(tmp_path / "away")
+            for _ in range(2):
+                await reloader.changed()
+            assert refused() is not None
+            (tmp_path / "away").rename(tmp_path / name)
+            await reloader.changed()
+            assert refused() is None
+        configuration, keys = (each.notice.text for each in told(agent, "config-refused"))
+        assert f"{tmp_path}/cluster.toml: doesn't exist" in configuration
+        assert f"{tmp_path}/cluster.key: no such file; copy {tmp_path}/state/{KEYS} there" in keys
+
+
+def full(_path: Path, _content: bytes) -> None:
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+
+@on_loop
+async def test_a_full_disk_is_a_warning_until_what_is_in_force_is_kept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent = await make_agent(tmp_path)
+    reloader = build_reloader(agent)
+    async with running(agent):
+        with monkeypatch.context() as patched:
+            patched.setattr("agent.reconfig.active.replace_file", full)
+            for _ in range(2):
+                await reloader.begin()
+            assert f"{tmp_path}/state: No space left" in reloader.unkept
+            assert len(told(agent, "store-failed")) == 1
+        await reloader.keep()
+        assert reloader.unkept == ""
+        assert len(told(agent, "store-mended")) == 1
+        assert read_kept(tmp_path / "state") is not None

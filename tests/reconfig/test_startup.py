@@ -1,0 +1,408 @@
+"""An agent begins with what was accepted last; a file that was edited meanwhile passes the same checks."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+import sqlite3
+import stat
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, nullcontext
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from agent.comm.codec import CHALLENGE_BYTES, NO_REPORT, HeartbeatFrame, encode_heartbeat
+from agent.comm.keys import KEY_BYTES, KeyFileError, Keyring
+from agent.comm.wire import Sealer, node_hash, path_hash
+from agent.config.errors import ConfigError
+from agent.config.model import Config
+from agent.config.resolve import comm_paths
+from agent.core.effects import Durable
+from agent.core.ids import HierarchyId
+from agent.core.messages import Register
+from agent.daemon import build_reloader
+from agent.reconfig import startup
+from agent.reconfig.active import KEYS, NAME, keep, read_kept
+from agent.reconfig.startup import Contradiction, begin_with, begin_with_keys
+from agent.storage.state import Store
+from tests.reconfig.test_reload import WEB, rewrite
+from tests.support.inside import KEY, ME, PEER, make_agent, read_config, running, told, write_config
+from tests.support.ports import free_port
+from tests.support.waiting import on_loop, until
+
+VERSION = "0.1.0"
+
+
+@pytest.fixture(autouse=True)
+def loopback_stands_for_the_network(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These files have this node on loopback and the other one elsewhere, which a user's may not."""
+    monkeypatch.setattr(comm_paths, "loopbacks", lambda _drafts: ())
+
+
+def remember(state: Path, *registers: Register) -> None:
+    """What an earlier life of the agent left."""
+
+    async def save() -> None:
+        store = Store(state / "state.db", VERSION)
+        await store.load()
+        await store.save(Durable(registers=registers), "a boot")
+        await store.close()
+
+    state.mkdir(exist_ok=True)
+    asyncio.run(save())
+
+
+def accepted(home: Path, more: str = "") -> Path:
+    """A file that is in force; its path."""
+    path = write_config(home, more=more)
+    (home / "state").mkdir()
+    keep(home / "state", read_config(path), 1.0)
+    return path
+
+
+def owned() -> Register:
+    return Register(hierarchy=HierarchyId("app"), term=1, owner=PEER)
+
+
+@on_loop
+async def test_what_is_in_force_is_kept_for_its_eyes_alone(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    async with running(agent):
+        await build_reloader(agent).begin()
+        kept = read_kept(tmp_path / "state")
+        assert kept is not None
+        assert (kept.text, kept.source) == (agent.config.text, str(tmp_path / "cluster.toml"))
+        assert stat.S_IMODE((tmp_path / "state" / NAME).stat().st_mode) == 0o600
+        write_config(tmp_path, port=agent.config.paths[0].port, more=WEB)
+        assert (await build_reloader(agent).reload()).accepted
+        kept = read_kept(tmp_path / "state")
+        assert kept is not None
+        assert WEB in kept.text
+
+
+@on_loop
+async def test_a_copy_without_the_names_of_its_hierarchies_gets_them(tmp_path: Path) -> None:
+    agent = await make_agent(tmp_path)
+    async with running(agent):
+        copy = {"text": agent.config.text, "source": str(agent.config.source), "accepted_time": 1.0}
+        (agent.state_dir / NAME).write_text(json.dumps(copy))
+        await build_reloader(agent).keep()
+    assert read_kept(agent.state_dir).hierarchies == {"app"}
+
+
+def test_an_edited_file_is_not_begun_with(tmp_path: Path) -> None:
+    path = accepted(tmp_path)
+    text = path.read_text()
+    for broken in (text.replace("hierarchy.app", "hierarchy.shop"), text + "[", ""):
+        path.write_text(broken)
+        assert begin_with(path, tmp_path / "state", VERSION).config.text == text
+    path.unlink()
+    beginning = begin_with(path, tmp_path / "state", VERSION)
+    assert beginning.config.text == text
+    assert "doesn't exist" in beginning.refused
+
+
+@on_loop
+async def test_it_comes_into_force_once_the_agent_knows_what_runs(tmp_path: Path) -> None:
+    before = read_config(write_config(tmp_path))
+    write_config(tmp_path, port=before.paths[0].port, more=WEB)
+    agent = await make_agent(tmp_path, before)
+    async with running(agent):
+        await build_reloader(agent).begin()
+        assert WEB in agent.config.text
+        await until(lambda: told(agent, "in-service"))
+
+
+@on_loop
+async def test_what_it_has_not_looked_at_yet_refuses_no_dry_run(tmp_path: Path) -> None:
+    path, slow = write_config(tmp_path), tmp_path / "slow"
+    slow.write_text("#!/bin/sh\nsleep 1\nexit 1\n")
+    slow.chmod(0o755)
+    rewrite(tmp_path, ('quick_check = "/bin/true"', f'quick_check = "{slow}"'))
+    held = Register(hierarchy=HierarchyId("app"), term=1, held=True)
+    await asyncio.to_thread(remember, tmp_path / "state", held)
+    agent = await make_agent(tmp_path, read_config(path))
+    async with running(agent):
+        rewrite(tmp_path, ("hierarchy.app", "hierarchy.shop"))
+        result = await build_reloader(agent).preview()
+        assert result.accepted, result.text
+
+
+def test_a_start_takes_up_what_only_a_start_can(tmp_path: Path) -> None:
+    path = accepted(tmp_path)
+    remember(tmp_path / "state", owned())
+    rewrite(tmp_path, ('"50ms"', '"60ms"'))
+    assert begin_with(path, tmp_path / "state", VERSION).config.text == path.read_text()
+
+
+@pytest.mark.parametrize("checks", ['quick_check = "/bin/false"', f'quick_check = "/bin/true"\n{WEB}'])
+def test_it_takes_up_nothing_besides_that_a_running_agent_would_check(tmp_path: Path, checks: str) -> None:
+    path = accepted(tmp_path)
+    remember(tmp_path / "state", owned())
+    text = path.read_text()
+    rewrite(tmp_path, ('"50ms"', '"60ms"'), ('quick_check = "/bin/true"', checks))
+    beginning = begin_with(path, tmp_path / "state", VERSION)
+    assert beginning.config.text == text
+    assert "make this change separately from those that need a restart" in beginning.refused
+
+
+def test_a_standby_that_was_off_takes_up_all_that_changed_meanwhile(tmp_path: Path) -> None:
+    path = write_config(tmp_path)
+    rewrite(tmp_path, ('b = "127.92.1.2"', 'b = "198.51.100.1"'), ('b = "127.92.2.2"', 'b = "198.51.100.2"'))
+    remember(tmp_path / "state", owned())
+    keep(tmp_path / "state", read_config(path), 1.0)
+    rewrite(
+        tmp_path, ('"50ms"', '"60ms"'), ('quick_check = "/bin/true"', f'quick_check = "/bin/true"\n{WEB}')
+    )
+    assert begin_with(path, tmp_path / "state", VERSION).config.text == path.read_text()
+
+
+def test_what_grants_rest_on_waits_until_nothing_is_in_service(tmp_path: Path) -> None:
+    arbiter = 'quorum = "majority"\n', '[arbiter]\nkind = "dynamodb"\ntable = "votes"\n[comm_path.lo1]'
+    path = write_config(tmp_path)
+    rewrite(tmp_path, ('quorum = "none"\n', arbiter[0]), ("[comm_path.lo1]", arbiter[1]))
+    remember(tmp_path / "state", owned())
+    keep(tmp_path / "state", read_config(path), 1.0)
+    text = path.read_text()
+    rewrite(tmp_path, ('"500ms"', '"900ms"'))
+    beginning = begin_with(path, tmp_path / "state", VERSION)
+    assert beginning.config.text == text
+    assert "cluster.dead_after changed" in beginning.refused
+    remember(tmp_path / "state", Register(hierarchy=HierarchyId("app"), term=1, held=True))
+    assert begin_with(path, tmp_path / "state", VERSION).config.text == path.read_text()
+
+
+def test_a_node_does_not_lose_its_address_by_a_typo(tmp_path: Path) -> None:
+    path = accepted(tmp_path)
+    text = path.read_text()
+    rewrite(tmp_path, ('a = "127.92.1.1"', 'a = "192.0.2.1"'))
+    beginning = begin_with(path, tmp_path / "state", VERSION)
+    assert beginning.config.text == text
+    assert "this machine has 127.92.1.1, and not 192.0.2.1" in beginning.refused
+
+
+def test_a_port_that_another_program_has_leaves_no_node_without_its_agent(tmp_path: Path) -> None:
+    path = accepted(tmp_path)
+    text = path.read_text()
+    port = free_port()
+    with socket.create_server(("127.92.1.1", port)):
+        rewrite(tmp_path, ("priority = 1\n", f"priority = 1\nport = {port}\n"))
+        beginning = begin_with(path, tmp_path / "state", VERSION)
+        assert beginning.config.text == text
+        assert (
+            f"comm_path.lo1: port {port} of 127.92.1.1 can't be used: Address already in use"
+            in beginning.refused
+        )
+    assert begin_with(path, tmp_path / "state", VERSION).config.text == path.read_text()
+
+
+def test_one_comm_path_stays_while_something_is_in_service(tmp_path: Path) -> None:
+    path = accepted(tmp_path)
+    remember(tmp_path / "state", owned())
+    rewrite(tmp_path, ('b = "127.92.1.2"', 'b = "127.92.1.22"'))
+    assert begin_with(path, tmp_path / "state", VERSION).config.text == path.read_text()
+    rewrite(tmp_path, ('b = "127.92.2.2"', 'b = "127.92.2.22"'))
+    assert "every comm path changed" in begin_with(path, tmp_path / "state", VERSION).refused
+
+
+def test_the_comm_path_that_stays_is_one_that_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two addresses of the other node are mistyped, one restart each; then both are corrected."""
+    path, mine = accepted(tmp_path), ("127.92.1.1", "127.92.2.1")
+    monkeypatch.setattr("agent.reconfig.startup.is_local", lambda address: str(address) in mine)
+    remember(tmp_path / "state", owned())
+    right = read_config(path)
+    with speaking(right, "", source="127.92.1.2"):
+        rewrite(tmp_path, ("127.92.2.2", "127.92.2.22"))
+        assert begin_with(path, tmp_path / "state", VERSION).refused == ""
+        keep(tmp_path / "state", read_config(path), 1.0)
+        rewrite(tmp_path, ("127.92.1.2", "127.92.1.22"))
+        assert "b would be heard on none of them" in begin_with(path, tmp_path / "state", VERSION).refused
+        keep(tmp_path / "state", read_config(path), 1.0)
+        path.write_text(right.text)
+        assert begin_with(path, tmp_path / "state", VERSION).refused == ""
+
+
+def test_the_first_file_of_an_upgraded_node_must_know_what_runs(tmp_path: Path) -> None:
+    path = write_config(tmp_path)
+    remember(tmp_path / "state", owned())
+    assert begin_with(path, tmp_path / "state", VERSION).config.text == path.read_text()
+    rewrite(tmp_path, ("hierarchy.app", "hierarchy.shop"))
+    with pytest.raises(Contradiction, match=r"there is no hierarchy app, and .* it is in service on b"):
+        begin_with(path, tmp_path / "state", VERSION)
+
+
+def test_parameters_that_the_first_release_took_up_meanwhile_count_too(tmp_path: Path) -> None:
+    path = accepted(tmp_path)
+    rewrite(tmp_path, ('id = "x"', 'id = "z"'))
+    remember(tmp_path / "state", owned())
+    with closing(sqlite3.connect(tmp_path / "state" / "state.db")) as database, database:
+        database.execute("UPDATE durable SET version = NULL")  # as it writes
+    assert begin_with(path, tmp_path / "state", VERSION).config.text == path.read_text()
+
+
+def test_what_is_new_as_an_error_is_none_in_a_file_that_was_in_force(tmp_path: Path) -> None:
+    twice = WEB.replace('id = "y"', 'id = "x"')
+    path = write_config(tmp_path, more=twice)
+    with pytest.raises(ConfigError, match="belongs to hierarchy"):
+        begin_with(path, tmp_path / "state", VERSION)
+    remember(tmp_path / "state", Register(hierarchy=HierarchyId("app"), term=1, owner=ME))
+    beginning = begin_with(path, tmp_path / "state", VERSION)
+    assert any("belongs to hierarchy.app.resource.db" in note for note in beginning.config.notes)
+
+
+def test_a_damaged_copy_is_as_none(tmp_path: Path) -> None:
+    path = accepted(tmp_path)
+    (tmp_path / "state" / NAME).write_bytes(b"")
+    assert begin_with(path, tmp_path / "state", VERSION).config.text == path.read_text()
+
+
+def test_what_an_older_agent_ran_with_meanwhile_counts(tmp_path: Path) -> None:
+    path = accepted(tmp_path)
+    rewrite(tmp_path, ("hierarchy.app", "hierarchy.shop"))
+    remember(tmp_path / "state", Register(hierarchy=HierarchyId("shop"), term=1, owner=PEER))
+    assert begin_with(path, tmp_path / "state", VERSION).config.text == path.read_text()
+
+
+@pytest.mark.parametrize("mistake", ["", "nam = 1"])
+def test_a_hierarchy_that_was_deleted_with_an_owner_keeps_no_agent_from_starting(
+    tmp_path: Path, mistake: str
+) -> None:
+    """It never started there, or this node missed that it was taken out of service."""
+    path = accepted(tmp_path)
+    remember(tmp_path / "state", Register(hierarchy=HierarchyId("app"), term=1, owner=ME))
+    for names in (("hierarchy.app", "hierarchy.shop"), ("hierarchy.shop", "hierarchy.store")):
+        rewrite(tmp_path, names)
+        keep(tmp_path / "state", read_config(path), 2.0)
+    text = path.read_text()
+    path.write_text(text + mistake)
+    assert begin_with(path, tmp_path / "state", VERSION).config.text == text
+
+
+@pytest.mark.parametrize("mistake", ["", "nam = 1"])
+def test_no_agent_starts_without_a_hierarchy_that_ran_and_was_never_kept(
+    tmp_path: Path, mistake: str
+) -> None:
+    path = accepted(tmp_path)
+    path.write_text(path.read_text() + mistake)
+    remember(tmp_path / "state", Register(hierarchy=HierarchyId("shop"), term=1, owner=ME))
+    with pytest.raises(ConfigError if mistake else Contradiction):
+        begin_with(path, tmp_path / "state", VERSION)
+
+
+# Keys
+
+
+def test_a_damaged_key_file_leaves_a_node_its_agent(tmp_path: Path) -> None:
+    config = read_config(accepted(tmp_path))
+    Keyring([KEY]).keep(tmp_path / "state" / KEYS)
+    config.key_file.chmod(0o600)
+    config.key_file.write_text("")
+    assert begin_with_keys(config, tmp_path / "state").ids == Keyring([KEY]).ids
+    (tmp_path / "state" / KEYS).unlink()
+    with pytest.raises(KeyFileError, match="holds 0 keys"):
+        begin_with_keys(config, tmp_path / "state")
+
+
+@pytest.mark.parametrize("heard", [True, False])
+def test_a_foreign_key_is_begun_with_only_where_nobody_speaks_by_the_one_accepted(
+    tmp_path: Path, heard: bool
+) -> None:
+    config = elsewhere(tmp_path)
+    (tmp_path / "state").mkdir()
+    Keyring([KEY]).keep(tmp_path / "state" / KEYS)
+    other = Keyring([b"\x02" * KEY_BYTES])
+    other.keep(config.key_file)
+    with speaking(config, "") if heard else nullcontext():
+        assert begin_with_keys(config, tmp_path / "state").ids == (Keyring([KEY]) if heard else other).ids
+
+
+# What the owner goes by already
+
+
+def elsewhere(home: Path) -> Config:
+    """A configuration whose other node isn't this machine."""
+    path = write_config(home)
+    rewrite(home, ('b = "127.92.1.2"', 'b = "198.51.100.1"'), ('b = "127.92.2.2"', 'b = "198.51.100.2"'))
+    return read_config(path)
+
+
+@contextmanager
+def speaking(config: Config, digest: str, source: str = "") -> Iterator[None]:
+    """The other node's heartbeats on one comm path, by which it tells that it goes by `digest`."""
+    path, over = config.paths[0], threading.Event()
+    frame = HeartbeatFrame(
+        sequence=1, challenge=bytes(CHALLENGE_BYTES), echoes=(), leaving=False, version=VERSION,
+        config_digest=digest, known=None, revision=None, report=NO_REPORT, keys=Keyring([KEY]).ids,
+    )  # fmt: skip
+    sealer, to = Sealer(Keyring([KEY]), PEER, 1), (str(path.addresses[ME]), path.port)
+
+    def speak() -> None:
+        with socket.socket(type=socket.SOCK_DGRAM) as voice:
+            voice.bind((source, 0))
+            while not over.wait(0.01):
+                voice.sendto(sealer.seal(node_hash(ME), path_hash(path.name), encode_heartbeat(frame)), to)
+
+    thread = threading.Thread(target=speak)
+    thread.start()
+    try:
+        with patch.object(startup, "OVERHEAR_INTERVALS", 400):  # who is heard is waited for no longer
+            yield
+    finally:
+        over.set()
+        thread.join()
+
+
+CHANGES = {
+    "comm paths": (('a = "127.92.1.1"', 'a = "127.92.1.11"'), ('a = "127.92.2.1"', 'a = "127.92.2.11"')),
+    "name of the hierarchy, interval": (("hierarchy.app", "hierarchy.shop"), ('"50ms"', '"60ms"')),
+}
+
+
+@pytest.mark.parametrize("changes", CHANGES.values(), ids=CHANGES)
+def test_a_standby_that_was_off_follows_the_owner_and_nobody_else(
+    tmp_path: Path, changes: tuple[tuple[str, str], ...]
+) -> None:
+    before = elsewhere(tmp_path)
+    remember(tmp_path / "state", owned())
+    keep(tmp_path / "state", before, 1.0)
+    rewrite(tmp_path, *changes)
+    new = read_config(before.source)
+    for digest, begun_with in (("another", before), (new.digest, new)):
+        with speaking(new, digest):
+            assert begin_with(new.source, tmp_path / "state", VERSION).config.digest == begun_with.digest
+
+
+def test_other_voters_are_taken_up_at_a_start_only_if_nobody_goes_by_those_before(tmp_path: Path) -> None:
+    elsewhere(tmp_path)
+    arbiter = '[arbiter]\nkind = "dynamodb"\ntable = "votes"\n[comm_path.lo1]'
+    rewrite(tmp_path, ('quorum = "none"\n', 'quorum = "majority"\n'), ("[comm_path.lo1]", arbiter))
+    before = read_config(tmp_path / "cluster.toml")
+    remember(tmp_path / "state", Register(hierarchy=HierarchyId("app"), term=1, held=True))
+    keep(tmp_path / "state", before, 1.0)
+    rewrite(tmp_path, ('"votes"', '"others"'))
+    new = read_config(before.source)
+    with speaking(new, before.digest):
+        beginning = begin_with(new.source, tmp_path / "state", VERSION)
+        assert beginning.config.digest == before.digest
+        assert "kage config apply" in beginning.refused
+    for others in (nullcontext(), speaking(new, new.digest)):
+        with others:
+            assert begin_with(new.source, tmp_path / "state", VERSION).config.digest == new.digest
+
+
+@on_loop
+async def test_a_file_that_is_gone_at_a_start_is_said_to_be(tmp_path: Path) -> None:
+    path = accepted(tmp_path)
+    path.unlink()
+    beginning = await asyncio.to_thread(begin_with, path, tmp_path / "state", VERSION)
+    agent = await make_agent(tmp_path, beginning.config)
+    reloader = build_reloader(agent, beginning)
+    async with running(agent):
+        await reloader.begin()
+        assert reloader.refused is not None
+        assert "doesn't exist" in reloader.refused.why
+        assert len(told(agent, "config-refused")) == 1

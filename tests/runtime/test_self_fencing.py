@@ -1,0 +1,115 @@
+"""The guardian and the watchdog of a running agent."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from agent.core.effects import Kind, Severity
+from agent.core.enums import Quorum
+from agent.core.ids import FOREVER, Instant, later
+from agent.fencing import reset_scope
+from agent.fencing.reset_scope import ResetScope
+from agent.runtime.self_fencing import SelfFenceTimers
+from agent.system.clock import boottime_ms
+from tests.simulation.directed import CLUSTER, GRANT_MS, OWNER, SERVICE, Scene
+from tests.support.inside import read_config, write_config
+from tests.support.waiting import on_loop
+
+
+@on_loop
+async def test_where_there_is_nothing_to_guard_it_sleeps(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    said, rounds = list[str](), list[float]()
+
+    def tell(kind: Kind, severity: Severity, text: str) -> None:
+        said.append(f"{kind.value} {severity.value} {text}")
+
+    lifeline = SelfFenceTimers(read_config(write_config(tmp_path)), tmp_path, boottime_ms, tell)
+    sleep = asyncio.sleep
+
+    async def counted(delay_s: float) -> None:
+        rounds.append(delay_s)
+        await sleep(delay_s)
+
+    monkeypatch.setattr(asyncio, "sleep", counted)
+    await lifeline.start()
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(lifeline.run(), 0.05)
+    assert len(rounds) == 1
+    assert rounds[0] >= 1
+    assert said == []
+    await lifeline.close(disarm=True)
+
+
+@on_loop
+async def test_a_node_that_would_take_its_machine_along_says_so_when_it_starts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    said = list[tuple[Kind, Severity, str]]()
+    config = read_config(write_config(tmp_path))
+    for found, alarms in {
+        ResetScope.HOST: 1,
+        ResetScope.NOTHING: 1,
+        ResetScope.ITSELF: 0,
+        ResetScope.UNKNOWN: 0,
+    }.items():
+        monkeypatch.setattr(reset_scope, "look", lambda setup, found=found: found)
+        lifeline = SelfFenceTimers(config, tmp_path, boottime_ms, lambda *notice: said.append(notice))
+        await lifeline.start()
+        assert said == [(Kind.UNGUARDED, Severity.ALARM, found.value)] * alarms
+        assert lifeline.troubles == [found.value] * alarms
+        said.clear()
+
+
+@on_loop
+async def test_a_starting_agent_learns_whether_a_guardian_counts_for_the_one_before(tmp_path: Path) -> None:
+    config = read_config(write_config(tmp_path))
+    config = replace(config, cluster=replace(config.cluster, quorum=Quorum.MAJORITY))
+    found = list[bool]()
+    for harmless_by in (later(boottime_ms(), 600_000), FOREVER, FOREVER):
+        lifeline = SelfFenceTimers(config, tmp_path, boottime_ms, lambda *_: None)
+        found.append((await lifeline.start()).is_counting)
+        lifeline.set(harmless_by)
+        await lifeline.close(disarm=False)
+    assert found == [False, True, False]
+
+
+@pytest.mark.parametrize("quorum", Quorum)
+@on_loop
+async def test_it_learns_what_a_majority_agreed_to_leave_running(tmp_path: Path, quorum: Quorum) -> None:
+    config = read_config(write_config(tmp_path))
+    config = replace(config, cluster=replace(config.cluster, quorum=quorum))
+    scene = Scene(cluster=replace(CLUSTER, quorum=quorum))
+    parts = scene.node(OWNER).parts
+    scene.stop(OWNER)
+    scene.run(GRANT_MS)
+    for _ in range(2):
+        lifeline = SelfFenceTimers(config, tmp_path, boottime_ms, lambda *_: None)
+        found = await lifeline.start()
+        lifeline.follow(parts)
+        await lifeline.close(disarm=True)
+    assert (parts.authority.register(SERVICE) in found.left_running) is (quorum is Quorum.MAJORITY)
+
+
+class Told:
+    """A guardian that only listens."""
+
+    def __init__(self) -> None:
+        self.said = list[Instant | None]()
+
+    def set(self, harmless_by: Instant | None) -> None:
+        self.said.append(harmless_by)
+
+
+def test_an_agent_whose_state_is_lost_calls_off_no_guardian(tmp_path: Path) -> None:
+    lifeline = SelfFenceTimers(read_config(write_config(tmp_path)), tmp_path, boottime_ms, lambda *_: None)
+    lifeline._guard = told = Told()  # type: ignore[assignment]
+    lifeline.set(FOREVER, remembers=False)
+    assert told.said == []
+    lifeline.set(FOREVER)
+    assert told.said == [None]

@@ -1,0 +1,158 @@
+"""A watchdog resets no node whose authority lasts. In virtual time, with a model of the kernel's device."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Executor, Future
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from agent.config.schema.watchdog import WatchdogSetup
+from agent.core.ids import FOREVER, NEVER, Instant
+from agent.core.model import Heartbeat
+from agent.fencing import watchdog
+from agent.runtime import self_fencing
+from tests.fencing.watchdog_model import Machine
+from tests.support.inside import read_config, write_config
+from tests.support.virtual_time import VirtualTime
+
+MARGIN_MS = 100
+WAY_MS = 20  # of a heartbeat and its answer
+TIMES = [(250, 2_000), (1_250, 10_000), (500, 2_000), (660, 2_000), (1_000, 3_000), (250, 1_250), (37, 1_037)]
+
+
+class AtOnce(Executor):
+    """In place of the device's thread."""
+
+    def submit(self, call, /, *args, **keywords):
+        done = Future()
+        done.set_result(call(*args, **keywords))
+        return done
+
+
+class Owner(Machine):
+    """The machine of a node that runs something."""
+
+    def __init__(self, time: VirtualTime, beat: Heartbeat) -> None:
+        super().__init__()
+        self._time, self.beat, self.harmless_by = time, beat, Instant(0)
+        self.lifeline: self_fencing.SelfFenceTimers
+        self.watchdog_ms = 0  # as its core is told
+
+    def clock(self) -> Instant:
+        self.now = round(1_000 * self._time.now_s)
+        return Instant(self.now)
+
+    def renewed(self, age_ms: int) -> None:
+        self.harmless_by = Instant(self.clock() - age_ms + self.beat.dead_after_ms + MARGIN_MS)
+        self.lifeline.set(self.harmless_by)
+
+    async def lives(self, ms: int) -> None:
+        """With as few steps as the core takes at least."""
+        until, step_ms = self.clock() + ms, self.beat.interval_ms * 3 // 2
+        while (left_ms := until - self.clock()) > 0:
+            await asyncio.sleep(min(left_ms, step_ms) / 1_000)
+            assert self.fires_at is None or self.clock() < self.fires_at, "the machine is reset"
+            self.lifeline.set(self.harmless_by)
+
+
+Run = Callable[..., Owner]
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
+    def run(
+        interval_ms: int, dead_after_ms: int, life: Callable[[Owner], Awaitable[None]], rounds_to_s: int = 1
+    ) -> Owner:
+        time, config = VirtualTime(1_000), read_config(write_config(tmp_path))
+        owner = Owner(time, Heartbeat(interval_ms=interval_ms, dead_after_ms=dead_after_ms))
+        owner.rounds_to_s = rounds_to_s
+        cluster = replace(config.cluster, heartbeat=owner.beat, takeover_margin_ms=MARGIN_MS)
+        config = replace(config, cluster=cluster, watchdog=WatchdogSetup(device=tmp_path / "none"))
+        monkeypatch.setattr(watchdog, "ThreadPoolExecutor", lambda *_: AtOnce())
+        monkeypatch.setattr(self_fencing, "Watchdog", partial(watchdog.Watchdog, opener=owner.open))
+        owner.lifeline = self_fencing.SelfFenceTimers(config, tmp_path, owner.clock, lambda *_: None)
+        with asyncio.Runner(loop_factory=time.loop) as runner:
+            owner.clock()
+            owner.watchdog_ms = runner.run(owner.lifeline.start()).watchdog_ms
+            runner.run(life(owner))
+        return owner
+
+    return run
+
+
+async def answered_late(owner: Owner, share: float = 1.0) -> None:
+    """Its peer's heartbeats go out that share of an interval after its own."""
+    for _ in range(3 * owner.beat.dead_after_ms // owner.beat.interval_ms):
+        owner.renewed(int(share * owner.beat.interval_ms) + WAY_MS)
+        await owner.lives(owner.beat.interval_ms)
+
+
+@pytest.mark.parametrize(("interval_ms", "dead_after_ms"), TIMES)
+def test_whenever_its_peer_answers(run: Run, interval_ms: int, dead_after_ms: int) -> None:
+    assert run(interval_ms, dead_after_ms, answered_late).opened
+
+
+def test_times_by_which_it_might_never_be_fed_open_no_device(run: Run) -> None:
+    owner = run(250, 1_000, answered_late)
+    assert not owner.opened
+    assert not owner.watchdog_ms
+
+
+@pytest.mark.parametrize(
+    ("interval_ms", "dead_after_ms", "rounds_to_s"), [*((*each, 1) for each in TIMES), (1_250, 10_000, 2)]
+)
+def test_what_begins_on_the_oldest_grant_that_the_core_allows_is_ended_in_time(
+    run: Run, interval_ms: int, dead_after_ms: int, rounds_to_s: int
+) -> None:
+    async def begins(owner: Owner) -> None:
+        owner.lifeline.set(FOREVER)
+        owner.renewed(dead_after_ms + MARGIN_MS - owner.watchdog_ms)
+
+    owner = run(interval_ms, dead_after_ms, begins, rounds_to_s)
+    assert owner.fires_at <= owner.harmless_by
+    assert owner.watchdog_ms <= dead_after_ms + MARGIN_MS - interval_ms - WAY_MS, "each renewal allows it"
+
+
+@pytest.mark.parametrize("share", [0, 0.25, 0.5, 0.75, 1])
+@pytest.mark.parametrize(("interval_ms", "dead_after_ms"), TIMES)
+def test_after_its_peers_loss_the_arbiter_has_until_the_grant_ends_and_no_longer_than_the_margin(
+    run: Run, interval_ms: int, dead_after_ms: int, share: float
+) -> None:
+    async def alone(owner: Owner) -> None:
+        await answered_late(owner, share)
+        await owner.lives(owner.harmless_by - MARGIN_MS - owner.clock())
+
+    owner = run(interval_ms, dead_after_ms, alone)
+    assert owner.harmless_by - MARGIN_MS < owner.fires_at <= owner.harmless_by
+
+
+def test_feeding_between_steps_ends_when_something_is_found_that_runs_without_authority(run: Run) -> None:
+    async def finding(owner: Owner) -> None:
+        owner.lifeline.set(FOREVER)
+        await asyncio.sleep(5.2)
+        assert owner.fires_at > owner.clock()
+        owner.lifeline.set(NEVER)
+        await asyncio.sleep(2)
+
+    owner = run(250, 2_000, finding)
+    assert owner.fires_at <= owner.clock()
+
+
+@pytest.mark.parametrize(
+    ("harmless_by", "remembers", "is_disarmed"),
+    [(FOREVER, True, True), (FOREVER, False, False), (NEVER, True, False), (None, True, False)],
+)
+def test_an_agent_that_ends_without_a_goodbye_disarms_it_only_if_it_knows_that_nothing_runs(
+    run: Run, harmless_by: Instant | None, remembers: bool, is_disarmed: bool
+) -> None:
+    async def ends(owner: Owner) -> None:
+        if harmless_by is not None:
+            owner.lifeline.set(harmless_by, remembers=remembers)
+        await owner.lifeline.close(disarm=False)
+
+    assert (run(250, 2_000, ends).fires_at is None) is is_disarmed

@@ -1,0 +1,164 @@
+"""Whoever plans, and the load balancers of a pool: when an instance gets clients, and when it may stop."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from ipaddress import IPv4Address
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from agent.config.schema.balancer_pools import Pool, PoolTable
+from agent.core.enums import Phase
+from agent.core.ids import HierarchyId, NodeId
+from agent.core.messages import AskKit
+from agent.pools.model import InstanceState, Worker
+from agent.pools.state import PoolState
+from agent.runtime.view import ClusterView
+from agent.services.pools import balancers
+from agent.services.pools.balancers import LEAVES_WITHIN_S, Balancers
+from tests.support.services import FakeClock, Unavailable, make_context
+
+SHOP, W1, W2 = HierarchyId("shop"), NodeId("w1"), NodeId("w2")
+AT = {W1: "10.0.0.1:80", W2: "10.0.0.2:80"}
+
+
+class _RunningEverywhere(ClusterView):
+    def phase_on(self, node: NodeId, name: HierarchyId) -> Phase:
+        return Phase.RUNNING
+
+
+class Balanced:
+    """One balancer, on this node, and two workers; it answers with `members` while that isn't None."""
+
+    def __init__(self, *, by_rule: bool = False) -> None:
+        self.members: dict[NodeId, dict[str, Any]] | None = {W1: {"state": "up"}, W2: {"state": "up"}}
+        self.told, self.now_s, self.is_late = list[str](), 0.0, False
+        self.unknown = ""  # as it was told last
+        pool = Pool("shop", PoolTable(members=tuple(AT.values())))
+        if by_rule:
+            pool = Pool("front", PoolTable(members=("10.0.0.9:80",)), others=(pool,))
+        spec = SimpleNamespace(name="web", nodes=("a",), resources=(SimpleNamespace(tag="lb"),))
+        config = SimpleNamespace(
+            pools=(SimpleNamespace(name=SHOP, nodes=tuple(AT)),),
+            cluster=SimpleNamespace(hierarchies=(spec,)),
+            resources={"lb": SimpleNamespace(parameters={"haproxy": SimpleNamespace(pool=pool)})},
+            guests={node: {"eni": IPv4Address(at.partition(":")[0])} for node, at in AT.items()},
+        )
+        clock, cluster = FakeClock(lambda: self.now_s, time.time()), _RunningEverywhere(Unavailable(), dict)
+        self.all = Balancers(make_context("a", config, clock=clock, cluster=cluster, submit=self._command))
+
+    async def _command(self, command: AskKit) -> Any:
+        assert dict(command.arguments)["pool"] == SHOP
+        self.told.append(dict(command.arguments)["name"])
+        self.unknown = dict(command.arguments)["unknown"]
+        members = [{"name": AT[node], **each} for node, each in (self.members or {}).items()]
+        told = {"members": members, "classes": [{"name": "orders", "is_late": self.is_late}]}
+        return SimpleNamespace(accepted=self.members is not None, text=json.dumps(told))
+
+    def look(
+        self, *runs: NodeId, state: InstanceState = InstanceState.UP, met: tuple[NodeId, ...] = tuple(AT)
+    ) -> None:
+        """A second later, with an instance of that state on each worker."""
+        self.now_s += 1
+        workers = {node: Worker(node=node, instances={SHOP: state}) for node in AT}
+        asyncio.run(self.all.look({SHOP: PoolState(runs=runs, met=met)}, workers))
+
+
+@pytest.mark.parametrize("by_rule", [False, True])
+def test_an_instance_gets_clients_once_it_is_up_and_found(by_rule: bool) -> None:
+    balanced = Balanced(by_rule=by_rule)
+    balanced.look(W1, state=InstanceState.STARTING)
+    balanced.members = {W1: {"state": "drained"}, W2: {"state": "drained"}}  # no check has found it yet
+    for _ in range(3):
+        balanced.look(W1)
+    balanced.members = {W1: {"state": "draining"}, W2: {"state": "drained"}}
+    balanced.look(W1)
+    balanced.look(W1)
+    assert balanced.told == ["", AT[W1], "", "", "", AT[W1]]
+
+
+def test_one_that_serves_clients_goes_on_while_its_agent_begins_or_has_yet_to_tell_of_it() -> None:
+    balanced = Balanced()
+    balanced.look(W1, W2)
+    balanced.look(W1, W2, state=InstanceState.UNKNOWN)
+    balanced.look(met=())
+    balanced.members = {W1: {"state": "up"}, W2: {"state": "drained"}}
+    balanced.now_s += 60
+    balanced.look(met=())
+    balanced.now_s += 60
+    balanced.look(W1, W2, state=InstanceState.UNKNOWN)
+    both = " ".join(AT.values())
+    assert [each for each in balanced.told if each != both] == [AT[W1]]
+
+
+def test_they_are_told_whose_worker_was_never_heard() -> None:
+    balanced = Balanced()
+    balanced.look(W1, met=(W1,))
+    assert (balanced.told, balanced.unknown) == ([" ".join(AT.values())], AT[W2])
+
+
+def test_it_counts_as_up_only_once_it_gets_clients() -> None:
+    balanced = Balanced()
+    up = Worker(node=W1, instances={SHOP: InstanceState.UP})
+    assert balanced.all.as_served(up) == up, "nobody knows better"
+    for state, counts in {"down": "starting", "draining": "starting", "up": "up"}.items():
+        balanced.members = {W1: {"state": state}}
+        balanced.look(W1)
+        assert balanced.all.as_served(up).instances[SHOP].value == counts
+
+
+def test_an_instance_is_down_only_by_a_check_that_failed_lately() -> None:
+    balanced = Balanced()
+    assert balanced.all.down(SHOP, AT) == []
+    balanced.members = {W1: {"state": "draining"}, W2: {"state": "down"}}
+    balanced.look(W1, W2)
+    assert balanced.all.down(SHOP, AT) == [W2]
+    balanced.now_s += balancers.NEW_FOR_S
+    assert balanced.all.down(SHOP, AT) == []
+
+
+def test_one_that_has_to_go_answers_its_clients_first() -> None:
+    balanced = Balanced()
+    assert balanced.all.still_serves(SHOP, W1), "no balancer was asked yet"
+    balanced.members = {W1: {"under_way": 1}}
+    balanced.look(W2)
+    assert balanced.all.still_serves(SHOP, W1)
+    balanced.members = {W1: {"under_way": 0}}
+    balanced.look(W2)
+    assert not balanced.all.still_serves(SHOP, W1)
+
+
+def test_it_waits_for_a_balancer_that_doesnt_answer_but_not_for_ever() -> None:
+    balanced = Balanced()
+    balanced.members = None
+    balanced.look(W2)
+    assert balanced.all.still_serves(SHOP, W1)
+    balanced.now_s += LEAVES_WITHIN_S + 1
+    assert not balanced.all.still_serves(SHOP, W1)
+
+
+def test_they_are_asked_now_and_then_while_nothing_changes_and_at_once_when_an_instance_has_to_go() -> None:
+    balanced = Balanced()
+    for _ in range(11):
+        balanced.look(W1, W2)
+    assert len(balanced.told) == 3
+    balanced.look(W2)
+    balanced.all.still_serves(SHOP, W1)
+    for _ in range(3):
+        balanced.look(W2)
+    assert len(balanced.told) == 7
+
+
+def test_it_is_known_of_a_pool_whether_its_requests_are_late() -> None:
+    balanced = Balanced()
+    for is_late in (False, True):
+        balanced.is_late = is_late
+        balanced.look(W1, state=InstanceState.STARTING)
+        balanced.look(W1)
+        assert balanced.all.is_late(SHOP) is is_late
+    balanced.now_s += 3_600
+    assert not balanced.all.is_late(SHOP), "nobody has told lately"

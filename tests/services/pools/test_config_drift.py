@@ -1,0 +1,113 @@
+"""Nodes whose files differ: a mistake in one, or an old one, stops no instance."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agent.core.ids import NodeId
+from agent.pools.model import Mode
+from tests.support.virtual_pools import WORKERS, Farm
+
+A = NodeId("a")
+
+
+def without(farm: Farm, what: str) -> dict[str, Any]:
+    """A file that lacks something."""
+    (spec,) = farm.pools
+    if what == "the pool":
+        return {"pools": (), "digest": "old", "text": "old"}
+    running = {each.split()[1] for each in farm.touched}
+    nodes = tuple(each for each in spec.nodes if each not in running)
+    return {
+        "pools": (replace(spec, hierarchy=replace(spec.hierarchy, nodes=nodes)),),
+        "digest": "old",
+        "text": "old",
+    }
+
+
+@pytest.mark.parametrize("what", ["the pool", "its nodes"])
+def test_a_file_that_was_edited_on_the_planning_node_alone_stops_nothing(
+    what: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        before = farm.configs[A]
+        farm.configs[A] = replace(before, **without(farm, what))
+        await asyncio.sleep(60)
+        assert len(farm.touched) == 2, farm.touched
+        farm.configs[A] = before
+        farm.kill(NodeId(farm.touched[0].split()[1]))
+        await asyncio.sleep(20)
+        assert len(farm.touched) == 3, "it is planned again"
+
+    farm.run(story)
+
+
+@pytest.mark.parametrize("what", ["the pool", "its nodes"])
+def test_a_planning_node_that_returns_with_an_older_file_stops_nothing(
+    what: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+
+    async def story() -> None:
+        farm.kill(A)
+        await asyncio.sleep(30)
+        assert len(farm.touched) == 2
+        farm.files[A] = without(farm, what)
+        farm.start(A)
+        await asyncio.sleep(60)
+        assert len(farm.touched) == 2, farm.touched
+        assert farm.taken_up == []
+
+    farm.run(story)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_configuration_that_breaks_an_instance_comes_to_no_other_worker(
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, seed, monkeypatch)
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        farm.broken = "bad"
+        farm.apply("bad")
+        await asyncio.sleep(300)
+        assert len(farm.taken_up) == 1
+        assert farm.up() == 2, "another one took its place"
+        farm.apply("good")
+        await asyncio.sleep(60)
+        assert sorted(farm.taken_up[1:]) == [(each, "good") for each in WORKERS]
+
+    farm.run(story)
+
+
+def test_a_configuration_reaches_a_free_worker_while_an_instance_is_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=3)
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        (free,) = {*WORKERS} - {each.split()[1] for each in farm.touched}
+        lost = next(each for each in WORKERS if each != free)
+        farm.kill(free)
+        farm.kill(lost)
+        await asyncio.sleep(20)
+        assert farm.up() == 2
+        farm.apply("new")
+        await asyncio.sleep(20)
+        assert farm.taken_up == [], "one more would be down"
+        farm.start(free)
+        await asyncio.sleep(60)
+        assert farm.up() == 3
+        assert sorted(farm.taken_up) == [(each, "new") for each in WORKERS if each != lost]
+
+    farm.run(story)

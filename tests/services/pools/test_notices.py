@@ -1,0 +1,213 @@
+"""What people are told of pools and workers, and asked, by real coordinators and workers in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from agent.core.effects import Kind, Severity
+from agent.core.enums import Phase
+from agent.core.ids import NodeId
+from agent.pools.model import Mode
+from agent.pools.reports import Order
+from tests.support.virtual_pools import SHOP, WORKERS, Farm
+
+LOSSES = (Kind.WORKER_LOST, Kind.WORKER_BACK)
+
+
+def test_people_are_told_once_of_a_lost_worker_and_when_it_is_back_whoever_plans(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+
+    def told() -> list[tuple[Kind, str]]:
+        return [(kind, text) for kind, _, text in farm.notices if kind in LOSSES]
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        gone = NodeId(farm.touched[0].split()[1])
+        farm.kill(gone)
+        farm.kill(NodeId("a"))
+        await asyncio.sleep(20)
+        assert told() == [], "a machine that restarts alarms nobody"
+        await asyncio.sleep(100)
+        assert told() == [(Kind.WORKER_LOST, f"{gone}: it isn't heard")], "as b knows, who never heard it"
+        farm.start(gone)
+        await asyncio.sleep(10)
+        second = next(each for each in WORKERS if farm.instances[each].phase is Phase.RUNNING)
+        farm.kill(second)
+        await asyncio.sleep(60)
+        lost = Kind.WORKER_LOST, f"{second}: it isn't heard; shop ran there"
+        assert told()[1:] == [(Kind.WORKER_BACK, f"{gone}: it is heard again"), lost]
+
+    farm.run(story)
+
+
+@pytest.mark.parametrize("away_s", [0, 60])
+def test_a_workers_return_is_told_though_another_node_told_its_loss(
+    away_s: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        farm.kill(WORKERS[0])
+        await asyncio.sleep(60)
+        farm.kill(NodeId("a"))
+        await asyncio.sleep(away_s)
+        farm.start(WORKERS[0])
+        await asyncio.sleep(20)
+        farm.start(NodeId("a"))
+        await asyncio.sleep(60)
+        assert tuple(kind for kind, _, _ in farm.notices if kind in LOSSES) == LOSSES
+
+    farm.run(story)
+
+
+def test_a_node_that_doesnt_plan_calls_no_instance_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+
+    async def states() -> list[str]:
+        (pool,) = await farm.planners[NodeId("b")].show()
+        return sorted(each.state for each in pool.instances)
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        assert await states() == ["down", "down", "up", "up"], "as a says, who plans"
+        farm.kill(NodeId("a"))
+        assert "lost" not in await states(), "some workers haven't told b"
+        farm.kill(WORKERS[0])
+        await asyncio.sleep(20)
+        assert "lost" in await states()
+        assert "unknown" not in await states()
+
+    farm.run(story)
+
+
+def test_people_are_told_what_a_configuration_waits_for_while_a_dead_worker_cant_be_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=4)
+    w1, *others = WORKERS
+
+    async def story() -> None:
+        await asyncio.sleep(30)
+        farm.kill(w1)
+        await asyncio.sleep(10)
+        farm.apply("another")
+        await asyncio.sleep(60)
+        assert farm.taken_up == []
+        (text,) = farm.told("will apply it when")
+        assert text == (
+            f"configuration another: {', '.join(others)} will apply it when shop is up on {w1}, or "
+            f"{w1} isn't among its nodes any more"
+        )
+        farm.start(w1)
+        await asyncio.sleep(60)
+        assert {node for node, _ in farm.taken_up} == set(WORKERS)
+
+    farm.run(story)
+
+
+@pytest.mark.parametrize("mode", Mode)
+def test_people_are_told_when_an_instance_is_lost_and_nothing_replaces_it(
+    mode: Mode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=4)
+
+    async def story() -> None:
+        await asyncio.sleep(60)
+        assert (await farm.planners[NodeId("a")].order(Order(pool=SHOP, do="mode", mode=mode.value))).accepted
+        farm.notices.clear()
+        farm.kill(WORKERS[0])
+        await asyncio.sleep(300)
+        (told,) = (each for each in farm.notices if each[0] is Kind.POOL_SHORT)
+        why = "it is manual" if mode is Mode.MANUAL else "no other worker can take one"
+        assert told == (
+            Kind.POOL_SHORT,
+            Severity.ALARM,
+            f"shop: 3 of at least 4 instances are there, and {why}",
+        )
+
+    farm.run(story)
+
+
+def test_a_notice_of_a_supervised_pool_says_how_to_answer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.SUPERVISED, 1, monkeypatch, least=1)
+    farm.noise = 0.3  # the least busy worker is another one each moment
+
+    async def story() -> None:
+        await asyncio.sleep(60)
+        (asked,) = farm.planners[NodeId("a")].open()
+        ((_, _, text),) = farm.notices
+        number = asked.task.number
+        assert text == f"{asked.task.question} kage accept {number}, or kage deny {number}"
+        assert (await asked.take(True)).accepted
+
+    farm.run(story)
+
+
+def test_a_question_that_nobody_answers_is_refused_and_asked_again_as_late(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.SUPERVISED, 1, monkeypatch, least=1)
+
+    async def story() -> None:
+        is_open = list[bool]()
+        for pause_s in (60, 900, 600, 300):  # 15 minutes are the time for an answer
+            await asyncio.sleep(pause_s)
+            is_open.append(bool([*farm.planners[NodeId("a")].open()]))
+        assert is_open == [True, False, False, True]
+        assert farm.touched == []
+
+    farm.run(story)
+
+
+def test_a_question_ends_with_its_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        planner = farm.planners[NodeId("a")]
+        assert (await planner.order(Order(pool=SHOP, do="mode", mode="supervised"))).accepted
+        farm.cpu = 0.95
+        await asyncio.sleep(70)
+        (asked,) = planner.open()
+        farm.cpu = 0.7
+        await asyncio.sleep(10)
+        assert [*planner.open()] == []
+        assert not (await asked.take(True)).accepted, "who read it before is too late"
+        assert len(farm.touched) == 2
+
+    farm.run(story)
+
+
+def test_what_happens_to_a_pool_can_be_read_in_japanese_while_answers_and_the_book_stay_english(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=4)
+    farm.language = "ja"
+
+    async def story() -> None:
+        planner = farm.planners[NodeId("a")]
+        await asyncio.sleep(60)
+        done = await planner.order(Order(pool=SHOP, do="roll", user="aoi"))
+        assert done.text.startswith("shop changes on ")
+        await asyncio.sleep(10)
+        farm.kill(WORKERS[0])
+        await asyncio.sleep(60)
+        (pool,) = await planner.show()
+        assert pool.rolling.startswith("halted: 4 have to run, and no other node is free")
+        assert farm.told(f"{WORKERS[0]} で起動します")
+        assert farm.told("の順に変更します")
+        assert len(farm.told("4 個の稼働が必要ですが、ほかに空いているノードがありません")) == 1
+        assert farm.told(f"{WORKERS[0]} から応答がありません。そこでは shop が動いていました")
+        assert farm.told("最低 4 個必要ですが、現在は 3 個です")
+
+    farm.run(story)

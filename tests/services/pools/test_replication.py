@@ -1,0 +1,81 @@
+"""What is told of a change that the nodes don't agree on, or can't write down."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from agent.core.ids import NodeId
+from agent.pools.model import Mode
+from agent.pools.reports import Order
+from agent.services.pools import replication
+from agent.services.pools.messages import AGREE
+from tests.support.virtual_pools import SHOP, Farm
+
+A, B, C = (NodeId(each) for each in "abc")
+
+
+def test_an_operator_hears_which_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+    full = {"b"}
+
+    def write(path: Path, data: bytes) -> None:
+        if path.parent.name in full:
+            raise OSError(28, "No space left on device")
+        path.write_bytes(data)
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        monkeypatch.setattr(replication, "replace_file", write)
+        said = await farm.planners[A].order(Order(pool=SHOP, do="stop"))
+        assert said.accepted
+        assert "b can't write that to disk" in said.text
+        full.clear()
+        await asyncio.sleep(10)
+        assert (tmp_path / "b" / "pools.json").read_bytes() == (tmp_path / "a" / "pools.json").read_bytes()
+        assert "disk" not in (await farm.planners[A].order(Order(pool=SHOP, do="stop"))).text
+
+    farm.run(story)
+
+
+def test_a_change_that_too_few_answer_is_not_called_another_nodes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        for node in (B, C):
+            farm.tellers[node].pop(AGREE.topic)
+        said = await farm.planners[A].order(Order(pool=SHOP, do="stop"))
+        assert not said.accepted
+        assert said.text.startswith("too few nodes answered")
+
+    farm.run(story)
+
+
+def test_people_are_told_once_that_a_rolling_change_halted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        first = NodeId(min(farm.touched).split()[1])  # its turn comes first
+        farm.start_s = 60.0
+        assert (await farm.planners[A].order(Order(pool=SHOP, do="roll"))).accepted
+        await asyncio.sleep(80)
+        assert farm.touched[-1] == f"start {first}", "after one more elsewhere"
+        silent = {node: farm.tellers[node].pop(AGREE.topic) for node in (B, C)}
+        farm.instances[first].failure = "shop-app: exit 1"
+        await asyncio.sleep(20)
+        assert farm.told("halted") == [], "nobody has agreed"
+        for node, teller in silent.items():
+            farm.tellers[node][AGREE.topic] = teller
+        await asyncio.sleep(20)
+        assert len(farm.told("halted")) == 1
+        assert farm.told(f"in the place of {first}: it failed on {first}: shop-app: exit 1")
+
+    farm.run(story)

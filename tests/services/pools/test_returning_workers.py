@@ -1,0 +1,67 @@
+"""Workers whose agent was away while their instance ran on."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from agent.core.ids import NodeId
+from agent.pools.model import Mode
+from agent.pools.reports import Order
+from tests.support.virtual_pools import SHOP, VOTERS, Farm
+
+
+def test_an_instance_goes_on_until_the_one_in_its_place_is_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=1)
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        first = NodeId(farm.touched[0].split()[1])
+        farm.start_s = 120.0
+        farm.kill(first)
+        await asyncio.sleep(8)
+        farm.start(first, runs_on=True)
+        await asyncio.sleep(100)
+        assert farm.touched[2:] == [], "another one starts, which takes its time"
+        await asyncio.sleep(30)
+        assert farm.touched[2:] == [f"stop {first}"]
+
+    farm.run(story)
+
+
+def test_an_operators_word_stops_it_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=1)
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        (first,) = (NodeId(each.split()[1]) for each in farm.touched)
+        farm.start_s = 120.0
+        order = Order(pool=SHOP, do="stop", node=first)
+        assert (await farm.planners[NodeId("a")].order(order)).accepted
+        await asyncio.sleep(5)
+        assert f"stop {first}" in farm.touched
+
+    farm.run(story)
+
+
+def test_instances_go_on_where_nobody_remembers_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+
+    async def story() -> None:
+        farm.cpu = 0.95
+        await asyncio.sleep(100)
+        assert farm.up() == 3
+        for node in VOTERS:
+            farm.kill(node)
+            (tmp_path / node / "pools.json").unlink()
+        await asyncio.sleep(5)
+        for node in VOTERS:
+            farm.start(node)
+        await asyncio.sleep(30)
+        assert [each.split()[0] for each in farm.touched] == ["start"] * 3, farm.touched
+
+    farm.run(story)

@@ -1,0 +1,127 @@
+"""Real agents run pools: whatever becomes of whoever plans, instances are left alone."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+from agent.api.reports import TaskView
+from agent.api.transport.caller import user_here
+from tests.support.waiting import wait_until
+from tests.support.workers import WITHIN_S, WORKERS, workers
+
+
+def test_a_pool_runs_on_as_many_workers_as_it_must_and_a_dead_one_is_replaced(tmp_path: Path) -> None:
+    with workers(tmp_path) as made:
+        made.begin("a", "b", "w1", "w2", "w3")
+        stays, dies, free = made.wait_two()
+        made.agents[dies].kill()
+        (tmp_path / f"{dies}.shop-app").unlink()  # its machine is off
+        made.wait_up(stays, free)
+
+        made.begin(dies)
+        wait_until(
+            lambda: (
+                (pool := made.pool("a"))
+                and {each.node: each.state for each in pool.instances}[dies] == "down"
+            ),
+            WITHIN_S,
+        )
+        assert made.up() == {stays, free}
+
+
+def test_no_instance_is_touched_when_the_planner_is_killed_or_frozen(tmp_path: Path) -> None:
+    with workers(tmp_path) as made:
+        made.begin("a", "b", "w1", "w2", "w3")
+        made.wait_two()
+        before = made.calls("quick-check")
+        made.agents["a"].process.send_signal(signal.SIGSTOP)
+        wait_until(lambda: (pool := made.pool("b")) and pool.planned_by == "b", WITHIN_S)
+        wait_until(
+            lambda: (pool := made.pool("b")) and [each.state for each in pool.instances].count("up") == 2,
+            WITHIN_S,
+        )
+        made.agents["a"].process.send_signal(signal.SIGCONT)
+        wait_until(lambda: (pool := made.pool("b")) and pool.planned_by == "a", WITHIN_S)
+        made.agents["a"].kill()
+        wait_until(lambda: (pool := made.pool("b")) and pool.planned_by == "b", WITHIN_S)
+        after = [each for each in made.calls("quick-check") if "shop-app" in each]
+        assert after == [each for each in before if "shop-app" in each]
+
+
+def test_a_change_goes_through_a_pool_and_runs_its_program_on_each_node(tmp_path: Path) -> None:
+    program = tmp_path / "upgrade"
+    program.write_text(f"#!/bin/sh\nls {tmp_path} | grep -c shop-app >> {tmp_path}/upgraded\n")
+    program.chmod(0o755)
+    with workers(tmp_path) as made:
+        made.begin("a", "b", "w1", "w2", "w3")
+        first, second, _ = made.wait_two()
+        answer = made.agents["b"].api.order_pool("shop", "roll", program=str(program), settle_s=0.5)
+        assert answer.accepted, answer.text
+        wait_until((tmp_path / "upgraded").exists, WITHIN_S)
+        wait_until(lambda: (pool := made.pool("b")) is not None and not pool.rolling, WITHIN_S)
+        made.wait_up(first, second)
+        assert (tmp_path / "upgraded").read_text().split() == ["2"] * 3, "instances that were up meanwhile"
+
+
+def test_an_operator_is_asked_about_a_supervised_pool_and_is_obeyed(tmp_path: Path) -> None:
+    with workers(tmp_path, mode="supervised") as made:
+        made.begin("a", "b", "w1", "w2", "w3")
+        wait_until(lambda: made.pool("b") is not None, WITHIN_S)
+
+        def wait_asked(count: int) -> list[TaskView]:
+            asked = list[list[TaskView]]()
+            wait_until(
+                lambda: asked.append(made.agents["b"].api.tasks().tasks) or len(asked[-1]) == count, WITHIN_S
+            )
+            return asked[-1]
+
+        first = wait_asked(2)[0]
+        node = first.question.split()[3].strip(":")
+        assert first.question == f"shop: starts on {node}: fewer than the least number run. Do that?"
+        assert made.agents["b"].api.answer_task(first.number, accept=True).accepted
+        assert not made.agents["a"].api.answer_task(first.number, accept=True).accepted, "it counts once"
+        made.wait_up(node)
+        assert wait_asked(1)[0].number != first.number
+        assert made.agents["b"].api.order_pool("shop", "stop").accepted
+        made.wait_up()
+        said = [each.text for each in made.agents["a"].events("command")]  # on the node that plans, too
+        assert any(each.startswith(f"pool stop, asked for by {user_here()}: ") for each in said), said
+
+
+def test_workers_take_up_a_changed_configuration_one_after_the_other(tmp_path: Path) -> None:
+    with workers(tmp_path) as made:
+        made.begin("a", "b", "w1", "w2", "w3")
+        first, second, _ = made.wait_two()
+        text = (tmp_path / "cluster.toml").read_text().replace('id = "shop"', 'id = "store"')
+        refused = made.agents["w1"].api.apply_config(text, dry_run=False)
+        assert (refused.accepted, "run this on a or b" in refused.text) == (False, True)
+        assert made.agents["a"].api.apply_config(text, dry_run=False).accepted
+        digest = made.agents["a"].api.config().digest
+        wait_until(lambda: all(made.agents[each].api.config().digest == digest for each in WORKERS), WITHIN_S)
+        made.wait_up(first, second)
+        restarts = [each.split()[0] for each in made.calls("quick-check") if "shop-app" in each]
+        turns = (
+            [first, first, second, second],
+            [second, second, first, first],
+        )  # one that starts comes first
+        assert restarts[-4:] in turns, "each stops and starts before the next does"
+
+
+def test_an_application_that_runs_already_is_not_touched_when_it_becomes_a_pool(tmp_path: Path) -> None:
+    with workers(tmp_path) as made:
+        for node in ("w2", "w3"):
+            (tmp_path / f"{node}.shop-app").touch()
+        made.begin("a", "b", "w2", "w3", "w1")
+        for _ in range(2):
+            wait_until(
+                lambda: (
+                    (pool := made.pool("a"))
+                    and [each.state for each in pool.instances] == ["down", "up", "up"]
+                    and [each.belongs for each in pool.instances] == [False, True, True]
+                ),
+                WITHIN_S,
+            )
+            made.agents["w2"].kill()
+            made.begin("w2")  # its application runs on meanwhile
+        assert not [each for each in made.calls("quick-check") if "shop-app" in each]

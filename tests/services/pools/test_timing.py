@@ -1,0 +1,271 @@
+"""What becomes of a pool, and how soon, by real coordinators and workers in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from agent.config.schema.health import HealthSetup
+from agent.config.toml.time_window import parse_hours
+from agent.core.effects import Kind, Severity
+from agent.core.enums import Phase
+from agent.core.ids import NodeId
+from agent.pools.health import Policy, PolicyMode
+from agent.pools.model import Mode
+from agent.pools.reports import Order
+from tests.support.virtual_pools import DEAD_S, SHOP, START_S, WORKERS, Farm
+
+OLD = Policy(name="old", of=(SHOP,), older_than_ms=60_000, mode=PolicyMode.AUTOMATIC)
+
+
+@pytest.mark.parametrize("dead_s", [DEAD_S, 10.0])
+@pytest.mark.parametrize("seed", range(8))
+def test_a_dead_workers_instance_starts_elsewhere_two_seconds_after_it_is_lost(
+    seed: int, dead_s: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, seed, monkeypatch, dead_s=dead_s)
+
+    async def story() -> None:
+        await asyncio.sleep(dead_s * (10 + farm.random.random()))
+        farm.kill(NodeId(farm.touched[0].split()[1]))
+        killed_s = farm.now_s()
+        await asyncio.sleep(5 * dead_s)
+        assert len(farm.touched) == 3
+        assert farm.touched_s[-1] - killed_s <= dead_s + 2
+
+    farm.run(story)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_as_many_as_must_run_while_there_are_workers_for_them(
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, seed, monkeypatch)
+
+    async def story() -> None:
+        off = farm.random.sample(WORKERS, 2)
+        await asyncio.sleep(20)
+        for _ in range(20):  # one of the two that are off comes back, and another one dies
+            for node in off:
+                if node not in farm.silent:
+                    farm.kill(node)
+            await asyncio.sleep(DEAD_S + 2 + START_S)
+            assert farm.up() >= 2
+            farm.start(off.pop(0))
+            await asyncio.sleep(farm.random.uniform(2, 10))
+            off.append(farm.random.choice([each for each in WORKERS if each not in off]))
+
+    farm.run(story)
+
+
+@pytest.mark.parametrize("mode", Mode)
+def test_load_that_lasts_adds_an_instance_as_the_mode_says(
+    mode: Mode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        said = await farm.planners[NodeId("a")].order(Order(pool=SHOP, do="mode", mode=mode.value))
+        assert said.accepted, said.text
+        farm.cpu = 0.95
+        await asyncio.sleep(70)
+        open_ones = [*farm.planners[NodeId("a")].open()]
+        assert len(open_ones) == (mode is Mode.SUPERVISED)
+        assert len(farm.touched) == (3 if mode is Mode.AUTOMATIC else 2)
+        for each in open_ones:
+            assert "busy for a minute" in each.task.question
+            await each.take(True)
+        await asyncio.sleep(10)
+        assert len(farm.touched) == (2 if mode is Mode.MANUAL else 3)
+
+    farm.run(story)
+
+
+def test_load_adds_the_next_instance_when_twenty_times_a_start_is_over(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=1, most=3)
+    farm.start_s, farm.cpu = 15.0, 0.95
+
+    async def story() -> None:
+        await asyncio.sleep(600)
+        first, second, third = farm.touched_s
+        assert second - first < 100
+        assert 280 <= third - second <= 330
+
+    farm.run(story)
+
+
+def test_three_instances_of_one_age_begin_anew_one_after_the_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=3, health_policies=(HealthSetup(OLD, ()),))
+
+    async def story() -> None:
+        await asyncio.sleep(50)
+        nodes = [each.split()[1] for each in farm.touched]
+        await asyncio.sleep(150)
+        turns = [each for each in farm.touched[3:] if each.split()[1] in nodes]
+        order = [each.split()[1] for each in turns[::2]]
+        assert sorted(order) == sorted(nodes)
+        assert turns == [f"{what} {node}" for node in order for what in ("stop", "start")]
+
+    farm.run(story)
+
+
+def test_what_is_unwell_at_spared_hours_begins_anew_when_they_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begins_s, ends_s = (datetime(2026, 3, 2, *at, tzinfo=UTC).timestamp() for at in ((18, 57), (19, 0)))
+    policies = (HealthSetup(OLD, (parse_hours("08:00-19:00"),)),)
+    farm = Farm(
+        tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=1, health_policies=policies, begins_s=begins_s
+    )
+
+    async def story() -> None:
+        await asyncio.sleep(ends_s - begins_s)
+        assert len(farm.touched) == 1
+        await asyncio.sleep(10)
+        assert len(farm.touched) > 1
+
+    farm.run(story)
+
+
+def test_an_instance_that_operators_want_left_alone_doesnt_begin_anew(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, health_policies=(HealthSetup(OLD, ()),))
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        order = Order(pool=SHOP, do="mode", mode="manual", for_s=600)
+        assert (await farm.planners[NodeId("a")].order(order)).accepted
+        await asyncio.sleep(500)
+        assert len(farm.touched) == 2
+        await asyncio.sleep(150)
+        assert len(farm.touched) > 2
+
+    farm.run(story)
+
+
+@pytest.mark.parametrize("mode", [PolicyMode.AUTOMATIC, PolicyMode.SUPERVISED])
+def test_nothing_is_restarted_while_a_rolling_change_is_halted_and_people_are_told_why(
+    mode: PolicyMode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    policies = (HealthSetup(replace(OLD, mode=mode), ()),)
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, health_policies=policies)
+
+    async def story() -> None:
+        planner = farm.planners[NodeId("a")]
+        await asyncio.sleep(20)
+        free = [each for each in WORKERS if farm.instances[each].phase is not Phase.RUNNING]
+        for order in (
+            *(Order(pool=SHOP, do="stop", node=each) for each in free),
+            Order(pool=SHOP, do="roll"),
+        ):
+            assert (await planner.order(order)).accepted
+        await asyncio.sleep(300)
+        assert farm.told("the rolling change halted")
+        assert len(farm.told("`kage pool end-roll shop` ends it")) == 2, "once for each instance"
+        assert (len(farm.touched), [*planner.open()]) == (2, [])
+        for order in (Order(pool=SHOP, do="start", node=free[0]), Order(pool=SHOP, do="end-roll")):
+            assert (await planner.order(order)).accepted
+        await asyncio.sleep(20)
+        assert farm.told("is restarted" if mode is PolicyMode.AUTOMATIC else "Restart it?")
+
+    farm.run(story)
+
+
+def test_a_cluster_that_finds_losses_within_300_ms_runs_its_pools_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, dead_s=0.3)
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        assert farm.up() == 2
+        farm.kill(NodeId(farm.touched[0].split()[1]))
+        await asyncio.sleep(1.5 + START_S)
+        assert farm.up() == 2
+
+    farm.run(story)
+
+
+def test_a_refused_change_keeps_no_lost_instance_from_being_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch)
+    planner = NodeId("a")
+
+    async def answer(words: str, *, accept: bool) -> None:
+        (task,) = farm.planners[planner].open()
+        assert words in task.task.question
+        assert (await task.take(accept)).accepted
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        await farm.planners[planner].order(Order(pool=SHOP, do="mode", mode="supervised"))
+        farm.cpu = 0.95
+        await asyncio.sleep(70)
+        await answer("busy for a minute", accept=False)
+        await asyncio.sleep(5)
+        assert not [*farm.planners[planner].open()]
+        first, second = (NodeId(each.split()[1]) for each in farm.touched)
+        farm.kill(first)
+        await asyncio.sleep(5)
+        await answer(f"in the place of {first}", accept=False)
+        farm.kill(second)
+        await asyncio.sleep(5)
+        await answer(f"in the place of {second}", accept=True)
+        await farm.planners[planner].order(Order(pool=SHOP, do="mode", mode="automatic"))
+        await asyncio.sleep(5)
+        assert farm.up() == 2
+
+    farm.run(story)
+
+
+def test_a_pool_is_down_for_no_longer_than_a_worker_is_there_for_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.AUTOMATIC, 1, monkeypatch, least=1)
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        first = NodeId(farm.touched[0].split()[1])
+        farm.instances[first].failure = "shop-app: killed"
+        await asyncio.sleep(10)
+        assert farm.up() == 1
+        for each in WORKERS:
+            if each != first:
+                farm.kill(each)
+        await asyncio.sleep(DEAD_S + 2 + START_S)
+        assert farm.up() == 1
+        assert farm.instances[first].phase is Phase.RUNNING
+
+    farm.run(story)
+
+
+def test_operators_start_an_instance_in_the_place_of_a_lost_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    farm = Farm(tmp_path, Mode.MANUAL, 1, monkeypatch, least=1, most=1)
+
+    async def story() -> None:
+        await asyncio.sleep(20)
+        planner = farm.planners[NodeId("a")]
+        assert (await planner.order(Order(pool=SHOP, do="start", node="w1"))).accepted
+        await asyncio.sleep(10)
+        farm.kill(NodeId("w1"))
+        await asyncio.sleep(10)
+        said = await planner.order(Order(pool=SHOP, do="start", node="w2", user="alice"))
+        assert said.text == "shop starts on w2, in the place of the one on w1, which isn't there"
+        assert (Kind.COMMAND, Severity.INFO, f"pool start, asked for by alice: {said.text}") in farm.notices
+        await asyncio.sleep(10)
+        assert farm.up() == 1
+
+    farm.run(story)

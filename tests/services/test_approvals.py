@@ -1,0 +1,62 @@
+"""One list of what waits for an operator's word, and one answer to each question, from any node."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+from agent.core.ids import NodeId
+from agent.core.model import Confirmation
+from agent.runtime.result import Result
+from agent.services.approvals import Tasks
+from tests.core.reference import GROUPWARE, A, B, C, groupware, running
+from tests.simulated.world import World
+from tests.support.desk import Desk
+
+
+def asking() -> tuple[World, Tasks, Tasks]:
+    """db-01 is dead; the nodes that may take its service ask first."""
+    spec = replace(groupware(nodes=(A, B)), confirm=Confirmation(within_ms=60_000, default=False))
+    world = running(spec, nodes=(A, B, C))
+    desks = dict[NodeId, Desk]()
+    tasks = {each: Tasks(Desk(world, each, desks).context) for each in (A, B, C)}
+    world.power_off(A)
+    world.run(5_000)
+    return world, tasks[B], tasks[C]
+
+
+def test_a_question_is_listed_on_every_node_and_can_be_answered_there() -> None:
+    world, asker, other = asking()
+    tasks, silent = asyncio.run(other.all())
+    assert silent == {A: "it doesn't answer"}
+    assert [each.question for each in tasks] == ["db-01 is lost. Shall db-02 take groupware over?"]
+    assert [each.number for each in asyncio.run(asker.all())[0]] == [tasks[0].number]
+    assert asyncio.run(other.answer(tasks[0].number, accept=True)).accepted
+    world.run(1_000)
+    assert world.in_service(GROUPWARE) == [B]
+    assert asyncio.run(other.all())[0] == []
+
+
+def test_of_two_answers_at_once_the_first_counts() -> None:
+    world, asker, other = asking()
+    (task,) = asyncio.run(other.all())[0]
+
+    async def both() -> list[Result]:
+        denied = other.answer(task.number, accept=False)
+        return await asyncio.gather(denied, asker.answer(task.number, accept=True))
+
+    answers = asyncio.run(both())
+    assert sorted(each.accepted for each in answers) == [False, True]
+    world.run(1_000)
+    assert world.in_service(GROUPWARE) == ([B] if answers[1].accepted else [])
+
+
+def test_a_question_whose_reason_has_gone_is_gone() -> None:
+    world, asker, other = asking()
+    (task,) = asyncio.run(other.all())[0]
+    world.boot(A)
+    world.run(10_000)
+    assert asyncio.run(other.all()) == ([], {})
+    late = asyncio.run(asker.answer(task.number, accept=True))
+    assert not late.accepted
+    assert f"there is no task {task.number}" in late.text

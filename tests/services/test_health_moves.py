@@ -1,0 +1,116 @@
+"""What a health policy does to hierarchies, by cores of a whole cluster: it moves them, and not too often."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from agent.config.schema.health import HealthSetup
+from agent.core.effects import Kind
+from agent.core.events import Event
+from agent.core.ids import NodeId
+from agent.core.messages import Command, Maintain, Maintenance
+from agent.core.model import Hierarchy
+from agent.core.policy.reconcile import why_no_restart
+from agent.pools.health import Policy, PolicyMode, Reaction
+from agent.services.health_policies import HierarchyHealth
+from tests.core.reference import GROUPWARE, A, B, running
+from tests.support.services import FakeClock, NoConsumption, SimulatedView, make_config, make_context
+
+MINUTE_MS = 60_000
+LEAK = Policy(
+    name="leak",
+    of=(GROUPWARE,),
+    memory_above=85,
+    lasting_ms=10_000,
+    restart_every_ms=2 * MINUTE_MS,
+    mode=PolicyMode.AUTOMATIC,
+)
+
+
+class Leaking:
+    """A hierarchy that has too much memory a minute after its start, wherever that is."""
+
+    def __init__(self, policy: Policy = LEAK) -> None:
+        self.world, self.policy = running(), policy
+        self.moves = list[int]()  # when
+        self.clock = FakeClock(lambda: self.world.machines[A].clock(self.world.now) / 1_000, epoch_s=10**9)
+        self.watches = [self._watch(each) for each in (A, B)]
+
+    def _watch(self, me: NodeId) -> HierarchyHealth:
+        async def command(given: Command) -> Any:
+            self.moves.append(self.world.now)
+            request = self.world.command(me, given)
+            self.world.run(1_000)
+            return self.world.answers[request]
+
+        view, clock = SimulatedView(self.world, me), self.clock
+
+        class Leak(NoConsumption):
+            def memory_percent(self, spec: Hierarchy) -> float:
+                since = view.local_hierarchies()[spec.name].since
+                return 90.0 if clock.boottime_ms() - since > MINUTE_MS else 10.0
+
+        def feed(event: Event) -> None:
+            machine = self.world.machines[me]
+            assert machine.agent is not None
+            self.moves.append(self.world.now)
+            self.world.step(machine, machine.agent, event)
+
+        config = make_config(self.world.cluster, health=(HealthSetup(self.policy, ()),))
+        context = make_context(me, config, clock=clock, cluster=view, submit=command, emit=lambda *_: None)
+        return HierarchyHealth(context, Leak(), feed)
+
+    def run(self, minutes: int) -> None:
+        until = self.world.now + minutes * MINUTE_MS
+        while self.world.now < until:
+            self.world.run(10_000)
+            for each in self.watches:
+                asyncio.run(each.look())
+
+
+def test_a_hierarchy_that_moved_for_its_health_stays_for_the_time_between_two() -> None:
+    leaking = Leaking()
+    leaking.run(18)
+    assert len(leaking.moves) == 6, "three from each node: it doesn't help"
+    pauses = [after - before for before, after in zip(leaking.moves, leaking.moves[1:], strict=False)]
+    assert min(pauses) >= LEAK.restart_every_ms
+
+
+def test_a_hierarchy_may_begin_anew_where_it_is_and_no_more_often() -> None:
+    leaking = Leaking(replace(LEAK, reaction=Reaction.RESTART))
+    leaking.run(18)
+    assert leaking.world.in_service(GROUPWARE) == [A]
+    begun = [each.kind for _, _, each in leaking.world.notices if each.kind is Kind.IN_SERVICE]
+    assert len(leaking.moves) == 3, "it doesn't help"
+    assert len(begun) == 1 + 3
+
+
+@pytest.mark.parametrize("about", [{"hierarchy": GROUPWARE}, {"node": A}])
+def test_a_hierarchy_in_maintenance_is_moved_for_its_health_only_afterwards(
+    about: dict[str, Any],
+) -> None:
+    leaking = Leaking()
+    until_ms = leaking.world.now + 5 * MINUTE_MS
+    leaking.world.command(A, Maintain(word=Maintenance(since_ms=0, until_ms=until_ms, **about)))
+    leaking.run(4)
+    assert leaking.moves == []
+    leaking.run(2)
+    assert len(leaking.moves) == 1
+    assert leaking.world.in_service(GROUPWARE) == [B]
+
+
+@pytest.mark.parametrize("reaction", Reaction)
+def test_a_hierarchy_of_which_an_operator_stopped_a_part_is_left_alone(
+    reaction: Reaction,
+) -> None:
+    leaking = Leaking(replace(LEAK, reaction=reaction))
+    parts = leaking.world.node(A).parts
+    resource = next(iter(parts.machines[GROUPWARE].life.resources.values()))
+    resource.stopped = True
+    leaking.run(4)
+    assert leaking.moves == []
+    assert "an operator stopped" in why_no_restart(parts, GROUPWARE, leaking.clock.boottime_ms())

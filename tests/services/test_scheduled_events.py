@@ -1,0 +1,95 @@
+"""What AWS announces becomes a question, or a planned move; never one that nobody wants."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from agent.aws.scheduled_events import Announcement
+from agent.core.effects import Kind, Severity
+from agent.core.messages import Maintain, Maintenance
+from agent.core.policy import maintenance
+from agent.services.approvals import Tasks
+from agent.services.scheduled_events import BEFORE_S, Announcements
+from tests.core.reference import GROUPWARE, A, B, running
+from tests.simulated.world import World
+from tests.support.desk import Desk
+
+AT = 4_000_000_000.0  # after any test
+RETIREMENT = Announcement(id="event-1", code="instance-retirement", begins=AT, ends=AT)
+
+
+class Machine:
+    """db-01, which runs the hierarchy."""
+
+    def __init__(self, state_dir: Path, wants: str = "ask") -> None:
+        self.world: World = running()
+        self.desk = Desk(self.world, A, {}, state_dir, wants)
+        self.announced: tuple[Announcement, ...] = (RETIREMENT,)
+        self.begin()
+
+    def begin(self) -> None:
+        self.watch = Announcements(self.desk.context, lambda: self.announced)
+        self.tasks = Tasks(self.desk.context, self.watch.open)
+
+    def look(self, at: float) -> None:
+        asyncio.run(self.watch.look(at))
+        self.world.run(3_000)
+
+    def questions(self) -> list[int]:
+        return [each.task.number for each in self.watch.open()]
+
+
+def test_an_accepted_announcement_moves_what_runs_in_time_and_only_then(tmp_path: Path) -> None:
+    machine = Machine(tmp_path)
+    machine.look(AT - 86_400)
+    machine.look(AT - 86_000)
+    ((kind, severity, text),) = machine.desk.told
+    assert (kind, severity) == (Kind.ANNOUNCED, Severity.ALARM)
+    (number,) = machine.questions()
+    assert f"kage accept {number}" in text
+    assert asyncio.run(machine.tasks.answer(number, accept=True)).accepted
+    assert machine.questions() == []
+    machine.look(AT - BEFORE_S - 60)
+    assert machine.world.in_service(GROUPWARE) == [A]
+    machine.look(AT - BEFORE_S)
+    assert machine.world.in_service(GROUPWARE) == [B]
+
+
+def test_a_denied_one_moves_nothing_and_is_not_asked_again_by_the_next_agent(tmp_path: Path) -> None:
+    machine = Machine(tmp_path)
+    machine.look(AT - 86_400)
+    (number,) = machine.questions()
+    asyncio.run(machine.tasks.answer(number, accept=False, user="m.sato"))
+    assert machine.desk.told[-1][2] == f"deny {number}, asked for by m.sato: {A} keeps its services"
+    machine.begin()
+    asyncio.run(machine.watch.remember())
+    machine.look(AT)
+    assert machine.questions() == []
+    assert [kind for kind, _, _ in machine.desk.told] == [Kind.ANNOUNCED, Kind.COMMAND]
+    assert machine.world.in_service(GROUPWARE) == [A]
+
+
+def test_where_the_file_says_so_it_moves_unasked_and_the_node_is_back_when_aws_is_done(
+    tmp_path: Path,
+) -> None:
+    machine = Machine(tmp_path, wants="move")
+    machine.look(AT)
+    assert machine.questions() == []
+    assert machine.world.in_service(GROUPWARE) == [B]
+    machine.announced = ()
+    machine.look(AT + 60)
+    machine.world.power_off(B)
+    assert machine.world.run_until(lambda: machine.world.in_service(GROUPWARE) == [A], within_ms=10_000)
+
+
+def test_maintenance_that_an_operator_began_is_never_ended_because_aws_is_done(tmp_path: Path) -> None:
+    machine = Machine(tmp_path, wants="move")
+    until_ms = machine.world.now + 3_600_000
+    word = Maintenance(node=A, until_ms=until_ms, why="a disk, before the reboot announced by AWS")
+    machine.world.command(A, Maintain(word=word))
+    machine.announced = ()
+    machine.look(AT)
+    left = maintenance.of_node(machine.world.node(A).state, A)
+    assert left is not None
+    assert left.why == word.why

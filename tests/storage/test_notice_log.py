@@ -1,0 +1,335 @@
+"""Notices: bounded, in order, numbered upwards for ever; the disk can cost history and nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import shutil
+import threading
+import time
+from pathlib import Path
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from agent.core.effects import Kind, Notice, Severity
+from agent.core.enums import Action, Outcome, Reason
+from agent.core.ids import HierarchyId, Instant, NodeId, Tag
+from agent.storage import notice_log as module
+from agent.storage.notice_log import KEPT, NoticeLog
+from tests.support.waiting import on_loop, until
+
+ME = NodeId("db-01")
+
+
+def notice(text: str = "it works again", severity: Severity = Severity.INFO) -> Notice:
+    return Notice(
+        at=Instant(5),
+        kind=Kind.RESOURCE_RECOVERED,
+        severity=severity,
+        text=text,
+        hierarchy=HierarchyId("garoon"),
+        tag=Tag("ip-vip"),
+        action=Action.RECOVER,
+        took_ms=12,
+        reason=Reason.OWNER_LOST,
+    )
+
+
+async def opened(path: Path) -> NoticeLog:
+    log = NoticeLog(path, ME)
+    await log.load()
+    return log
+
+
+@on_loop
+async def test_what_was_told_is_told_again_after_a_restart(tmp_path: Path) -> None:
+    log = await opened(tmp_path / "events.jsonl")
+    for number in range(3):
+        log.add(notice(f"{number}: a newline \n, an umlaut ä"))
+    await log.flush()
+    again = await opened(tmp_path / "events.jsonl")
+    assert list(again.all()) == list(log.all())
+    assert (tmp_path / "events.jsonl").stat().st_mode & 0o777 == 0o600
+
+
+@on_loop
+async def test_the_newest_or_the_next_ones_oldest_first(tmp_path: Path) -> None:
+    log = await opened(tmp_path / "events.jsonl")
+    assert log.newest(5) == []
+    before = log.last_id
+    for number in range(10):
+        log.add(notice(str(number)))
+    assert [each.id - before for each in log.newest(3)] == [8, 9, 10]
+    assert [each.id - before for each in log.newest(99)] == list(range(1, 11))
+    assert [each.id - before for each in log.newest(3, after=before + 4)] == [5, 6, 7]
+    assert log.newest(3, after=before + 10) == []
+    assert log.newest(3, after=2**63) == []
+    assert [each.notice.text for each in log.newest(1)] == ["9"]
+
+
+@on_loop
+async def test_ids_go_up_over_restarts_and_crashes(tmp_path: Path) -> None:
+    seen = [0]
+    for life in range(4):
+        log = await opened(tmp_path / "events.jsonl")
+        for _ in range(5):
+            log.add(notice())
+        if life % 2:
+            await log.flush()  # every other life is killed with what it had told but not written
+        ids = [each.id for each in log.newest(5)]
+        assert ids == sorted(set(ids))
+        assert ids[0] > seen[-1] or life % 2, "the number of what a crash lost is given again"
+        seen += ids
+
+
+@on_loop
+async def test_it_is_bounded_in_memory_and_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module._log, "disabled", True)
+    path = tmp_path / "events.jsonl"
+    log = await opened(path)
+    for _ in range(50):
+        for _ in range(500):
+            log.add(notice())
+        await log.flush()
+        assert len(path.read_bytes().splitlines()) <= 2 * KEPT
+    assert len(list(log.all())) == KEPT
+    again = await opened(path)
+    assert list(again.all()) == list(log.all())
+
+
+@on_loop
+async def test_a_flood_between_two_writes_is_bounded_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module._log, "disabled", True)
+    log = await opened(tmp_path / "events.jsonl")
+    for _ in range(3 * KEPT):
+        log.add(notice())
+    assert len(log._unwritten) == KEPT
+    await log.flush()
+    assert list((await opened(tmp_path / "events.jsonl")).all()) == list(log.all())
+
+
+@on_loop
+async def test_after_a_line_that_a_power_cut_left_unfinished_the_next_one_is_whole(tmp_path: Path) -> None:
+    path = tmp_path / "events.jsonl"
+    log = await opened(path)
+    for text in ("whole", "half"):
+        log.add(notice(text))
+    await log.flush()
+    path.write_bytes(path.read_bytes()[:-20])
+    log = await opened(path)
+    log.add(notice("next"))
+    await log.flush()
+    assert [each.notice.text for each in (await opened(path)).all()] == ["whole", "next"]
+
+
+@on_loop
+async def test_lines_that_cannot_be_read_are_left_out(tmp_path: Path) -> None:
+    path = tmp_path / "events.jsonl"
+    log = await opened(path)
+    for number in range(3):
+        log.add(notice(str(number)))
+    await log.flush()
+    first, second, third = path.read_bytes().splitlines()
+    path.write_bytes(b"\n".join([first, b"", b"{", b"\xff\x00", b"[1]", second, third[:-9]]))
+    again = await opened(path)
+    assert [each.notice.text for each in again.all()] == ["0", "1"]
+    again.add(notice("after"))
+    assert again.newest(1)[0].id > log.last_id
+
+
+@pytest.mark.parametrize("lost", ["deleted", "emptied", "the whole directory", "rotated"])
+@on_loop
+async def test_no_id_is_used_twice_whatever_became_of_the_file(tmp_path: Path, lost: str) -> None:
+    home = tmp_path / "state"
+    home.mkdir()
+    log = await opened(home / "events.jsonl")
+    for _ in range(50):
+        log.add(notice())
+    await log.flush()
+    match lost:
+        case "deleted":
+            (home / "events.jsonl").unlink()
+        case "emptied":
+            (home / "events.jsonl").write_bytes(b"")
+        case "rotated":
+            (home / "events.jsonl").rename(home / "events.jsonl.1")
+            log.add(notice("the agent goes on with a new file"))
+            await log.flush()
+        case _:
+            shutil.rmtree(home)
+            home.mkdir()
+    await asyncio.sleep(0.06)  # a node tells less than a notice a millisecond
+    again = await opened(home / "events.jsonl")
+    again.add(notice())
+    assert again.newest(1)[0].id > log.last_id
+
+
+@on_loop
+async def test_no_id_is_used_twice_though_the_disk_took_nothing_for_long_or_an_old_copy_was_put_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "events.jsonl"
+    with monkeypatch.context() as patch:
+        patch.setattr(module, "_unused_id", lambda: 1)  # as the first release began
+        log = await opened(path)
+    log.add(notice())
+    await log.flush()
+    for _ in range(2 * module.ID_GAP):
+        log.add(notice())
+    again = await opened(path)
+    again.add(notice())
+    assert again.newest(1)[0].id > log.last_id
+
+
+@on_loop
+async def test_what_only_a_later_version_has_words_for_is_shown_and_kept(tmp_path: Path) -> None:
+    path = tmp_path / "events.jsonl"
+    log = await opened(path)
+    log.add(notice("the disk is nearly full", Severity.ALARM))
+    await log.flush()
+    line = msgspec.json.decode(path.read_bytes())
+    line["id"] += 5_000
+    line["mood"] = line["notice"]["mood"] = "good"
+    line["notice"] |= {"kind": "disk-nearly-full", "severity": "panic", "action": "grow", "reason": "new"}
+    path.write_bytes(msgspec.json.encode(line) + b"\n")
+    again = await opened(path)
+    (told,) = again.all()
+    assert (told.kind, told.notice.kind, told.notice.text) == (
+        *("disk-nearly-full", Kind.OTHER),
+        "the disk is nearly full",
+    )
+    assert (told.notice.severity, told.notice.action, told.notice.reason) == (Severity.WARNING, None, None)
+    again.add(notice())
+    assert again.newest(1)[0].id > line["id"]
+    again._complaint = "the disk was full"  # so that the whole file is written anew
+    await again.flush()
+    first, _ = map(msgspec.json.decode, path.read_bytes().splitlines())
+    assert first["notice"]["kind"] == "disk-nearly-full"
+
+
+@on_loop
+async def test_the_end_of_an_action_that_the_first_versions_told_in_words_is_a_fact(tmp_path: Path) -> None:
+    path = tmp_path / "events.jsonl"
+    said = {"at": 1, "kind": "action-finished", "severity": "warning", "text": "restore: timed-out: 5 s"}
+    path.write_bytes(msgspec.json.encode({"id": 1, "time": 1.0, "node": ME, "notice": said}) + b"\n")
+    (told,) = (await opened(path)).all()
+    assert told.notice.outcome is Outcome.TIMED_OUT
+
+
+WORD = st.sampled_from(["", "db-02", "影武者", "\0"])
+PLAIN = st.none() | st.booleans() | st.integers() | WORD
+JSON = PLAIN | st.lists(PLAIN, max_size=3) | st.dictionaries(WORD, PLAIN, max_size=3)
+
+
+@settings(max_examples=100)
+@given(changes=st.dictionaries(st.sampled_from(["kind", "severity", "action", "reason", "text", "at"]), JSON))
+def test_any_word_for_its_kind_is_told_and_written_as_it_was(changes: dict[str, object]) -> None:
+    said = msgspec.to_builtins(notice()) | changes
+    line = module._Line(7, 1.0, ME, said)
+    try:
+        logged = module._understood(line)
+    except msgspec.ValidationError:  # a number in the place of a word: no version writes that
+        return
+    assert logged.kind == said["kind"]
+    assert msgspec.json.decode(module.encode_notice(logged))["notice"]["kind"] == said["kind"]
+
+
+@on_loop
+async def test_a_file_that_cannot_be_read_costs_history_only(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "events.jsonl").mkdir()
+    log = await opened(tmp_path / "events.jsonl")
+    log.add(notice())
+    await log.flush()
+    assert len(log.newest(5)) == 1
+    assert log.newest(1)[0].id >= int(time.time()) - 60, "above all that the file may hold"
+    assert "can't be read" in caplog.text
+    assert "kept in memory only" in caplog.text
+
+
+@on_loop
+async def test_a_full_disk_is_told_once_and_made_up_for(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(*_: object, **__: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    path = tmp_path / "events.jsonl"
+    log = await opened(path)
+    with monkeypatch.context() as patched:
+        patched.setattr(log, "_write", full)
+        for number in range(3):
+            log.add(notice(str(number)))
+            await log.flush()
+    assert caplog.text.count("kept in memory only") == 1
+    await log.flush()
+    assert [each.notice.text for each in (await opened(path)).all()] == ["0", "1", "2"]
+    log.add(notice("3"))
+    await log.flush()
+    assert len(path.read_bytes().splitlines()) == 4
+
+
+@on_loop
+async def test_a_hanging_disk_holds_nobody_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "DISK_LIMIT_S", 20.0)
+    log, back = await opened(tmp_path / "events.jsonl"), threading.Event()
+    write = log._write
+    monkeypatch.setattr(log, "_write", lambda *args, **kwargs: (back.wait(30), write(*args, **kwargs)))
+    log.add(notice("1"))
+    with monkeypatch.context() as impatient:  # not with a disk that works: it may be a busy one
+        impatient.setattr(log._disk._accesses, "_limit_s", 0.05)
+        await log.flush()
+    log.add(notice("2"))
+    await log.flush()
+    assert len(log.newest(9)) == 2
+    back.set()
+    await until(lambda: not log._disk.under_way)
+    await log.flush()
+    assert [each.notice.text for each in (await opened(tmp_path / "events.jsonl")).all()] == ["1", "2"]
+
+
+@on_loop
+async def test_two_flushes_at_once_keep_the_order(tmp_path: Path) -> None:
+    """The last one, at the agent's end, comes while another is under way."""
+    log = await opened(tmp_path / "events.jsonl")
+    flushes = []
+    for number in range(20):
+        log.add(notice(str(number)))
+        flushes.append(asyncio.create_task(log.flush()))
+        await asyncio.sleep(0)
+    await asyncio.gather(*flushes)
+    written = [each.notice.text for each in (await opened(tmp_path / "events.jsonl")).all()]
+    assert written == [str(number) for number in range(20)]
+
+
+@on_loop
+async def test_it_writes_by_itself_until_it_is_cancelled(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "WRITE_EVERY_S", 0.01)
+    log = await opened(tmp_path / "events.jsonl")
+    task = asyncio.create_task(log.run())
+    log.add(notice())
+    await until((tmp_path / "events.jsonl").exists)
+    task.cancel()
+    await asyncio.wait([task])
+
+
+@pytest.mark.parametrize(
+    ("severity", "level"),
+    [(Severity.INFO, logging.INFO), (Severity.WARNING, logging.WARNING), (Severity.ALARM, logging.ERROR)],
+)
+def test_each_is_said_in_the_services_log(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, severity: Severity, level: int
+) -> None:
+    caplog.set_level(logging.INFO)
+    NoticeLog(tmp_path / "events.jsonl", ME).add(notice("it works", severity))
+    (record,) = caplog.records
+    assert (record.levelno, record.message) == (level, "resource-recovered garoon ip-vip: it works")

@@ -1,0 +1,60 @@
+"""The service context of a simulated node, whose peers answer at once."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Literal
+
+from agent.comm.rpc import PeerRpc, PeerUnavailableError
+from agent.config.model import AwsSetup
+from agent.core.effects import Answer, Kind, Severity
+from agent.core.ids import NodeId
+from agent.core.messages import Command
+from agent.core.phrases import Words
+from agent.i18n import in_english
+from tests.simulated.world import World
+from tests.support.services import SimulatedView, Unavailable, make_config, make_context, reraise
+
+
+class _DirectRpc(PeerRpc):
+    """Calls a peer's handler directly."""
+
+    def __init__(self, world: World, desks: dict[NodeId, Desk]) -> None:
+        super().__init__(Unavailable(), reraise)
+        self._world, self._desks = world, desks
+
+    async def _exchange(self, peer: NodeId, topic: str, body: bytes, timeout_s: float) -> bytes:
+        if peer not in self._desks or self._world.machines[peer].agent is None:
+            raise PeerUnavailableError("it doesn't answer")
+        return await self._desks[peer].context.rpc._handlers[topic].handle(body)
+
+
+class Desk:
+    """One of `others`, which are all of them."""
+
+    def __init__(
+        self,
+        world: World,
+        me: NodeId,
+        others: dict[NodeId, Desk],
+        state_dir: Path = Path("/nowhere"),
+        announcements: Literal["ask", "move"] = "ask",
+    ) -> None:
+        self._world, self._me = world, me
+        self.told = list[tuple[Kind, Severity, str]]()
+        self.context = make_context(
+            me,
+            make_config(world.cluster, aws=AwsSetup(announcements=announcements)),
+            state_dir=state_dir,
+            rpc=_DirectRpc(world, others),
+            cluster=SimulatedView(world, me),
+            emit=self._emit,
+            submit=self._submit,
+        )
+        others[me] = self
+
+    async def _submit(self, command: Command) -> Answer:
+        return self._world.answers[self._world.command(self._me, command)]
+
+    def _emit(self, kind: Kind, severity: Severity, says: Words) -> None:
+        self.told.append((kind, severity, in_english(says)))

@@ -1,0 +1,86 @@
+"""No test can reset the machine that it runs on; shown with a file in place of the kernel's."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support import reset_guard
+from tests.support.inside import make_agent, read_config, write_config
+from tests.support.loopback import ROOT, Loopback
+from tests.support.reset_guard import SWITCHES, CouldReset, cover, exposed, require
+
+# What runs as a node of a test would, and goes on by itself as a guardian does.
+NODE = """
+import subprocess, sys
+from pathlib import Path
+from tests.support.reset_guard import cover
+trigger = sys.argv[1]
+cover([trigger])
+Path(trigger).write_bytes(b"b")
+subprocess.run(["setsid", "--wait", "sh", "-c", 'echo b >"$0" && echo written', trigger], check=True)
+"""
+
+
+@pytest.fixture
+def trigger(tmp_path: Path) -> Path:
+    file = tmp_path / "sysrq-trigger"
+    file.touch(0o600)
+    return file
+
+
+def test_whatever_runs_these_tests_can_reach_no_switch() -> None:
+    assert exposed(SWITCHES) == []
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root could reset a machine, and only root can mount")
+def test_what_a_covered_node_writes_never_arrives_and_others_see_no_cover(trigger: Path) -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", NODE, str(trigger)], cwd=ROOT, capture_output=True, text=True, check=False
+    )
+    assert (done.stdout, done.stderr) == ("written\n", "")
+    assert trigger.read_text() == ""
+    assert exposed([str(trigger)]) == [str(trigger)]
+
+
+def test_where_nothing_can_be_covered_no_test_begins(trigger: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reset_guard, "_CLONE_NEWNS", -1)  # no kernel takes that
+    with pytest.raises(CouldReset, match=f"by {trigger}: run them as another user"):
+        cover([str(trigger)])
+
+
+def test_no_agent_is_started_that_could_use_a_switch(
+    tmp_path: Path, trigger: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = read_config(write_config(tmp_path))
+    loopback = Loopback(tmp_path)
+    monkeypatch.setattr(reset_guard, "SWITCHES", (str(trigger),))
+    with pytest.raises(CouldReset, match="sysrq-trigger: cover them"):
+        loopback.start("a")
+    with pytest.raises(CouldReset, match="sysrq-trigger: cover them"):
+        asyncio.run(make_agent(tmp_path, config))
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        ("", r"without a \[self_fence\] command"),
+        ("[self_fence]\n", r"without a \[self_fence\] command"),
+        ('[self_fence]\ncommand = ["/bin/false"]\n[watchdog]\n', r"with a \[watchdog\]"),
+    ],
+)
+def test_no_agent_is_started_whose_configuration_ends_the_machine(
+    tmp_path: Path, text: str, why: str
+) -> None:
+    config = tmp_path / "cluster.toml"
+    config.write_text(text)
+    with pytest.raises(CouldReset, match=why):
+        require(config)
+    done = subprocess.run([*reset_guard.PROGRAM, config], capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert done.stderr.startswith("no agent is started ")

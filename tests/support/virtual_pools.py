@@ -1,0 +1,314 @@
+"""Coordinators and workers as they are, on a network and a clock that are not: hours take a second.
+
+Nodes lose each other after two seconds of silence, as by heartbeats. What is in a file stays there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import types
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from agent.comm.rpc import PeerRpc, PeerUnavailableError, _Handler
+from agent.config.model import Config
+from agent.config.schema.health import HealthSetup
+from agent.core.effects import Kind, Severity
+from agent.core.enums import PeerStanding, Phase
+from agent.core.ids import HierarchyId, Instant, NodeId
+from agent.core.messages import BringInService, Command
+from agent.core.model import Cluster, Heartbeat, Hierarchy
+from agent.core.phrases import Phrase
+from agent.i18n import texts
+from agent.pools.model import Mode, PoolSpec
+from agent.runtime.context import ServiceContext
+from agent.runtime.result import Result
+from agent.runtime.view import ClusterView, LocalHierarchy
+from agent.services.pools import replication
+from agent.services.pools.coordinator import Coordinator
+from agent.services.pools.worker import WorkerDuty
+from tests.support.services import FakeClock, NoConsumption, Unavailable, make_config, make_context, reraise
+from tests.support.virtual_time import VirtualTime
+
+SHOP, DEAD_S, BOOTED_S = HierarchyId("shop"), 2.0, 1_000.0
+VOTERS, WORKERS = [tuple(map(NodeId, each)) for each in (("a", "b", "c"), ("w1", "w2", "w3", "w4"))]
+BOOT = Instant(0)
+START_S, STOP_S = 3.0, 1.0
+
+
+@dataclass
+class Instance:
+    """The state of the pool's instance on one worker."""
+
+    phase: Phase = Phase.STOPPED
+    held: bool = True
+    arrived: bool = False
+    since: Instant = BOOT
+    failure: str = ""
+
+
+class _View(ClusterView):
+    """The cluster as one node of the farm sees it. Only workers run a hierarchy."""
+
+    def __init__(self, farm: Farm, me: NodeId) -> None:
+        self._farm, self._me = farm, me
+
+    def peer_status(self, node: NodeId) -> PeerStanding | None:
+        if node == self._me:
+            return None
+        return PeerStanding.LOST if self._farm.lost(self._me, node) else PeerStanding.ALIVE
+
+    def has_majority(self, at: Instant) -> bool:
+        return sum(not self._farm.lost(self._me, voter) for voter in VOTERS) > len(VOTERS) / 2
+
+    def register(self, name: HierarchyId) -> None:
+        return None
+
+    def running_hierarchies(self) -> frozenset[HierarchyId]:
+        return frozenset()
+
+    def node_maintenance(self, node: NodeId) -> None:
+        return None
+
+    def local_hierarchies(self) -> dict[HierarchyId, LocalHierarchy]:
+        instance = self._farm.instances[self._me]
+        return {
+            SHOP: LocalHierarchy(
+                spec=self._farm.pools[0].hierarchy,
+                phase=instance.phase,
+                held=instance.held,
+                since=instance.since,
+                in_service=instance.arrived,
+                all_active=True,
+                failure=instance.failure,
+            )
+        }
+
+
+class _Rpc(PeerRpc):
+    """The RPC of one node, over the farm's network."""
+
+    def __init__(self, farm: Farm, me: NodeId) -> None:
+        super().__init__(Unavailable(), reraise)
+        self._farm, self._me, self._handlers = farm, me, farm.tellers[me]
+
+    def why_silent(self, peer: NodeId) -> str:
+        return "lost" if peer in VOTERS and self._farm.lost(self._me, peer) else ""
+
+    async def _exchange(self, peer: NodeId, topic: str, body: bytes, timeout_s: float) -> bytes:
+        return await self._farm.exchange(self._me, peer, topic, body, timeout_s)
+
+
+class _InstantDisk:
+    """A `Disk` without a thread, which virtual time would not wait for."""
+
+    def __init__(self, _limit_s: float) -> None: ...
+
+    async def do(self, work: Callable[[], Any]) -> Any:
+        return work()
+
+
+class _Busy:
+    """A worker's `Usage`."""
+
+    def __init__(self, farm: Farm) -> None:
+        self._farm, self.shares = farm, dict[str, float]()
+
+    def take(self, _used_s: object) -> None: ...
+
+    @property
+    def cpu(self) -> float:
+        return self._farm.cpu + self._farm.noises.uniform(-1, 1) * self._farm.noise
+
+
+class Farm:
+    """Three nodes that vote, four workers, and a pool of two instances or more."""
+
+    def __init__(
+        self,
+        home: Path,
+        mode: Mode,
+        seed: int,
+        monkeypatch: pytest.MonkeyPatch,
+        *,
+        least: int = 2,
+        most: int = 4,
+        health_policies: tuple[HealthSetup, ...] = (),
+        begins_s: float = 1_000_000.0,
+        dead_s: float = DEAD_S,
+    ) -> None:
+        self.random, self._home, self._clock = Random(seed), home, VirtualTime(BOOTED_S)
+        self._dead_s, self._node_clock = dead_s, FakeClock(self.now_s, epoch_s=begins_s - BOOTED_S)
+        self.touched, self.touched_s = list[str](), list[float]()
+        self.notices: list[tuple[Kind, Severity, str]] = []
+        self.language = "en"  # of those
+        self.start_s = START_S  # from an instance's start until it is up
+        self.cpu = 0.7  # of every worker; neither busy nor idle
+        self.noise, self.noises = 0.0, Random(seed)  # more or less than that
+        self.silent: dict[NodeId, float] = {}  # nodes that are cut off, or killed, and since when
+        self.planners: dict[NodeId, Coordinator] = {}
+        self.files: dict[NodeId, dict[str, Any]] = {}  # what a starting agent's configuration has instead
+        self.configs: dict[NodeId, Config] = {}  # in force
+        self.taken_up: list[tuple[NodeId, str]] = []  # by workers, from whoever plans
+        self.broken = ""  # a configuration with which no instance works
+        self.instances: dict[NodeId, Instance] = {}
+        self.tellers: dict[NodeId, dict[str, _Handler]] = {each: {} for each in (*VOTERS, *WORKERS)}
+        self._thawed: dict[NodeId, asyncio.Event] = {}  # of those that are frozen
+        self._tasks: dict[NodeId, asyncio.Task[None]] = {}
+        spec = Hierarchy(name=SHOP, resources=(), nodes=WORKERS)
+        heartbeat = Heartbeat(dead_after_ms=round(dead_s * 1_000))
+        self.pools = (PoolSpec(hierarchy=spec, least=least, most=most, mode=mode),)
+        cluster = Cluster(name="farm", nodes=VOTERS, paths=(), hierarchies=(), heartbeat=heartbeat)
+        self._config = make_config(cluster, pools=self.pools, health=health_policies)
+        monkeypatch.setattr(replication, "Disk", _InstantDisk)
+        monkeypatch.setattr(replication, "replace_file", lambda path, data: path.write_bytes(data))
+
+    def now_s(self) -> float:
+        return self._clock.now_s
+
+    def up(self) -> int:
+        """How many instances run."""
+        living = [each for node, each in self.instances.items() if node not in self.silent]
+        return sum(each.phase is Phase.RUNNING and not each.failure for each in living)
+
+    def _tell(self, kind: Kind, severity: Severity, says: Phrase) -> None:
+        self.notices.append((kind, severity, texts(self.language).tell(says)))
+
+    def told(self, words: str) -> list[str]:
+        """The notices that have these words."""
+        return [text for _, _, text in self.notices if words in text]
+
+    def run(self, story: Callable[[], Awaitable[None]]) -> None:
+        """With all nodes up."""
+
+        async def all_of_it() -> None:
+            for each in (*VOTERS, *WORKERS):
+                self.start(each)
+            await story()
+            for task in self._tasks.values():
+                task.cancel()
+            await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+
+        with asyncio.Runner(loop_factory=self._clock.loop) as runner:
+            runner.run(all_of_it())
+
+    def start(self, node: NodeId, *, runs_on: bool = False) -> None:
+        """Its agent; `runs_on`: only that was away, and not the machine with its instance."""
+        self.silent.pop(node, None)
+        if node in WORKERS and not runs_on:
+            self.instances[node] = Instance()
+        made = self._worker(node) if node in WORKERS else self._planner(node)
+        self._tasks[node] = asyncio.create_task(self._unless_frozen(node, made.run))
+
+    async def freeze(self, node: NodeId, for_s: float) -> None:
+        """Its agent stands still wherever it is, and then goes on with what it knew."""
+        self.silent[node], self._thawed[node] = self.now_s(), asyncio.Event()
+        await asyncio.sleep(for_s)
+        del self.silent[node]
+        self._thawed.pop(node).set()
+
+    async def _unless_frozen(self, node: NodeId, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        work = run()
+
+        @types.coroutine
+        def steps() -> Generator[Any, None, None]:
+            awaited = work.send(None)
+            while True:
+                try:
+                    yield awaited
+                    if node in self._thawed:
+                        yield from self._thawed[node].wait().__await__()
+                except asyncio.CancelledError as cancelled:
+                    awaited = work.throw(cancelled)
+                else:
+                    awaited = work.send(None)
+
+        await steps()
+
+    def kill(self, node: NodeId) -> None:
+        """Its agent."""
+        self.silent[node] = self.now_s()
+        self.planners.pop(node, None)
+        self.tellers[node].clear()
+        self._tasks[node].cancel()
+
+    def _planner(self, me: NodeId) -> Coordinator:
+        self.planners[me] = Coordinator(self._context(me, WORKERS))
+        return self.planners[me]
+
+    def _worker(self, me: NodeId) -> WorkerDuty:
+        instance = self.instances[me]
+
+        def submit(command: Command) -> Awaitable[None]:
+            return self._touch(me, instance, starts=isinstance(command, BringInService))
+
+        return WorkerDuty(
+            self._context(me, VOTERS, submit=submit),
+            activate=partial(self._take_up, me),
+            run_program=Unavailable(),
+            consumption=NoConsumption(),
+            usage=_Busy(self),
+        )
+
+    async def _take_up(self, me: NodeId, text: str) -> Result:
+        self.taken_up.append((me, text))
+        self.configs[me] = replace(self.configs[me], digest=text, text=text)
+        self._judge(me)
+        return Result.done()
+
+    def _judge(self, me: NodeId) -> None:
+        instance = self.instances[me]
+        fails = instance.phase is Phase.RUNNING and self.configs[me].digest == self.broken
+        instance.failure = "shop-app: exit 1" if fails else ""
+
+    def apply(self, text: str) -> None:
+        """Have the nodes that vote use another configuration."""
+        for each in VOTERS:
+            self.configs[each] = replace(self.configs[each], digest=text, text=text)
+
+    def _context(self, me: NodeId, guests: Sequence[NodeId], **fields: Any) -> ServiceContext:
+        (self._home / me).mkdir(exist_ok=True)
+        self.configs[me] = replace(
+            self._config, guests={node: {} for node in guests}, **self.files.get(me, {})
+        )
+        return make_context(
+            me,
+            state_dir=self._home / me,
+            clock=self._node_clock,
+            rpc=_Rpc(self, me),
+            cluster=_View(self, me),
+            emit=self._tell,
+            get_config=lambda: self.configs[me],
+            **fields,
+        )
+
+    async def _touch(self, node: NodeId, instance: Instance, *, starts: bool) -> None:
+        self.touched_s.append(self.now_s())
+        self.touched.append(f"{'start' if starts else 'stop'} {node}")
+        instance.held, instance.phase = not starts, Phase.STARTING if starts else Phase.STOPPING
+        await asyncio.sleep(self.start_s if starts else STOP_S)
+        instance.phase = Phase.RUNNING if starts else Phase.STOPPED
+        self._judge(node)
+        instance.arrived, instance.since = starts, self._node_clock.boottime_ms()
+
+    def lost(self, one: NodeId, other: NodeId) -> bool:
+        since = [self.silent[each] for each in (one, other) if each in self.silent]
+        return one != other and bool(since) and self.now_s() - min(since) > self._dead_s
+
+    async def exchange(self, me: NodeId, peer: NodeId, topic: str, body: bytes, timeout_s: float) -> bytes:
+        """A question or its answer may be lost; then the one who asks can't tell which."""
+        if me in WORKERS or peer in WORKERS or not self.lost(me, peer):  # they send each other no heartbeats
+            await asyncio.sleep(self.random.uniform(0.001, 0.05))
+            if not {me, peer} & self.silent.keys() and topic in self.tellers[peer]:
+                told = await self.tellers[peer][topic].handle(body)
+                await asyncio.sleep(self.random.uniform(0.001, 0.05))
+                if not {me, peer} & self.silent.keys():
+                    return told
+            await asyncio.sleep(timeout_s)
+        raise PeerUnavailableError("no answer")
