@@ -1,5 +1,9 @@
 """Kagemusha: a per-node agent that keeps services running on a small group of machines."""
 
+from agent import _moved
+
+_moved.install()
+
 
 def version() -> str:
     """The version that is installed; "0+unknown" of a source tree that isn't.

@@ -13,5 +13,5 @@ Words = Phrase | str  # a string is a name, or what a kit or the system said: it
 
 
 def say(id_: str, /, **facts: Words | int | Sequence[Words]) -> Phrase:
-    """The text of that id with these facts; tests/i18n/test_catalogues.py holds each call against the texts."""
+    """Return a message with its values. tests/i18n checks each call against the catalogues."""
     return Phrase({"id": id_, **facts})

@@ -1,4 +1,4 @@
-"""A secondary private address, assigned to this node's ENI; what it keeps: recovery_kits/aws/address_kit.py."""
+"""Assigns a secondary private address to this node's ENI. The invariants are in aws/address_kit.py."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/reference/copies.md: every state of a pair's copies, as `agent.core.policy.replica_rules` judges it."""
+"""Generates docs/reference/copies.md: what the core's replica rules allow in each state of a pair."""
 
 from __future__ import annotations
 

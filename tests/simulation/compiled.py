@@ -21,6 +21,7 @@ ROOT = Path(__file__).parents[2]
 INTO = ROOT / "build/compiled"
 PARTS = (
     "agent/__init__.py",
+    "agent/_moved.py",
     "agent/core",
     "agent/i18n",
     "tests/__init__.py",

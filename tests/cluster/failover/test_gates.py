@@ -37,7 +37,7 @@ class Switch:
         self._cluster, self._directory = cluster, cluster.disk(held_by) / "fence"
         self._directory.mkdir()
         for node in NODES:
-            shutil.copy(Path(__file__).with_name("fence.sh"), cluster.disk(node) / "etc")
+            shutil.copy(Path(__file__).parents[1] / "fence.sh", cluster.disk(node) / "etc")
 
     def asked(self) -> bool:
         """Whether somebody was to be switched off."""

@@ -23,7 +23,7 @@ def test_a_flood_of_garbage_replayed_and_cut_datagrams_from_a_peers_address_chan
     cluster: Cluster, tmp_path: Path
 ) -> None:
     recording = tmp_path / "recording"
-    here = Path(__file__).parent
+    here = Path(__file__).parents[1]
     cluster.vpc.run(sys.executable, str(here / "capture.py"), str(recording), str(PORT), "20")
 
     before, pid = cluster.status("db-01"), cluster.agents["db-01"].pid()

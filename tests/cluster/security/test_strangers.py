@@ -27,7 +27,7 @@ pytestmark = pytest.mark.cluster
 
 PORT, ADDRESSES = 7400, "10.0.3.4,10.0.12.4,10.0.6.4,10.0.14.4"
 SECONDS = "5"
-HERE = Path(__file__).parent
+HERE = Path(__file__).parents[1]
 STATE = "/mnt/disk/state"  # which anybody may look into here
 PRIVATE = (
     f"{RUNTIME}/agent.sock",
