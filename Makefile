@@ -1,5 +1,5 @@
 # `make help` lists the targets. Each installs what it alone needs first: requirements/needs.toml.
-# `make test ONLY="tests/spec -k lost"` runs a part of the tests.
+# `make test ONLY="tests/core -k lost"` runs a part of the tests.
 .DEFAULT_GOAL := help
 .PHONY: help demo demo-lab test test-slow test-lab test-long test-fresh lab providers terraform lint bench soak simulate search \
 	mutants docs reference packages audit release setup lock clean
@@ -9,52 +9,20 @@ SEEDS ?= 2000
 HOURS ?= 1
 unexport PYTHONDONTWRITEBYTECODE # each of the hundreds of processes would compile its modules again
 
-help: ## This list
-	@sed -n 's/^\([a-z-]*\):.*## /  make \1 \t/p' $(MAKEFILE_LIST)
+help: ## List the targets
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-setup: ## What all targets need: Debian packages (as root), and .venv from the lock files
+setup: ## Install what all targets need
 	@requirements/bootstrap.sh
 
 setup-%: # what the targets of these names need, parted by +
 	@requirements/bootstrap.sh $(subst +, ,$*)
 
-demo: setup-demo$(if $(WEB),+web) ## Two nodes and an arbiter; the active one is killed, cut off, parted from the other; about a minute (ARGS=--keep: a cluster to try things on; CONSOLE=1: with a page to look at; WEB=1: load balancers and web servers, as root)
+demo: setup-demo$(if $(WEB),+web) ## Fail over a local cluster (options: ARGS=--keep, CONSOLE=1, WEB=1)
 	$(PYTHON) -m tests.demo $(if $(CONSOLE),--console) $(if $(WEB),--web) $(ARGS)
 
-demo-lab: lab ## The same nodes as virtual machines, with their data on a mirror (as root; Debian); some minutes
+demo-lab: lab ## The demo in virtual machines, with a mirror (as root)
 	$(PYTHON) -m tests.demo lab $(ARGS)
-
-# Which target has which tests. In each list of files those that take longest begin, or one would go on when all others
-# have ended.
-cluster-tests = $(patsubst %,tests/cluster/test_%.py,$(1))
-lab-tests = $(patsubst %,tests/lab/test_%.py,$(1))
-terraform-tests = $(patsubst %,tests/terraform/test_%.py,$(1))
-# `make test`: all that isn't named below, and these real clusters.
-DECISIVE := $(call cluster-tests,guarding nodes networks applications agents moves)
-CALCULATING := tests/scenarios tests/simulation tests/spec
-# `make test-slow`: what builds packages, or runs a browser or other people's servers; and the other real clusters.
-SLOW := tests/packaging tests/setup tests/systemd tests/machines tests/services/pools/test_running.py \
-	$(patsubst %,tests/console/test_%.py,pages page_commands signing_in) $(patsubst %,tests/docs/test_%.py,backup postgresql_example) \
-	$(addprefix tests/kits/,container databases haproxy filesystem/test_real.py ocf/test_real.py)
-SEARCHING := tests/simulation/test_search.py
-LONGEST := $(call cluster-tests,quorum pools configuration gates replacing many_changes)
-CLUSTERS := $(LONGEST) $(filter-out $(LONGEST) $(DECISIVE),$(sort $(wildcard tests/cluster/test_*.py)))
-# `make test-lab`: guests of User-Mode Linux, and a look whether emulated ones work.
-FIRST := $(call terraform-tests,lab) $(call lab-tests,quickstart mirror mirror_disks replicated) \
-	$(call terraform-tests,modules changes elsewhere) $(call lab-tests,behind nfs)
-EMULATED := $(addprefix $(call lab-tests,lab)::test_, \
-	a_guest_has_the_tools_and_modules_that_replication_needs the_project_and_its_interpreter_run_in_a_guest)
-# `make test-long`: what takes hours (LONG); the lab and a mirror's parts, which whole mirrors show (PARTS); what
-# tests/packaging and tests/cluster show without a virtual machine (OTHERWISE); and clusters whose agents restart twice,
-# one after the other, or that have 16 of them (PATIENT).
-LONG := $(call lab-tests,postgresql replacing gray three trio behind_trio fileserver left_alone lvm nights watchdog mirror_bitmap mirror_resume replication_path pgbench) $(call terraform-tests,bare_roots existing_vpc second_interface)
-PARTS := $(call lab-tests,lab array nbd)
-OTHERWISE := $(addprefix $(call lab-tests,quickstart)::test_, \
-	an_upgrade_restarts_the_agent_and_leaves_its_service_running \
-	clients_hardly_notice_that_systemd_networkd_is_restarted)
-PATIENT := $(call cluster-tests,adding crowd) $(addprefix tests/cluster/reconfig/test_replacing.py::test_, \
-	another_arbiter_takes_the_place_of_the_one_before_by_one_command \
-	an_instance_that_terraform_makes_anew_joins_without_a_command_on_the_other_node)
 
 PYTEST := $(PYTHON) -m pytest
 # More workers than processors, for tests wait half of their time.
@@ -64,99 +32,97 @@ BY_FILE := $(SHARED) --dist loadfile --no-loadscope-reorder
 # What only calculates goes on beside the others at a low priority, so it has more time for each test.
 BESIDE := nice -n 15 $(PYTEST) --durations 10 --timeout 1800 --numprocesses $$(nproc) --dist worksteal
 
-test: setup-lint+test$(if $(ONLY),+slow) lint $(if $(findstring tests/lab,$(ONLY)),lab) ## Format, lint, types, and the tests, the decisive ones with real agents in namespaces included; 8 minutes (ONLY="tests/spec -k lost": a part, after the lint)
+# tests/support/suites.py assigns each test to one of the suites quick, slow, lab and long.
+GUESTS := tests/lab tests/terraform
+IN_PROCESS := $(addprefix --ignore ,tests/cluster $(GUESTS))
+
+test: setup-lint+test$(if $(ONLY),+slow) lint $(if $(findstring tests/lab,$(ONLY)),lab) ## Lint, types and the quick tests (ONLY="tests/core -k lost" selects some)
 ifdef ONLY
 	$(PYTEST) $(ONLY)
 else
-	@status=0; mkdir -p build; \
-	$(BESIDE) $(CALCULATING) --ignore $(SEARCHING) >build/$@.log 2>&1 & \
-	$(BY_TEST) $(addprefix --ignore ,$(CALCULATING) $(SLOW) tests/cluster tests/lab tests/terraform) || status=1; \
-	$(BY_FILE) $(DECISIVE) || status=1; \
-	wait $$! || status=1; cat build/$@.log; \
-	exit $$status
+	$(call suite,quick)
 endif
 
-test-slow: setup-test+slow ## The tests of packages, of the console in a browser, of databases and balancers, and of the other real clusters; 9 minutes
+test-slow: setup-test+slow ## Packages, the console in a browser, real servers and more clusters
+	$(call suite,slow)
+
+# CPU-bound tests run at a low priority beside the others, which mostly wait.
+define suite
 	@status=0; mkdir -p build; \
-	$(BESIDE) $(SEARCHING) >build/$@.log 2>&1 & \
-	$(BY_TEST) $(SLOW) || status=1; \
-	$(BY_FILE) $(CLUSTERS) $(addprefix --deselect ,$(PATIENT)) || status=1; \
+	$(BESIDE) -m "$(1) and cpu_bound" tests/core tests/scenarios tests/simulation >build/$@.log 2>&1 & \
+	$(BY_TEST) -m "$(1) and not cpu_bound" $(IN_PROCESS) || status=1; \
+	$(BY_FILE) -m $(1) tests/cluster || status=1; \
 	wait $$! || status=1; cat build/$@.log; \
 	exit $$status
+endef
 
-test-lab: lab setup-terraform ## The tests in virtual machines (as root; Debian), and those of Terraform's modules; 7 minutes
+test-lab: lab setup-terraform ## Tests in virtual machines, and of Terraform (as root)
 ifdef ONLY
 	$(PYTEST) $(ONLY)
 else
-	@KAGE_KILLS=1 KAGE_TARGET_KILLS=1 $(BY_FILE) $(addprefix --deselect ,$(OTHERWISE)) $(FIRST) $(EMULATED) \
-		$(filter-out $(FIRST) $(LONG) $(PARTS),$(wildcard tests/lab/test_*.py tests/terraform/test_*.py))
+	@KAGE_KILLS=1 KAGE_TARGET_KILLS=1 $(BY_FILE) -m lab $(GUESTS)
 endif
 
-test-long: lab setup-test+slow ## Four to five hours, before a release: 50 power cuts, PostgreSQL's page typed to the letter and 50 more, a machine replaced under load, nodes added, another arbiter, md and nbd alone, LVM, a real watchdog, 20 killed targets, bad disks, three nodes, a file server, an upgrade, who goes on alone, power cuts in a full copy, every edit met by every restart, 50 changes amid failures, six kinds of servers, ten minutes of any requests, each state of the console in each width, first boots of bare systems, both comm paths by each network daemon, a cluster in an existing VPC
+test-long: lab setup-test+slow ## The long and exhaustive tests, before a release (five hours)
 	$(PYTHON) -m tests.lab.debian database
 	$(PYTHON) -m tests.cluster.servers
-	KAGE_EDITS=all KAGE_CHANGES=50 KAGE_SERVERS=all $(PYTEST) $(PATIENT) \
-		$(call cluster-tests,edits many_changes servers)
-	KAGE_BALANCER=all $(PYTEST) $(patsubst %,tests/kits/haproxy/test_%.py,affinity haproxy requests)
-	KAGE_REQUESTS_S=150 $(PYTEST) tests/console/test_any_request.py
-	KAGE_PAGES=all $(BY_TEST) tests/console/test_pages.py -k every
-	KAGE_GUESTS=emulated KAGE_KILLS=50 KAGE_TARGET_KILLS=20 $(PYTEST) -s $(PARTS) $(LONG) \
-		$(call lab-tests,mirror mirror_disks encrypted behind nfs quickstart replicated)
+	KAGE_EDITS=all KAGE_CHANGES=50 KAGE_SERVERS=all KAGE_BALANCER=all KAGE_REQUESTS_S=150 KAGE_PAGES=all \
+		KAGE_GUESTS=emulated KAGE_KILLS=50 KAGE_TARGET_KILLS=20 $(PYTEST) -s -m "long or exhaustive"
 
-test-fresh: setup-fresh ## The README's commands on a bare Debian of its own, with their times (as root; ARGS="--suite trixie demo": another Debian, and the demo alone)
+test-fresh: setup-fresh ## Run the README's commands on a bare Debian (as root)
 	$(PYTHON) -m tests.setup.fresh $(ARGS)
 
-lab: setup-lab ## What virtual machines of the tests boot, under build/lab (as root; Debian)
+lab: setup-lab ## Build the images of the virtual machines (as root)
 	$(PYTHON) -m tests.lab.image
 	$(PYTHON) -m tests.lab.debian
 
-providers: ## Both major versions of Terraform's AWS provider, from conda-forge (needs micromamba); 2 GB
+providers: ## Fetch both major versions of Terraform's AWS provider (2 GB)
 	for major in 5 6; do \
 		test -d build/providers/$$major/plugins || micromamba create --yes --quiet --prefix build/providers/$$major \
 			--override-channels --channel conda-forge --no-deps terraform-provider-aws=$$major || exit 1; \
 	done
 
-terraform: setup-terraform ## Terraform's modules and the lab (needs terraform, and its AWS provider: from a mirror, the registry, or `make providers`), with checkov
-	KAGE_CHECKOV=1 $(PYTEST) tests/terraform $(patsubst %,--ignore=%,$(LONG))
+terraform: setup-terraform ## Test Terraform's modules, with checkov
+	KAGE_CHECKOV=1 $(PYTEST) -m lab tests/terraform
 
-lint: setup-lint ## Format, lint and types alone
+lint: setup-lint ## Check format, lint and types
 	$(PYTHON) -m ruff format --check .
 	$(PYTHON) -m ruff check .
 	$(PYTHON) -m mypy
 
-bench: setup-bench ## Outages, cost and route flips against the budgets
+bench: setup-bench ## Measure outages, cost and route changes
 	$(PYTHON) -m tests.bench
 
-soak: setup-bench ## Random faults on a real cluster for HOURS=1; fails if memory, descriptors or processes grow
+soak: setup-bench ## Inject random faults into a real cluster for HOURS=1
 	$(PYTHON) -m tests.bench.soak --hours $(HOURS) $(ARGS)
 
-simulate: setup-simulate ## Whole clusters with everything going wrong, SEEDS=2000 of them; a failure is shrunk and kept
+simulate: setup-simulate ## Simulate SEEDS=2000 clusters with random faults
 	$(PRIORITY) $(PYTHON) -m tests.simulation.compiled --seeds $(SEEDS) --scale 100 $(ARGS)
 
-search: setup-simulate ## Every order of events in a small cluster, up to a bound
+search: setup-simulate ## Check every order of events in a small cluster, up to a bound
 	$(PYTHON) -m tests.simulation.search
 
-mutants: setup-simulate ## Break the protocol in every known way and see that the simulator notices
+mutants: setup-simulate ## Check that the simulator notices a broken protocol
 	$(PYTHON) -m tests.simulation.mutants
 
-docs: setup-docs ## The documentation as a site, build/docs/site; a link that leads nowhere is an error
+docs: setup-docs ## Build the manual in build/docs/site, and check its links
 	$(PYTHON) -m tests.docs.site
 
-reference: setup-docs ## Write docs/reference anew from the code
+reference: setup-docs ## Regenerate docs/reference from the code
 	$(PYTHON) -m tests.docs.reference
 
-packages: setup-packages ## The wheel, the Debian package and the RPM into dist/ (ARGS="--machine aarch64")
+packages: setup-packages ## Build the wheel, the Debian package and the RPM in dist/
 	$(PYTHON) -m packages $(ARGS)
 
-audit: setup-audit ## Known vulnerabilities in what a node gets; fails where PyPI's advisories can't be reached
+audit: setup-audit ## Check the dependencies for known vulnerabilities
 	$(PYTHON) -m packages.audit $(ARGS)
 
-release: setup-packages ## Audit; all packages, the sdist, an SBOM and checksums into dist/ (docs/releasing.md)
+release: setup-packages ## Build everything for a release in dist/ (docs/releasing.md)
 	$(PYTHON) -m packages --release $(ARGS)
 
-lock: setup-lint ## Write the lock files anew from pyproject.toml (ARGS=--upgrade for newer versions)
+lock: setup-lint ## Regenerate the lock files (ARGS=--upgrade for newer versions)
 	requirements/lock.sh $(ARGS)
 
-clean: ## Remove what was built; .venv stays
+clean: ## Remove everything that was built, except .venv
 	rm -rf build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find agent recovery_kits tests -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.support import reset_guard
+from tests.support import reset_guard, suites
 from tests.support.logs import LOGS, cause, pressure
 
 PR_SET_DUMPABLE = 4  # linux/prctl.h
@@ -40,6 +40,12 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.enable()
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects by marker
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Assign each test to its suite."""
+    suites.assign(items)
 
 
 def pytest_collection_finish() -> None:

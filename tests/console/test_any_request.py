@@ -24,6 +24,8 @@ from tests.api.routes.test_openapi import fits
 from tests.console.conftest import RIGHTS, SECRET, Node
 from tests.console.test_server import ask, session
 
+pytestmark = pytest.mark.exhaustive
+
 SECONDS = float(os.environ.get("KAGE_REQUESTS_S", "0"))
 EXAMPLES = 60
 REFUSALS = {400, 401, 403, 404, 405, 409, 413, 504}

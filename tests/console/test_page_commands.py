@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from msgspec import structs
 
 from agent.api.reports import TaskView
@@ -13,6 +14,8 @@ from tests.api.mirrored import IN_SYNC, copy, mirrored, source, target
 from tests.api.pooled import run_pool
 from tests.console.conftest import Node
 from tests.console.windows import Page, opened
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_switchover_is_planned_left_and_moved_by_keyboard_alone(node: Node, browser: Any) -> None:

@@ -19,6 +19,8 @@ from tests.api.views.test_drills import drilled
 from tests.console.conftest import Node
 from tests.console.windows import ALL, LANGUAGES, LOOKS, WIDTHS, Page, faults
 
+pytestmark = [pytest.mark.exhaustive, pytest.mark.slow]
+
 QUESTIONS = {
     "overview": ".verdict .btn",
     "data": ".body .btn:enabled",

@@ -16,6 +16,8 @@ import pytest
 
 from tests.machines.machine import PROJECT
 
+pytestmark = pytest.mark.slow
+
 EXAMPLE = PROJECT / "examples/postgresql/cluster.toml"
 ALONE = ("unshare", "--mount", "--net", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc")
 # A disk of a mirror, with a filesystem behind md's superblock; no md is needed for what is tried here.

@@ -17,6 +17,8 @@ import pytest
 from tests.lab.page import steps
 from tests.machines.machine import PROJECT
 
+pytestmark = pytest.mark.slow
+
 EXAMPLE = PROJECT / "examples/postgresql"
 ALONE = ("unshare", "--mount", "--net", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc")
 SET_UP = """

@@ -13,6 +13,8 @@ from tests.lab.guest import Guest
 from tests.lab.lab import QUICK, VmLab
 from tests.machines.machine import PROJECT
 
+pytestmark = pytest.mark.long
+
 CHUNK = 65536
 LEG_MIB, DATA_AT = 48, 1 << 20
 SECTORS = LEG_MIB << 11

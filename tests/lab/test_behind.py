@@ -12,7 +12,7 @@ from tests.lab.lab import NODES, QUICK, VmLab
 from tests.lab.mirror_lab import MirrorLab, differences, shut_down
 from tests.lab.writes import LIMIT_S, MOUNT
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster]
 
 DEVICE = "/dev/md/dir1"
 DISK_MB = 16  # an emulated machine relays slowly

@@ -13,7 +13,7 @@ from tests.lab.mirror_lab import DEAD_AFTER_MS, MirrorLab, differences, shut_dow
 from tests.lab.writes import LIMIT_S, MOUNT
 from tests.support.logs import LOGS, tails
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_500)]
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(1_500)]
 
 FIRST, SECOND, THIRD = NODES = tuple(ADDRESSES)
 DISK_MB = 16  # an emulated machine encrypts slowly

@@ -11,7 +11,7 @@ from tests.lab.lab import QUICK, VmLab
 from tests.lab.mirror_lab import MirrorLab, differences, shut_down
 from tests.lab.writes import LIMIT_S, MOUNT
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster]
 
 SOURCE, TARGET = "db-01", "db-02"
 NODES = (SOURCE, TARGET)

@@ -15,7 +15,7 @@ from tests.lab.nfs_client import VERSIONS, Writer, name_of, try_lock, wait_unloc
 from tests.lab.replicated import OTHER, WITHIN_S
 from tests.support.logs import LOGS
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_500)]
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(1_500)]
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,11 @@ from tests.lab.replicated import ORDER, OTHER, TAG, WITHIN_S, Replicated
 from tests.machines.reference import HIERARCHY, RESOURCE
 from tests.machines.settings import Settings
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_500)]  # eight minutes on a quiet machine
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.cluster,
+    pytest.mark.timeout(1_500),
+]  # eight minutes on a quiet machine
 
 FILESYSTEM, STATE, FILLER = "/mnt/DIR1", "/mnt/disk/state", "filler"
 DEAD_AFTER_MS = 10_000  # of the conservative preset

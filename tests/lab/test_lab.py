@@ -19,7 +19,7 @@ from tests.lab.lab import VmLab
 from tests.machines.leftovers import HostState
 from tests.machines.machine import PROJECT, CommandFailed, wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.long, pytest.mark.cluster]
 
 FIRST, SECOND = ("10.0.3.4", "10.0.6.4"), ("10.0.12.4", "10.0.14.4")  # from db-01 to db-02
 GATEWAY = ("10.0.3.4", "10.0.3.1")
@@ -67,6 +67,7 @@ def test_a_guests_clock_runs_as_quickly_as_the_hosts(lab: VmLab) -> None:
     assert asked_again - answered - 0.02 <= after - before <= answered_again - asked + 0.02
 
 
+@pytest.mark.lab
 def test_a_guest_has_the_tools_and_modules_that_replication_needs(lab: VmLab) -> None:
     guest = lab.guests["db-01"]
     guest.shell(
@@ -76,6 +77,7 @@ def test_a_guest_has_the_tools_and_modules_that_replication_needs(lab: VmLab) ->
     assert guest.run("mdadm", "--detail", "--scan") == "", "no array comes up by itself"
 
 
+@pytest.mark.lab
 def test_the_project_and_its_interpreter_run_in_a_guest(lab: VmLab) -> None:
     assert "kage" in lab.guests["db-01"].run(
         sys.executable, "-c", "import agent; print('kage')", within_s=120

@@ -10,7 +10,7 @@ from tests.lab.replicated import OTHER, TAG, WITHIN_S, Replicated
 from tests.machines.records import Records
 from tests.machines.reference import HIERARCHY, NODES
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_800)]
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(1_800)]
 
 
 def leave_alone(cluster: Replicated, owner: str, records: Records) -> None:

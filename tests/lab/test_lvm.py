@@ -13,7 +13,7 @@ from tests.lab.hands import ask
 from tests.lab.lab import VmLab
 from tests.machines.machine import PROJECT, wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 LIMIT_S = 120.0
 # Two disks as one, with a filesystem on a volume that is larger than either. No udev makes device files here.

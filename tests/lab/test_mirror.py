@@ -14,7 +14,12 @@ from tests.lab.writes import MOUNT
 from tests.machines.machine import wait_until
 
 TARGET_KILLS = int(os.environ.get("KAGE_TARGET_KILLS", "2"))
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600 + 120 * TARGET_KILLS)]
+pytestmark = [
+    pytest.mark.exhaustive,
+    pytest.mark.start_first,
+    pytest.mark.cluster,
+    pytest.mark.timeout(600 + 120 * TARGET_KILLS),
+]
 
 ALONE = b"written by a source that nobody followed "
 

@@ -10,7 +10,7 @@ from tests.lab.mirror_lab import MirrorLab
 from tests.lab.pair import NODES, SOURCE, TARGET, assert_legs_equal
 from tests.lab.writes import LIMIT_S, MOUNT
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 STALLING_MDADM = """
 real=$(command -v mdadm)

@@ -12,7 +12,7 @@ from tests.lab.pair import BOTH, LITTLE_BYTES, NODES, SIZE_BYTES, SOURCE, TARGET
 from tests.lab.writes import MOUNT
 from tests.machines.machine import CommandFailed, wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.start_first, pytest.mark.cluster, pytest.mark.timeout(900)]
 
 
 def quick_check(mirror: MirrorLab) -> str:

@@ -15,7 +15,7 @@ from tests.lab.pair import DISK_MB, NODES, SIZE_BYTES, SOURCE, TARGET, assert_le
 from tests.lab.writes import LIMIT_S, MOUNT
 from tests.machines.machine import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 
 def dirty_bytes(image: Path) -> int:

@@ -16,6 +16,8 @@ from tests.lab.guest import Guest, Spawned
 from tests.lab.lab import ADDRESSES, VmLab
 from tests.machines.machine import PROJECT, wait_until
 
+pytestmark = pytest.mark.long
+
 SOURCE, TARGET = "db-01", "db-02"
 LEG: dict[str, Any] = {
     "name": "dir1",

@@ -24,7 +24,7 @@ from tests.lab.nfs_lab import CLIENT, DISK_MB, NFS, SERVERS, NfsLab
 from tests.lab.own_root import ROOT
 from tests.machines.machine import CommandFailed
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")

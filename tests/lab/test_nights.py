@@ -23,7 +23,7 @@ from tests.machines.records import Records
 from tests.machines.reference import HIERARCHY, KAGE, NODES, RESOURCE, RUNTIME, environment
 from tests.machines.settings import Settings
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_800)]
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(1_800)]
 
 MOUNTED, BY_HAND = "/mnt/DIR1", "/run/by-hand"
 SLOWLY = 2_000_000  # bytes/s: a copy of the whole disk takes most of a minute

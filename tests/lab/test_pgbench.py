@@ -18,7 +18,7 @@ from tests.machines.reference import NODES, RESOURCE, VIRTUAL_ADDRESS
 from tests.machines.settings import Settings
 from tests.support.logs import LOGS
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_500)]
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(1_500)]
 
 SOURCE, STANDBY = NODES
 DISK_MB = 100 << 10

@@ -24,7 +24,11 @@ from tests.packaging import made
 from tests.support.logs import LOGS
 
 KILLS = int(os.environ.get("KAGE_KILLS", "5"))
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_800 + 300 * KILLS)]  # a third on a quiet machine
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.cluster,
+    pytest.mark.timeout(1_800 + 300 * KILLS),
+]  # a third on a quiet machine
 
 PAGE = (EXAMPLE / "README.md").read_text()
 BACKUPS = (PROJECT / "docs/backups.md").read_text()

@@ -24,7 +24,7 @@ from tests.machines.machine import PROJECT, TimedOut, wait_until
 from tests.packaging import made
 from tests.support.logs import LOGS, tails
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.start_first, pytest.mark.cluster, pytest.mark.timeout(900)]
 
 PAGE = (PROJECT / "docs/quickstart.md").read_text()
 STEPS = page.steps(PAGE)
@@ -186,6 +186,7 @@ def test_a_killed_agent_is_started_again_and_its_service_goes_on(lab: VmLab) -> 
     Reader(lab).wait_in_service("db-02", seen_by="db-01")
 
 
+@pytest.mark.long
 def test_an_upgrade_restarts_the_agent_and_leaves_its_service_running(lab: VmLab) -> None:
     agent, web = main_pid(lab, "kagemusha"), main_pid(lab, "hello")
     lab.guests["db-02"].shell("dpkg --install /root/kagemusha_*.deb", within_s=WITHIN_S)
@@ -194,6 +195,7 @@ def test_an_upgrade_restarts_the_agent_and_leaves_its_service_running(lab: VmLab
     assert main_pid(lab, "hello") == web
 
 
+@pytest.mark.long
 def test_clients_hardly_notice_that_systemd_networkd_is_restarted(lab: VmLab) -> None:
     """It removes each address that it didn't make: docs/systems.md."""
     node = lab.guests["db-02"]

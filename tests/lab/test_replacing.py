@@ -18,7 +18,7 @@ from tests.machines.client import now_s
 from tests.machines.records import Records
 from tests.packaging import made
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(3_000)]  # minutes on a quiet machine
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(3_000)]  # minutes on a quiet machine
 
 FURTHER = 40  # the new machine's addresses, on the same subnets
 VOLUME = "/dev/disk/by-id/another-volume"  # a new one has another name

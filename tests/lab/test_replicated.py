@@ -12,7 +12,12 @@ from tests.lab.replicated import ORDER, OTHER, WITHIN_S, Replicated
 from tests.machines.reference import NODES
 
 KILLS = int(os.environ.get("KAGE_KILLS", "5"))
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_500 + 300 * KILLS)]  # a third on a quiet machine
+pytestmark = [
+    pytest.mark.exhaustive,
+    pytest.mark.start_first,
+    pytest.mark.cluster,
+    pytest.mark.timeout(1_500 + 300 * KILLS),
+]  # a third on a quiet machine
 
 
 def test_the_reference_hierarchy_starts_and_moves_in_its_order_and_keeps_every_record(

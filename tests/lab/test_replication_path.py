@@ -11,7 +11,7 @@ from tests.machines.reference import NODES, RESOURCE
 from tests.machines.settings import Settings, overlay
 from tests.support.logs import LOGS
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(900)]
 
 SOURCE, TARGET = NODES
 TARGET_ADDRESSES = {"eni-0": "10.0.6.4", "eni-1": "10.0.14.4"}

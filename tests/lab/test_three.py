@@ -12,7 +12,11 @@ from tests.lab.lab import ADDRESSES, QUICK, VmLab
 from tests.lab.mirror_lab import MirrorLab, differences, shut_down
 from tests.lab.writes import LIMIT_S, MOUNT
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_500)]  # two minutes on a quiet machine
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.cluster,
+    pytest.mark.timeout(1_500),
+]  # two minutes on a quiet machine
 
 FIRST, SECOND, THIRD = NODES = tuple(ADDRESSES)
 LEG_MB, LARGER_MB = 20, 24

@@ -12,7 +12,7 @@ from tests.lab.trio import HIERARCHY, NODES, Trio
 from tests.lab.writes import writing
 from tests.support.logs import LOGS, tails
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(3_000)]  # minutes on a quiet machine
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(3_000)]  # minutes on a quiet machine
 
 FIRST, SECOND, THIRD = NODES
 

@@ -16,7 +16,7 @@ from tests.machines.client import now_s
 from tests.machines.reference import NODES, RUNTIME
 from tests.support.logs import LOGS
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.long, pytest.mark.cluster]
 OWNER, STANDBY = NODES
 DEVICE = "/dev/watchdog1"  # the first is User-Mode Linux's own, which the host would have to keep
 TIMEOUT_S = 10  # of the preset conservative

@@ -8,6 +8,8 @@ from tests.simulation import mutants
 from tests.simulation.beginnings import met, parted, replaced
 from tests.simulation.search import CLOCKS, Begin, Found, search
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("clocks", CLOCKS)
 def test_whatever_deviates_once_one_node_at_most_runs_it(clocks: tuple[int, int]) -> None:

@@ -20,6 +20,8 @@ from tests.packaging.scratch import ScratchRoot
 from tests.terraform import outside
 from tests.terraform.bare import AGENT, ARCHIVE, Bare, debian, red_hat, run, sign_shells
 
+pytestmark = pytest.mark.long
+
 FILES = PROJECT / "terraform/modules/node/files"
 HOSTS = (ARCHIVE, "packages.example.com", "s3.eu-west-1.amazonaws.com", "ssm.eu-west-1.amazonaws.com")
 SYSTEMCTL = """#!/bin/sh

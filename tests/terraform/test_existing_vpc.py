@@ -17,7 +17,7 @@ from tests.aws_server import AwsServer
 from tests.terraform import tool
 from tests.terraform.account import Account
 
-pytestmark = pytest.mark.timeout(1_800)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1_800)]
 ARM = {
     "instance_type": "t4g.medium",
     "package": {"source": "https://packages.example.com/kagemusha_arm64.deb", "sha256": "1" * 64},

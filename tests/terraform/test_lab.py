@@ -21,7 +21,7 @@ from tests.machines.lab import NODES
 from tests.support.logs import LOGS
 from tests.terraform.lab import ACCOUNT, ADDED, OPERATOR, TerraformLab
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_800)]
+pytestmark = [pytest.mark.start_first, pytest.mark.cluster, pytest.mark.timeout(1_800)]
 
 # Their own words for "no".
 ATTEMPT = """

@@ -13,6 +13,8 @@ from tests.machines.machine import PROJECT
 from tests.packaging.scratch import ScratchRoot
 from tests.terraform.bare import make_tree
 
+pytestmark = pytest.mark.long
+
 FILES = PROJECT / "terraform/modules/node/files"
 ADDRESS = "10.0.12.4"
 SECOND = {"mac": "02:00:00:00:00:01", "address": ADDRESS, "prefix": "24", "router": "10.0.12.1"}

@@ -9,7 +9,7 @@ import pytest
 from tests.cluster.cluster import PATIENT, WITHIN_S, Cluster, now_ms
 from tests.machines.lab import HIERARCHY, NODES
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.quick, pytest.mark.cluster]
 
 
 @pytest.mark.parametrize("cluster", [PATIENT], indirect=True)

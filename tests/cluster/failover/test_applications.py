@@ -9,7 +9,7 @@ import pytest
 from tests.cluster.cluster import RESOURCE, WITHIN_S, Cluster, now_ms
 from tests.machines.lab import HIERARCHY
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.quick, pytest.mark.cluster]
 
 MOVES = ("failover-begun", "move-begun", "ownership-released", "ownership-lost")
 IMPATIENT = {f"{RESOURCE}.cyde_5_0.limits": {"quick_check": "5s"}}

@@ -12,7 +12,7 @@ from tests.machines import cloud
 from tests.machines.lab import HIERARCHY, NODES, WITHOUT_QUORUM
 from tests.machines.settings import Settings
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.start_first, pytest.mark.cluster]
 
 AGENT = "/mnt/disk/etc/fence.sh"
 FENCING: Settings = {

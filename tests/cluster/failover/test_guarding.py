@@ -23,7 +23,7 @@ from tests.cluster.cluster import (
 from tests.machines.lab import NODES
 from tests.machines.leftovers import HostState
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.start_first, pytest.mark.quick, pytest.mark.cluster]
 STOOD_STILL_MS = 30_000
 
 

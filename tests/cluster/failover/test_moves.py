@@ -7,7 +7,7 @@ import pytest
 from tests.cluster.cluster import TAGS, Cluster, now_ms
 from tests.machines.lab import HIERARCHY
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.quick, pytest.mark.cluster]
 
 
 @pytest.mark.parametrize("asked", ["db-01", "db-02"])

@@ -15,7 +15,7 @@ from tests.machines.client import now_s
 from tests.machines.lab import HIERARCHY, WITHOUT_QUORUM
 from tests.machines.network import Fault
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.quick, pytest.mark.cluster]
 
 MOVES = ("peer-lost", "ownership-sought", "failover-begun", "move-begun")
 NETWORKD = Path("/lib/systemd/systemd-networkd")

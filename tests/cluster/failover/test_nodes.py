@@ -8,7 +8,7 @@ from agent.api.analysis.event_filter import LARGEST_LIMIT, Wanted
 from tests.cluster.cluster import RESOURCE, WITHIN_S, Cluster, now_ms
 from tests.machines.lab import HIERARCHY, NODES
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.start_first, pytest.mark.quick, pytest.mark.cluster]
 
 
 def test_when_the_active_node_dies_the_other_takes_over_and_clients_write_again(cluster: Cluster) -> None:

@@ -12,7 +12,7 @@ from tests.aws_server import Rule
 from tests.cluster.cluster import GRANT_MS, MARGIN_MS, STANDSTILL_S, TAGS, WITHIN_S, Cluster, now_ms
 from tests.machines.lab import HIERARCHY, NODES
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.start_first, pytest.mark.cluster]
 
 MOVES = ("ownership-taken", "ownership-lost", "ownership-released", "move-begun", "failover-begun")
 FAILED = Rule(operation="dynamodb:*", fault="error", status=500, code="InternalServerError")

@@ -14,7 +14,7 @@ from tests.machines.reference import CONFIG, KAGE, RUNTIME, answered
 from tests.machines.settings import Settings
 from tests.support.logs import LOGS, tails
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1_200)]  # a tenth on a quiet machine
+pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(1_200)]  # a tenth on a quiet machine
 
 FIRST, SECOND, THIRD, NEW = VOTERS
 PLACES = ("--config", CONFIG, "--socket", f"{RUNTIME}/agent.sock")

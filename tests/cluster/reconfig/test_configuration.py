@@ -11,7 +11,7 @@ from tests.cluster.cluster import RESOURCE, WITHIN_S, Cluster, now_ms
 from tests.machines.lab import CONFIG, HIERARCHY, NODES
 from tests.machines.machine import CommandFailed
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.start_first, pytest.mark.cluster]
 
 
 def test_a_wrong_file_is_refused_with_its_line_and_the_one_before_stays(cluster: Cluster) -> None:

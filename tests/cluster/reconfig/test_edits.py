@@ -22,7 +22,7 @@ from tests.machines.reference import answered
 from tests.support.edits import Edit, added, both, copied, put, within, without, without_all
 from tests.support.logs import LOGS
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster]
 
 ONE, OTHER = NODES
 # The groups of agents that are stopped and started together, one group after the other.

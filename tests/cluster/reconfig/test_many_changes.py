@@ -19,7 +19,7 @@ from tests.machines.client import now_s
 from tests.machines.lab import CONFIG, HIERARCHY, NODES
 from tests.machines.machine import CommandFailed
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.exhaustive, pytest.mark.start_first, pytest.mark.cluster]
 
 CHANGES = int(os.environ.get("KAGE_CHANGES", "2"))
 STANDBY = "db-02"

@@ -18,7 +18,7 @@ from tests.machines.machine import CommandFailed
 from tests.machines.reference import KAGE, RUNTIME, answered, environment
 from tests.machines.settings import Settings, overlay
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.start_first, pytest.mark.cluster]
 
 MAKE_TABLE = """
 import boto3
@@ -79,6 +79,7 @@ def test_a_machine_at_other_addresses_takes_the_place_of_a_lost_one_without_an_o
 
 
 @pytest.mark.parametrize("cluster", [PATIENT], indirect=True)
+@pytest.mark.long
 def test_an_instance_that_terraform_makes_anew_joins_without_a_command_on_the_other_node(
     cluster: Cluster,
 ) -> None:
@@ -111,6 +112,7 @@ def test_an_instance_that_terraform_makes_anew_joins_without_a_command_on_the_ot
 
 
 @pytest.mark.parametrize("cluster", [MOST_PATIENT], indirect=True)
+@pytest.mark.long
 def test_another_arbiter_takes_the_place_of_the_one_before_by_one_command(cluster: Cluster) -> None:
     client = cluster.start_client()
     cluster.wait_served(client)

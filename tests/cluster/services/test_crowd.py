@@ -10,7 +10,7 @@ from tests.machines.machine import wait_until
 from tests.machines.plain import START_S
 from tests.machines.visitors import Visitors, summary
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.long, pytest.mark.cluster]
 
 
 def test_no_visitor_notices_that_an_application_is_rolled_on_twelve_workers() -> None:

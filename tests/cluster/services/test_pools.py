@@ -23,7 +23,7 @@ from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from tests.support.workers import WITHIN_S, WORKERS, Workers
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.start_first, pytest.mark.cluster]
 
 PAGES = ("/quick", "/slow") * 3  # a visitor for each
 APACHE = """

@@ -18,7 +18,7 @@ from tests.cluster.servers import LAYERS, SERVERS, TREE, Server, prepare
 from tests.machines.lab import HIERARCHY, NODES, VIRTUAL_ADDRESS
 from tests.support.logs import LOGS
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster]
 
 WITHIN_S = 60.0
 ALL = os.environ.get("KAGE_SERVERS") == "all"

@@ -10,6 +10,8 @@ import pytest
 
 from tests.kits.filesystem.in_namespace import SCENARIOS
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 
 

@@ -16,6 +16,8 @@ from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from tests.kits.haproxy.asking import IN_FULL, ask, free_place, order, until
 from tests.kits.haproxy.conftest import Member
 
+pytestmark = pytest.mark.exhaustive
+
 CLIENTS, VISITS = (1_000, 50) if IN_FULL else (100, 2)
 
 

@@ -20,6 +20,8 @@ from recovery_kits.testing import KitContract
 from tests.kits.haproxy.asking import IN_FULL, Visitor, ask, free_place, order, seen, serving, until
 from tests.kits.haproxy.conftest import Member
 
+pytestmark = pytest.mark.exhaustive
+
 
 class TestHaproxy(KitContract):
     kit = HaproxyKit

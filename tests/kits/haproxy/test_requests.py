@@ -39,6 +39,8 @@ from tests.kits.haproxy.asking import (
 from tests.kits.haproxy.conftest import Member, running
 from tests.machines.machine import wait_until
 
+pytestmark = pytest.mark.exhaustive
+
 QUARTER = 2_500 if IN_FULL else 100  # of the requests that are shared
 ORDERS = RequestClass("orders", ClassTable(importance=1, paths=("/orders/*",), goal_ms=1_000))
 CHECKS: tuple[dict[str, Any], ...] = (

@@ -20,6 +20,8 @@ from recovery_kits.ocf.metadata import describe
 from tests.kits.ocf.conftest import NOBODY, Host
 from tests.support.ports import free_port
 
+pytestmark = pytest.mark.slow
+
 APACHE = """
 ServerName localhost
 Listen 127.0.0.1:{port}

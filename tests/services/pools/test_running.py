@@ -5,10 +5,14 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
+import pytest
+
 from agent.api.reports import TaskView
 from agent.api.transport.caller import user_here
 from tests.support.waiting import wait_until
 from tests.support.workers import WITHIN_S, WORKERS, workers
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_pool_runs_on_as_many_workers_as_it_must_and_a_dead_one_is_replaced(tmp_path: Path) -> None:
