@@ -1,4 +1,4 @@
-"""The house's arrows point down: read from the source by `ast`, and proven to be able to fail."""
+"""The layers of the packages, checked against the imports in the source, and tests of those checks."""
 
 from __future__ import annotations
 
@@ -14,120 +14,59 @@ import pytest
 ROOT = Path(__file__).parents[1]
 PACKAGES = ("agent", "recovery_kits")
 
-# What a module of a part may import of the project besides its own part; `recovery_kits.contract` is
-# the house's as much as the core is, the kits themselves are for the registry to find.
-MAY_IMPORT = {
-    "agent.core": (),
-    "agent.system.child": ("agent.system.programs",),
-    "agent.system.atomic_file": (),
-    "agent.system.memory": (),
-    "agent.system.programs": (),
-    "agent.system.text": (),
-    "agent.i18n": (),
-    "agent.plan": ("agent.core",),
-    "agent.pools": ("agent.core",),
-    "agent.config": (
-        "agent.core",
-        "agent.pools",
-        "agent.system.text",
-        "recovery_kits.contract",
-        "recovery_kits.registry",
+# From the lowest layer to the highest. A module belongs to the longest name that contains it, and imports
+# only from lower layers and from its own group. Groups of one layer are separated by "|".
+LAYERS = {
+    "": (
+        "agent agent._moved",
+        "agent.core | agent.i18n",
+        "agent.system | agent.plan | agent.pools",
+        "recovery_kits.contract recovery_kits.registry recovery_kits.sdk",
+        "agent.config | agent.aws",
+        "agent.comm | agent.arbiters | agent.fencing | agent.notify | agent.storage"
+        " | recovery_kits.aws | recovery_kits.linux",
+        "agent.process",
+        "recovery_kits",
+        "agent.executor",
+        "agent.runtime | agent.doctor",
+        "agent.reconfig",
+        "agent.services",
+        "agent.api",
+        "agent.daemon | agent.console",
+        "agent.cli",
     ),
-    "agent.comm": (
-        "agent.core",
-        "agent.config",
-        "agent.system.atomic_file",
-        "agent.system.memory",
-        "agent.system.text",
+    # Inside the four large packages. The name "." stands for all modules that are not listed.
+    "agent.core": (
+        ".",
+        ".state .authority",
+        ".resources .liveness .initial_state .identity_conflicts",
+        ".context",
+        ".policy",
+        ".admin",
+        ".dispatch .reporting .node",
     ),
-    "agent.arbiters": ("agent.core", "agent.config", "agent.aws", "recovery_kits.contract"),
-    "agent.fencing": (
-        "agent.core",
-        "agent.system.child",
-        "agent.system.text",
-        "agent.config",
-        "agent.aws",
-        "recovery_kits.contract",
-    ),
-    "agent.aws": ("agent.core", "recovery_kits.contract"),
-    "agent.notify": (
-        "agent.core",
-        "agent.system.text",
-        "agent.i18n",
-        "agent.config",
-        "agent.system.atomic_file",
-        "agent.aws",
-        "agent.system.command",
-        "recovery_kits.contract",
-        "agent.system.blocking",
-    ),
-    "recovery_kits.testing": ("agent.core", "agent.config", "agent.process.runner", "recovery_kits"),
+    "agent.config": (".errors .tables .toml", ".schema", ".model", ".resolve", "."),
+    "agent.api": (".errors .reports", ".analysis | .transport", ".views", ".routes", "."),
+    "agent.cli": (".exits .names", ".ui", ".parser", ".common", ".show", ".setup", ".operate", ".tools", "."),
+}
+# Stricter limits than the layers: what these packages may import from outside themselves.
+ALLOWED = {
+    "recovery_kits.testing": ("agent.core", "agent.config", "agent.process", "recovery_kits"),
     "recovery_kits": (
         "agent.core",
-        "agent.system.atomic_file",
-        "agent.system.memory",
-        "agent.system.programs",
-        "agent.config.schema.request_classes",
+        "agent.aws",
+        *(f"agent.system.{name}" for name in ("atomic_file", "blocking", "memory", "programs")),
+        *(f"agent.config.schema.{name}" for name in ("balancer_pools", "request_classes", "rules")),
         "agent.config.errors",
         "agent.config.toml.host_port",
-        "agent.config.schema.balancer_pools",
-        "agent.config.schema.rules",
-        "agent.aws",
     ),
-    "agent.runtime": (
-        "agent.core",
-        "agent.i18n",
-        "agent.plan",
-        "agent.pools",
-        "agent.system.child",
-        "agent.system.atomic_file",
-        "agent.system.programs",
-        "agent.system.text",
-        "agent.config",
-        "agent.comm",
-        "agent.arbiters",
-        "agent.fencing",
-        "agent.notify",
-        "agent.aws",
-        "recovery_kits",
-    ),
-    "agent.doctor": (
-        "agent.core",
-        "agent.system.programs",
-        "agent.config",
-        "agent.arbiters",
-        "agent.fencing",
-        "agent.notify",
-        "agent.aws",
-        "recovery_kits",
-    ),
-    "agent.api": (
-        "agent.core",
-        "agent.plan",
-        "agent.pools",
-        "agent.system.text",
-        "agent.i18n",
-        "agent.config",
-        "agent.comm",
-        "agent.aws",
-        "agent.runtime",
-        "agent.api.transport.passwords",
-        "agent.api.transport.tokens",
-        "recovery_kits",
-    ),
-    "agent.console": (
-        "agent.i18n",
-        "agent.api.transport.responses",
-        "agent.api.transport.listener",
-        "agent.api.reports",
-    ),
-    "agent.cli": ("agent", "recovery_kits"),
+    "agent.console": ("agent.i18n", "agent.api.reports", "agent.api.transport"),
 }
 AGENT, COMPOSITION_ROOT = "agent.runtime.agent", "agent.daemon"
 PURE = (
     "agent.core",
     "agent.plan",
-    *(f"agent.pools.{each}" for each in ("model", "page", "planner", "rolling")),
+    *(f"agent.pools.{each}" for each in ("model", "state", "planner", "rolling")),
 )
 # fmt: off
 IMPURE = frozenset({
@@ -193,8 +132,16 @@ def within(module: str, part: str) -> bool:
     return module == part or module.startswith(part + ".")
 
 
-def part_of(module: str) -> str | None:
-    return next((part for part in MAY_IMPORT if within(module, part)), None)
+def position(module: str, scope: str) -> tuple[int, int] | None:
+    """Return the layer and the group of a module within one scope of LAYERS, or None if it has none."""
+    places = {
+        (scope + name).rstrip("."): (layer, group)
+        for layer, groups in enumerate(LAYERS[scope])
+        for group, names in enumerate(groups.split("|"))
+        for name in names.split()
+    }
+    matches = [name for name in places if within(module, name) and (name != "agent" or module == name)]
+    return places[max(matches, key=len)] if matches else None
 
 
 def impure(found: list[Import]) -> list[str]:
@@ -210,20 +157,28 @@ def impure(found: list[Import]) -> list[str]:
 
 
 def upward(found: list[Import]) -> list[str]:
-    """Imports against the arrows."""
-    wrong = []
-    for each in found:
-        if each.target.partition(".")[0] not in PACKAGES:
-            continue
-        part = part_of(each.importer)
-        if part is None:
-            if each.importer not in PACKAGES:
-                wrong.append(f"{each.importer} belongs to no part")
-        elif (
-            not any(within(each.target, may) for may in (part, *MAY_IMPORT[part])) and each.target != "agent"
-        ):
-            wrong.append(str(each))
-    return wrong
+    """Return the imports that violate LAYERS or ALLOWED."""
+    return [
+        str(edge)
+        for edge in found
+        if edge.target.partition(".")[0] in PACKAGES and not (_points_down(edge) and _is_allowed(edge))
+    ]
+
+
+def _points_down(edge: Import) -> bool:
+    for scope in LAYERS:
+        if not scope or (within(edge.importer, scope) and within(edge.target, scope)):
+            importer, target = position(edge.importer, scope), position(edge.target, scope)
+            if importer is None or target is None or (importer != target and importer[0] <= target[0]):
+                return False
+    return True
+
+
+def _is_allowed(edge: Import) -> bool:
+    package = next((name for name in ALLOWED if within(edge.importer, name)), None)
+    if package is None or edge.target == "agent":
+        return True
+    return any(within(edge.target, name) for name in (package, *ALLOWED[package]))
 
 
 def circle(found: list[Import]) -> list[str]:
@@ -261,39 +216,39 @@ def kits(root: Path) -> set[str]:
 
 
 @pytest.fixture(scope="module")
-def house() -> list[Import]:
+def project_imports() -> list[Import]:
     return imports(ROOT)
 
 
-def test_the_core_is_pure(house: list[Import]) -> None:
-    assert impure(house) == []
+def test_the_core_is_pure(project_imports: list[Import]) -> None:
+    assert impure(project_imports) == []
 
 
-def test_arrows_point_down(house: list[Import]) -> None:
-    assert upward(house) == []
+def test_imports_point_down_also_under_type_checking() -> None:
+    assert upward(imports(ROOT, for_types=True)) == []
 
 
-def test_no_modules_import_each_other_in_a_circle(house: list[Import]) -> None:
-    assert circle(house) == []
+def test_no_modules_import_each_other_in_a_circle(project_imports: list[Import]) -> None:
+    assert circle(project_imports) == []
 
 
-def test_core_config_and_comm_know_no_kit_by_name(house: list[Import]) -> None:
+def test_core_config_and_comm_know_no_kit_by_name(project_imports: list[Import]) -> None:
     assert kits(ROOT)
-    assert kits_by_name(house, kits(ROOT)) == []
+    assert kits_by_name(project_imports, kits(ROOT)) == []
 
 
 def test_only_the_composition_root_imports_agent() -> None:
     assert importers_of_agent(ROOT) == {COMPOSITION_ROOT}
 
 
-def test_there_is_something_to_look_at(house: list[Import]) -> None:
-    assert Import("agent.core.node", "agent.core.context") in house
-    assert len({each.importer for each in house}) > 20
+def test_there_is_something_to_look_at(project_imports: list[Import]) -> None:
+    assert Import("agent.core.node", "agent.core.context") in project_imports
+    assert len({each.importer for each in project_imports}) > 20
 
 
 @pytest.fixture
 def tree(tmp_path: Path) -> Path:
-    """A small house in which everything is in order."""
+    """A small project that violates no rule."""
     sources = {
         "agent/__init__.py": "",
         "agent/core/__init__.py": "",
@@ -332,6 +287,9 @@ def test_an_impure_core_is_found(tree: Path, source: str) -> None:
         ("agent/runtime/__init__.py", "import agent.cli"),
         ("recovery_kits/ip.py", "from agent.runtime import x"),
         ("agent/new/__init__.py", "import agent.core"),
+        ("agent/fencing/__init__.py", "import agent.comm"),
+        ("agent/core/ids.py", "import agent.core.node"),
+        ("recovery_kits/ip.py", "import agent.comm"),
     ],
 )
 def test_an_arrow_that_points_up_is_found(tree: Path, module: str, source: str) -> None:

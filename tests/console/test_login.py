@@ -14,6 +14,8 @@ from agent.console.login import MOST_FAILURES, Credentials, LoginLimiter
 from tests.console.conftest import GUEST, PASSWORD, Node, Secured
 from tests.console.windows import opened
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_name_and_a_password_let_one_in_as_what_the_configuration_says(secured: Secured) -> None:
     move = "/v1/hierarchies/groupware/in-service"
