@@ -23,8 +23,10 @@ LAYERS = {
         "agent.system | agent.plan | agent.pools",
         "recovery_kits.contract recovery_kits.registry recovery_kits.sdk",
         "agent.config | agent.aws",
-        "agent.comm | agent.arbiters | agent.fencing | agent.notify | agent.storage"
-        " | recovery_kits.aws | recovery_kits.linux",
+        (
+            "agent.comm | agent.arbiters | agent.fencing | agent.notify | agent.storage"
+            " | recovery_kits.aws | recovery_kits.linux"
+        ),
         "agent.process",
         "recovery_kits",
         "agent.executor",

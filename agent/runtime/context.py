@@ -6,10 +6,10 @@ not in the context. The composition root passes such a capability to the service
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 from agent.comm.rpc import PeerRpc
 from agent.config.model import Config
@@ -26,7 +26,7 @@ Emit = Callable[[Kind, Severity, Words], None]
 class Submit(Protocol):
     """Passes an operator command to the core, which validates it and answers within its own timeout."""
 
-    def __call__(self, command: Command, user: str = "", /) -> Awaitable[Answer]:
+    def __call__(self, command: Command, user: str = "", /) -> Coroutine[Any, Any, Answer]:
         """Submit `command` on behalf of `user`."""
 
 

@@ -68,6 +68,7 @@ def cut_power(cluster: Cluster, node: str, other: str) -> None:
     cluster.start(node)
     cluster.wait_connected()
     cluster.wait_eligible(node)
+    cluster.wait_arbiter_rests()  # the owner was alone, and must first give back the arbiter's extended lease
 
 
 def check_peer_rpc(cluster: Cluster, node: str) -> None:
