@@ -9,7 +9,8 @@ right one's name is never written to, whatever an operator says.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
 from agent.core import enums
@@ -36,6 +37,7 @@ from recovery_kits.mirror.parameters import MirrorParameters
 from recovery_kits.mirror.place import Place
 from recovery_kits.mirror.source import Source
 from recovery_kits.mirror.target import Target
+from recovery_kits.mirror.validation import assembly_findings
 
 _LOOK_S = 1.0
 _SOON_S = 2.0  # for a disk to tell what it holds, while an operator waits for the answer
@@ -104,8 +106,7 @@ class Controls:
             return disk
 
         async def work(disk: FoundDisk) -> str:
-            async with self._target.busy:
-                await self._target.end()
+            async with self._exclusive_disk("create"):
                 await self._encryption.demand()
                 await self._mapping.apply(None)
                 if disk.holds is not DiskContent.BLANK or disk.layout is not None:
@@ -130,7 +131,8 @@ class Controls:
         async def check() -> Plan | None:
             disk = await self._require_idle("convert")
             plan = await self._conversion.plan(disk, request)
-            for finding in await chunk_findings(path, self._parameters.bitmap_chunk_kib, disk):
+            findings = await chunk_findings(path, self._parameters.bitmap_chunk_kib, disk)
+            for finding in (*findings, *await asyncio.to_thread(assembly_findings)):
                 raise self._refusal("convert", f"{finding.problem}; {finding.remedy}")
             return plan
 
@@ -139,8 +141,7 @@ class Controls:
 
         async def work(plan: Plan | None) -> str:
             if plan is not None:
-                async with self._target.busy:
-                    await self._target.end()
+                async with self._exclusive_disk("convert"):
                     await self._encryption.demand()
                     await self._conversion.convert(plan, self._parameters.bitmap_chunk_kib)
                     await self._look()
@@ -163,8 +164,7 @@ class Controls:
             )
 
         async def work(_layout: Layout | None) -> str:
-            async with self._target.busy:
-                await self._target.end()
+            async with self._exclusive_disk("unconvert"):
                 # Check again: a source could write to the disk until the server stopped.
                 if (layout := await self._conversion.plan_reversal(await self._look())) is not None:
                     await self._conversion.revert(layout)
@@ -188,8 +188,7 @@ class Controls:
             return disk
 
         async def work(_disk: FoundDisk) -> str:
-            async with self._target.busy:
-                await self._target.end()
+            async with self._exclusive_disk("wipe"):
                 await self._mapping.apply(None)
                 await creation.erase(self._place.disk, self._tools.run)
                 await self._look()
@@ -221,13 +220,24 @@ class Controls:
             looking.cancel()
             raise
 
+    @asynccontextmanager
+    async def _exclusive_disk(self, verb: str) -> AsyncIterator[None]:
+        """Lock the disk and stop its server. Refuse if the mirror has started since the checks."""
+        async with self._target.busy:
+            await self._require_no_array(verb)
+            await self._target.end()
+            yield
+
+    async def _require_no_array(self, verb: str) -> None:
+        if await self._array.state() is not None:
+            raise self._refusal(verb, "the mirror is in service here: take it out of service first")
+
     async def _require_idle(self, verb: str) -> FoundDisk:
         if self._mapping.is_staged:  # by an agent that stopped during a conversion
             async with self._target.busy:
                 if self._mapping.is_staged:
                     await self._mapping.apply(None)
-        if await self._array.state() is not None:
-            raise self._refusal(verb, "the mirror is in service here: take it out of service first")
+        await self._require_no_array(verb)
         require_unused(self._place)
         if why := await self._right_disk.why_not(self._place.disk, tags=False):
             raise self._refusal(verb, why)

@@ -30,6 +30,13 @@ def require_blank(place: Place, disk: FoundDisk, *, overwrite: bool) -> None:
     """Raise Occupied for a disk that holds anything, unless that is of no use any more."""
     if disk.holds is DiskContent.UNREADABLE:
         raise Occupied(disk.why)
+    if disk.is_converted:
+        which = f"{place.tag} {place.node}"
+        raise Occupied(
+            f"{place.disk} holds a converted filesystem, which create never overwrites; if the conversion "
+            f"was interrupted, repeat kage mirror convert {which}; to discard its files: kage mirror wipe "
+            f"{which} (for the last complete copy, first: kage mirror unconvert {which})"
+        )
     if disk.holds is DiskContent.BLANK or overwrite:
         return
     if disk.filesystem is not None:

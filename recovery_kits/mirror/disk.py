@@ -50,6 +50,11 @@ class FoundDisk:
     layout: Layout | None = None  # of a converted disk that this mirror may use
     filesystem: Filesystem | None = None  # the disk's only content, of a type that can be converted
 
+    @property
+    def is_converted(self) -> bool:
+        """Whether the disk is a leg that was converted from a filesystem."""
+        return self.holds is DiskContent.LEG and self.layout is not None
+
 
 async def inspect_disk(device: str, array_uuid: UUID, read: Read, run: Run) -> FoundDisk:
     """Classify the content of `device`, which `read` reads. Changes nothing."""

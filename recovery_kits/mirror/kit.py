@@ -95,6 +95,7 @@ class MirrorKit(Kit[MirrorParameters]):
         self._unsent = Unsent(note, place.runtime / ".relay", tools.log)
         self._kept_by = ""  # who had it in use when it was to be stopped last
         self._inspection: asyncio.Task[None] | None = None
+        self._found: FoundDisk | None = None  # the result of the last inspection
         self._controls = Controls(
             parameters,
             place,
@@ -137,10 +138,12 @@ class MirrorKit(Kit[MirrorParameters]):
     async def restore(self) -> None:
         """Start the mirror from this node's copy alone; the others are attached by `attend`."""
         with self._errors("restore"):
-            state = await self._array.state()
-            if state is not None and state.is_started and not state.is_read_only:
-                return
-            async with self._target.busy:
+            async with self._target.busy:  # a job that holds it may run a temporary array
+                if self._mapping.is_staged:  # that array has the mirror's UUID, but zeros as its data
+                    await self._mapping.apply(None)
+                state = await self._array.state()
+                if state is not None and state.is_started and not state.is_read_only:
+                    return
                 await self._load_modules()
                 await self._target.end()
                 await self._disconnect()
@@ -163,7 +166,7 @@ class MirrorKit(Kit[MirrorParameters]):
             state = await self._array.state()
         except OSError as trouble:
             return Check.unknown(f"the kernel doesn't answer: {trouble}")
-        if state is None or not state.is_started:
+        if state is None or not state.is_started or self._mapping.is_staged:
             self._inspect_disk_once()
             return Check.failed(f"{self._place.device} doesn't run")
         if state.is_read_only:
@@ -224,12 +227,13 @@ class MirrorKit(Kit[MirrorParameters]):
         self._cancel_inspection()
         with self._errors("withdraw"):
             await self._target.withdraw()
-            if await self._array.state() is None:
-                await self._mapping.apply(None)
+            async with self._target.busy:  # a conversion may be using the staging mapping
+                if self._mapping.is_staged or await self._array.state() is None:
+                    await self._mapping.apply(None)
 
     def details(self) -> Mapping[str, Any]:
         """See agent.api.mirrors.MirrorDetails."""
-        source = self._controls.source
+        source, found = self._controls.source, self._found
         return {
             "role": "source" if source is not None else "target" if self._target.serving else "none",
             "mode": self.parameters.mode,
@@ -238,7 +242,13 @@ class MirrorKit(Kit[MirrorParameters]):
             "resync_limit_bytes_per_s": source.resync_limit if source is not None else None,
             "bitmap": source.bitmap_details() if source is not None else None,
             "legs": source.details() if source is not None else [],
-            "disk": {"path": self._place.disk, "size_bytes": self._leg_bytes(), **self._disk_details()},
+            "disk": {
+                "path": self._place.disk,
+                "size_bytes": self._leg_bytes(),
+                "converted": self._place.leg != self._place.disk if found is None else found.is_converted,
+                "filesystem": found.filesystem.type if found is not None and found.filesystem else "",
+                **self._disk_details(),
+            },
             "outdated_server": self._target.has_outdated_server,
             "job": self._controls.jobs.details(),
         }
@@ -382,6 +392,7 @@ class MirrorKit(Kit[MirrorParameters]):
         elif why := await self._disk.why_not(place.disk, tags=False):
             found = FoundDisk(disk.DiskContent.FOREIGN, why)
         self._own.found(found)
+        self._found = found
         return found
 
     async def _local_leg(self) -> Leg:

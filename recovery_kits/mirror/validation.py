@@ -43,7 +43,7 @@ async def findings(
         *await _disk_findings(place, look, chunk_kib, mirror_exists=bool(tools.replicas.in_sync())),
         *_network_findings(place),
         *_name_findings(place.name),
-        *await asyncio.to_thread(_assembly_findings, configurations),
+        *await asyncio.to_thread(assembly_findings, configurations),
     ]
 
 
@@ -145,8 +145,11 @@ def _name_findings(name: str) -> list[Finding]:
     return [Finding(problem, "write a shorter one as `name`")]
 
 
-def _assembly_findings(configurations: tuple[Path, ...]) -> list[Finding]:
-    """Of these files mdadm reads the first that is there; distributions differ in which comes first."""
+def assembly_findings(configurations: tuple[Path, ...] = _CONFIGURATIONS) -> list[Finding]:
+    """Report configuration files that let mdadm assemble the mirror by itself. Blocks.
+
+    mdadm reads the first file that exists, and distributions differ in their order.
+    """
     there = [each for each in configurations if each.exists()]
     wrong = [each for each in there if not _leaves_ours(each.read_text(errors="replace"))]
     problem = "mdadm may assemble the mirror by itself when the machine boots"

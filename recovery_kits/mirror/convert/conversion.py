@@ -81,7 +81,7 @@ class Conversion:
         """
         disk = self._place.disk
         self._require_first_copy(request.lose_writes_of)
-        if found.holds is DiskContent.LEG and found.layout is not None:
+        if found.is_converted:
             return None
         self._require_filesystem(found)
         head = await self._blocking.do(lambda: disk_writes.read_unused_head(disk))

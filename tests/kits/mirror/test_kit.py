@@ -296,6 +296,7 @@ async def test_a_disk_that_is_slow_is_told_and_moves_nothing(
     check = await world.kit.quick_check()
     assert (check.health, check.why) == (Health.UNKNOWN, slow.disk_slow)
     told = {"path": "/dev/sdx", "size_bytes": None, "state": "slow", "why": slow.disk_slow}
+    told |= {"converted": False, "filesystem": ""}
     assert world.kit.details()["disk"] == told
 
 
