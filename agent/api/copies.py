@@ -81,6 +81,9 @@ def copies(mirror: MirrorReport) -> Copies:
             )
             for node, on in mirror.nodes.items()
         ),
+        filesystem_on=tuple(
+            node for node, on in mirror.nodes.items() if on.details is not None and on.details.disk.filesystem
+        ),
     )
 
 

@@ -59,6 +59,7 @@ class _Convert(msgspec.Struct, forbid_unknown_fields=True):
 class _Unconvert(msgspec.Struct, forbid_unknown_fields=True):
     node: str
     dry_run: bool = False
+    lose_writes_of: list[str] = []  # nodes that may have newer writes
 
 
 class _Begin(msgspec.Struct, forbid_unknown_fields=True):
@@ -126,7 +127,12 @@ class MirrorEndpoints:
         if verb == "encrypt":
             decode(body, _Nothing, "send nothing")
             return to_answer(await self._encrypt(mirror))
-        wanted = await self._convert(mirror, body) if verb == "convert" else _VERBS[verb](mirror, verb, body)
+        if verb == "convert":
+            wanted = await self._convert(mirror, body)
+        elif verb == "wipe":
+            wanted = await self._wipe(mirror, body)
+        else:
+            wanted = _VERBS[verb](mirror, verb, body)
         if isinstance(wanted, str):
             return to_answer(AnswerReport(accepted=False, text=wanted))
         return to_answer(await self._agent.command(wanted))
@@ -135,7 +141,7 @@ class MirrorEndpoints:
         """Apply the rules of `create`, and give the kit the sizes of the other nodes' disks."""
         wanted = decode(body, _Convert, 'send {"node": "NAME", "dry_run": false}')
         node, lose = _node(mirror, wanted.node), wanted.lose_writes_of
-        if why := mirror.copies.why_not("create", node, lose=lose):
+        if why := mirror.copies.why_not("convert", node, lose=lose):
             return why
         (report,) = await all_mirrors(self._agent, mirror.tag)
         sizes = (
@@ -150,6 +156,17 @@ class MirrorEndpoints:
             "disk_bytes": ",".join(sizes),
         }
         return mirror.kit_on(node, "convert", **{name: value for name, value in arguments.items() if value})
+
+    async def _wipe(self, mirror: _Mirror, body: bytes) -> Wanted:
+        """Apply the rules of `wipe`. Before refusing, ask the kits whether a copy was converted back."""
+        wanted = decode(body, _Wipe, 'send {"node": "NAME"}')
+        node, known = _node(mirror, wanted.node), mirror.copies
+        arguments = {"only_unrecognised": "yes"} if wanted.only_unrecognised else {}
+        if known.why_not("wipe", node) and known.owner is None:
+            (report,) = await all_mirrors(self._agent, mirror.tag)
+            known = copies(report)
+            arguments["filesystem_on"] = ",".join(known.filesystem_on)
+        return known.why_not("wipe", node) or mirror.kit_on(node, "wipe", **arguments)
 
     async def _encrypt(self, mirror: _Mirror) -> AnswerReport:
         """One node after the other, the source last: it follows the others, and then holds to it.
@@ -204,13 +221,6 @@ def _of_source(mirror: _Mirror, verb: str, /, **arguments: str) -> Wanted:
     return mirror.kit_on(None, verb, **arguments)
 
 
-def _wipe(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
-    wanted = decode(body, _Wipe, 'send {"node": "NAME"}')
-    node = _node(mirror, wanted.node)
-    arguments = {"only_unrecognised": "yes"} if wanted.only_unrecognised else {}
-    return mirror.copies.why_not(verb, node) or mirror.kit_on(node, verb, **arguments)
-
-
 def _create(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
     wanted = decode(body, _Create, 'send {"node": "NAME", "mkfs": "xfs", "overwrite": false}')
     node, lose = _node(mirror, wanted.node), wanted.lose_writes_of
@@ -227,7 +237,10 @@ def _unconvert(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
     node, name = _node(mirror, wanted.node), mirror.hierarchy.name
     if mirror.hierarchy.owner is not None:
         return f"{name} is in service on {mirror.hierarchy.owner}; first: kage out-of-service {name}"
-    return mirror.kit_on(node, verb, **({"dry_run": "yes"} if wanted.dry_run else {}))
+    lose = wanted.lose_writes_of
+    arguments = {"dry_run": "yes"} if wanted.dry_run else {}
+    arguments |= {"lose_writes_of": ",".join(lose)} if lose else {}
+    return mirror.copies.why_not(verb, node, lose=lose) or mirror.kit_on(node, verb, **arguments)
 
 
 def _begin(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
@@ -260,7 +273,6 @@ _VERBS: dict[str, Callable[[_Mirror, str, bytes], Wanted]] = {
     "grow": _whole_mirror,
     "rebuild-bitmap": _whole_mirror,
     "throttle": _throttle,
-    "wipe": _wipe,
     "create": _create,
     "unconvert": _unconvert,
     "begin": _begin,  # the copy of that node counts as the first, and is brought in service

@@ -66,8 +66,13 @@ def _about_bitmap(tag: str, source: MirrorOnNode) -> Iterator[str]:
 def _way_back(mirror: MirrorReport, way: Way) -> Iterator[str]:
     """No copy that has everything can be used now."""
     jobs = (on.details.job for on in mirror.nodes.values() if on.details is not None)
-    if any(job is not None and (job.verb, job.state) == ("create", "running") for job in jobs):
+    if any(job is not None and job.verb in {"create", "convert"} and job.state == "running" for job in jobs):
         return
+    known = copies(mirror)
+    if not known.counting:
+        for node in known.filesystem_on:
+            convert = f"kage mirror convert {mirror.tag} {node}"
+            yield f"the disk of {node} holds a filesystem; to keep its files: {convert}"
     used = way.copy if way.copy is not None and way.copy.holds is not Holds.BLANK else None
     dated = f" (its copy is {as_of(used)})" if used is not None and used.holds is Holds.WHOLE else ""
     first = " or ".join(
@@ -81,7 +86,13 @@ def _way_back(mirror: MirrorReport, way: Way) -> Iterator[str]:
         unknown = f", but {' and '.join(way.mend)} can't be asked: first {first}" if first else ""
         lost = "; if that data is lost, " if first else "; "
         yield f"no copy is in sync yet{unknown}{lost}{use}"
-        if dated:
+        converted = [node for node, on in mirror.nodes.items() if on.details and on.details.disk.converted]
+        for node in converted:
+            yield (
+                f"the disk of {node} holds a converted filesystem; if the conversion was interrupted, "
+                f"repeat kage mirror convert {mirror.tag} {node}"
+            )
+        if dated and not converted:
             yield "if kage mirror create was interrupted, don't use force: repeat it with --overwrite"
         return
     here = [copy for copy in copies(mirror).each if copy.present]

@@ -59,6 +59,8 @@ class DiskDetails(msgspec.Struct, frozen=True, kw_only=True):
     state: str = ""  # "ok", or what it is: "partial", "blank", "foreign", "failed", …
     percent: float | None = None  # of a partial copy, as far as the disk itself tells
     why: str = ""
+    converted: bool = False  # it holds a copy that `convert` made from a filesystem
+    filesystem: str = ""  # "ext4" or "xfs" if it holds such a filesystem instead of a copy
 
 
 class BitmapDetails(msgspec.Struct, frozen=True, kw_only=True):

@@ -46,7 +46,8 @@ def convert(options: Namespace) -> int:
 
 def unconvert(options: Namespace) -> int:
     """Make a node's converted disk a plain filesystem again."""
-    client, body = AgentClient(options.socket), {"node": options.node}
+    client = AgentClient(options.socket)
+    body = {"node": options.node, "lose_writes_of": listed_nodes(options.lose_writes_of)}
     return _report(options, _run_job(client, options, "unconvert", body, dry_run=options.dry_run))
 
 

@@ -134,6 +134,9 @@ def wipe(options: Namespace) -> int:
         warning = f"{disk} on {node} has unrecognised content, and will be erased\n  {NEW_VOLUMES}"
     elif known.of(node).holds is Holds.FOREIGN and details is not None and details.disk.why:
         warning += f"\n  {details.disk.why}"
+    if known.of(node).good:
+        others = " or ".join(known.filesystem_on)
+        warning += f"\n  this copy is in sync: first check that the filesystem on {others} has your files"
     if known.of(node).holds is Holds.UNKNOWN and not any(copy.good for copy in known.each):
         warning += "\n  what it holds is unknown: it may be the last complete copy"
     given = None if options.lose_copy_of is None else [options.lose_copy_of]

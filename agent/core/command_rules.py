@@ -342,7 +342,10 @@ def _against_asking(parts: Parts, command: AskKit) -> str:
             "the move"
         )
     lose = arguments.get("lose_writes_of", "").split(",")
-    return replicas.copies(parts, name, command.tag).why_not(command.verb, node, lose=lose)
+    # Heartbeats report a filesystem only as foreign content, so the caller has asked the kits.
+    filesystem_on = tuple(arguments.get("filesystem_on", "").split(","))
+    known = replace(replicas.copies(parts, name, command.tag), filesystem_on=filesystem_on)
+    return known.why_not(command.verb, node, lose=lose)
 
 
 def _asks(parts: Parts, peer: NodeId, name: HierarchyId) -> bool:

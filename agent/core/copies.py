@@ -2,7 +2,8 @@
 
 Keeps:
 - only a whole copy is made the truth, and a copy that counts isn't given up while anybody may have it whole;
-- the last copy that is known to be complete isn't destroyed;
+- the last copy that is known to be complete isn't destroyed, unless `unconvert` has left its data on another
+  node as a plain filesystem;
 - no copy takes the place of others without a word that names the nodes whose writes may be lost;
 - whatever state the copies are in, `way_back` names commands that aren't refused.
 
@@ -86,6 +87,7 @@ class Copies:
     tag: str
     owner: str | None  # of the hierarchy, if its agent answers
     each: tuple[Copy, ...]  # by priority
+    filesystem_on: tuple[str, ...] = ()  # nodes whose disks are known to hold a plain ext4 or xfs filesystem
 
     def of(self, node: str) -> Copy:
         """That node's."""
@@ -140,7 +142,9 @@ class Copies:
                 return self._why_not_force(copy) or self.unnamed(verb, node, lose)
             case "begin":
                 return self._why_not_begin(copy) or self.unnamed(verb, node, lose)
-            case "create":
+            case "unconvert":
+                return self._why_not_unconvert(copy, lose or ())
+            case "create" | "convert":
                 return self._why_not_create(copy, lose or ())
             case "wipe":
                 return self._why_not_wipe(copy)
@@ -208,9 +212,36 @@ class Copies:
             return f"{self.owner} runs {self.hierarchy}, or tries to; first: {stop}"
         return ""
 
+    def _why_not_unconvert(self, copy: Copy, lose: Collection[str]) -> str:
+        """Refuse a copy that may be stale. An absent node may have a newer register than this node."""
+        node = copy.node
+        if self.owner is not None:
+            return (
+                f"{self.hierarchy} is in service on {self.owner}; first: kage out-of-service {self.hierarchy}"
+            )
+        if self.counting and not copy.counts:
+            return f"the copy of {node} lacks writes: bring the mirror in service until {node} is in sync"
+        absent = tuple(other.node for other in self.each if other.node != node and not other.present)
+        newer = absent if copy.counts else self._perhaps_whole(node)
+        if missing := [name for name in newer if name not in lose]:
+            return (
+                f"{' and '.join(missing)} may have writes that {node} lacks: start every node and let the "
+                f"copies get in sync; if you accept the loss, add --lose-writes-of {','.join(newer)}"
+            )
+        return ""
+
+    @property
+    def _is_unconverted(self) -> bool:
+        """Whether the mirror is stopped everywhere, and an in-sync copy has become a plain filesystem."""
+        stopped = self.owner is None and all(copy.present for copy in self.each)
+        return stopped and any(
+            copy.counts and copy.holds is Holds.FOREIGN and copy.node in self.filesystem_on
+            for copy in self.each
+        )
+
     def _why_not_wipe(self, copy: Copy) -> str:
         node, others = copy.node, [each for each in self.each if each.node != copy.node]
-        if copy.useless:
+        if copy.useless or (copy.counts and self._is_unconverted):
             return ""
         if copy.counts:
             pause = f"kage mirror pause {self.tag} {node}"

@@ -11,7 +11,7 @@ from agent.api.reports import AnswerReport, StatusReport
 from agent.cli import mirror_convert, waiting
 from agent.core.messages import AskKit
 from tests.api.fake_agent import FakeAgent
-from tests.api.mirrored import DISK, HELD, TAG, told
+from tests.api.mirrored import DISK, HELD, TAG, copy, lost, mirrored, told
 from tests.cli.conftest import Kage
 from tests.cli.test_mirror_destructive import ALONE, BEGIN, UNBORN
 
@@ -133,3 +133,48 @@ def test_unconvert_reports_the_result_of_its_job(
     nodes.status = HELD
     assert kage("mirror", "unconvert", TAG, "db-01", *options) == 0
     assert (nodes.jobs("db-01"), capsys.readouterr().out) == ([job], f"result of {job}\n")
+
+
+STOPPED = ("stopped", "stopped")
+
+
+def test_unconvert_beside_an_absent_node_needs_its_name(nodes: Nodes, kage: Kage) -> None:
+    nodes.status = mirrored("db-01", "db-02", owner=None, phases=STOPPED, other=lost())
+    assert kage("mirror", "unconvert", TAG, "db-01") == 1
+    assert nodes.jobs() == []
+    assert kage("mirror", "unconvert", TAG, "db-01", "--lose-writes-of", "db-02") == 0
+
+
+@pytest.mark.parametrize(
+    ("holds", "disk", "advice"),
+    [
+        ("whole", {"converted": True}, "repeat kage mirror convert"),
+        ("foreign", {"filesystem": "xfs"}, "to keep its files: kage mirror convert"),
+    ],
+)
+def test_status_names_convert_and_not_overwrite(
+    agent: FakeAgent,
+    kage: Kage,
+    capsys: pytest.CaptureFixture[str],
+    holds: str,
+    disk: dict[str, object],
+    advice: str,
+) -> None:
+    agent.then = [mirrored(owner=None, phases=STOPPED, holds={"db-01": copy(holds), "db-02": copy("blank")})]
+    agent.details = {"db-01": told(disk=disk), "db-02": told()}
+    kage("mirror", "status")
+    output = " ".join(capsys.readouterr().out.split())
+    assert f"{advice} {TAG} db-01" in output
+    assert "--overwrite" not in output
+
+
+@pytest.mark.parametrize(("filesystem", "code"), [("ext4", 0), ("", 1)])
+def test_wipe_of_an_in_sync_copy_needs_a_filesystem_on_the_peer(
+    agent: FakeAgent, kage: Kage, filesystem: str, code: int
+) -> None:
+    holds = {"db-01": copy("foreign"), "db-02": copy("whole")}
+    agent.then = [mirrored("db-01", "db-02", owner=None, phases=STOPPED, holds=holds)]
+    agent.details = {"db-01": told(disk={"filesystem": filesystem}), "db-02": told()}
+    assert kage("mirror", "wipe", TAG, "db-02", "--lose-copy-of", "db-02") == code
+    sent = [command.arguments for command in agent.commands if isinstance(command, AskKit)]
+    assert sent == ([(("filesystem_on", "db-01"),)] if filesystem else [])

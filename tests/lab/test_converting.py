@@ -208,7 +208,8 @@ def test_ext4_keeps_its_files_through_conversion_and_back_and_growth(request: py
         interrupt_conversion(cluster)
         check_round_trip(cluster)
 
-        cluster.shell(SECOND, f"dd if=/dev/zero of={cluster.disk} bs=1M count=1 oflag=direct")
+        cluster.wait_disks("foreign", "whole")
+        cluster.command("mirror", "wipe", TAG, SECOND, "--lose-copy-of", SECOND)
         cluster.wait_disks("foreign", "blank")
         cluster.refuses(f"add --lose-writes-of {SECOND}", *CONVERT)
         cluster.command(*CONVERT, "--lose-writes-of", SECOND)

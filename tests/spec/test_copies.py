@@ -205,3 +205,34 @@ def test_what_an_operator_reads_when_a_copy_is_refused() -> None:
     assert way is not None
     assert way.mend == ("db-02",)
     assert way.command == "kage mirror create mirror-dir1 db-01 --overwrite --lose-writes-of db-02"
+
+
+@pytest.mark.parametrize(
+    ("counts", "other", "needs_option"),
+    [
+        (True, Disk(Holds.WHOLE, counts=True, on=True), False),
+        (True, Disk(Holds.WHOLE, counts=True, on=False), True),
+        (True, Disk(Holds.WHOLE, counts=False, on=False), True),
+        (False, Disk(Holds.WHOLE, counts=False, on=False), True),
+        (False, Disk(Holds.WHOLE, counts=False, on=True), True),
+        (False, Disk(Holds.BLANK, counts=False, on=True), False),
+    ],
+)
+def test_unconvert_needs_the_name_of_a_node_that_may_be_newer(
+    counts: bool, other: Disk, needs_option: bool
+) -> None:
+    state = (Disk(Holds.WHOLE, counts=counts, on=True), other)
+    why = known(state).why_not("unconvert", "db-01")
+    assert why.endswith("--lose-writes-of db-02") if needs_option else not why
+    assert known(state).why_not("unconvert", "db-01", lose=["db-02"]) == ""
+    assert "out-of-service" in known(state, "db-01").why_not("unconvert", "db-01", lose=NODES)
+
+
+def test_wipe_accepts_an_in_sync_copy_only_beside_an_unconverted_one() -> None:
+    for state, owner in product(states(2), (None, "db-02")):
+        if state[1] != Disk(Holds.WHOLE, counts=True, on=True):
+            continue
+        copies = known(state, owner)
+        assert copies.why_not("wipe", "db-02"), state
+        allowed = not replace(copies, filesystem_on=("db-01",)).why_not("wipe", "db-02")
+        assert allowed == (owner is None and state[0] == Disk(Holds.FOREIGN, counts=True, on=True)), state

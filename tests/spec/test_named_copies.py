@@ -135,3 +135,9 @@ def test_nobody_takes_it_up_on_a_disk_that_was_replaced_and_a_new_copy_begins_it
     find(world, A, Holds.WHOLE)
     world.command(A, bring(A))
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=5_000)
+
+
+def test_executing_node_refuses_convert_and_unconvert_of_a_mirror_in_service() -> None:
+    world = begun(copies=(A,))
+    assert "is in sync already" in ask(world, B, "convert")
+    assert "first: kage out-of-service" in ask(world, B, "unconvert")

@@ -79,6 +79,7 @@ def _unconvert(actions: Menu) -> None:
     )
     _add_copy(action)
     add_dry_run(action)
+    _add_lost_writes(action)
     add_timeout(action, "1min")
 
 
