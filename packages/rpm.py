@@ -18,7 +18,7 @@ License: Apache-2.0
 # What the compiled wheels need they bring, but for glibc.
 AutoReqProv: no
 Requires: python{python}, glibc >= 2.28, iproute, util-linux >= 2.33
-Suggests: mdadm, fence-agents-aws, nftables
+Suggests: mdadm, device-mapper, fence-agents-aws, nftables
 
 %description
 Keeps a stateful application running on two or more EC2 instances: heartbeats over

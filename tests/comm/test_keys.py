@@ -147,7 +147,7 @@ import subprocess, sys
 from pathlib import Path
 from agent.comm.keys import Keyring
 from recovery_kits.mirror.relay.handshake import RelayCredentials
-from recovery_kits.mirror.server.door import Door
+from recovery_kits.mirror.server.acceptor import Door
 from recovery_kits.mirror.server.export import Export
 export = Export(name="dir1", device="/dev/x", peers=("127.0.0.1",), listen=("127.0.0.1",), port=1, tls=True)
 {DUMPABLE}

@@ -12,7 +12,12 @@ from tests.machines.machine import PROJECT, CommandFailed
 from tests.machines.reference import HIERARCHY, NODES, RESOURCE
 from tests.support.logs import LOGS
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900), pytest.mark.usefixtures("built")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.cluster,
+    pytest.mark.timeout(900),
+    pytest.mark.usefixtures("built"),
+]
 
 FIRST, SECOND = NODES
 MIB = 1 << 20
