@@ -181,7 +181,7 @@ class MirrorEndpoints:
         node, known = _node(mirror, wanted.node), mirror.copies
         arguments = {"only_unrecognised": "yes"} if wanted.only_unrecognised else {}
         if known.why_not("wipe", node) and known.owner is None:
-            (report,) = await all_mirrors(self._agent, mirror.tag)
+            (report,) = await all_mirrors(self._reports, self._core, mirror.tag)
             known = copies(report)
             arguments["filesystem_on"] = ",".join(known.filesystem_on)
         return known.why_not("wipe", node) or mirror.kit_on(node, "wipe", **arguments)
