@@ -147,7 +147,7 @@ import subprocess, sys
 from pathlib import Path
 from agent.comm.keys import Keyring
 from recovery_kits.mirror.relay.handshake import RelayCredentials
-from recovery_kits.mirror.server.acceptor import Door
+from recovery_kits.mirror.server.acceptor import Acceptor
 from recovery_kits.mirror.server.export import Export
 export = Export(name="dir1", device="/dev/x", peers=("127.0.0.1",), listen=("127.0.0.1",), port=1, tls=True)
 {DUMPABLE}
@@ -158,7 +158,7 @@ subprocess.run([sys.executable, "-c", "{DUMPABLE}"], check=True)
 
 
 @pytest.mark.parametrize(
-    "key", ["Keyring([bytes(32)])", 'RelayCredentials("", "", "")', "Door(export, Path('/nowhere'))"]
+    "key", ["Keyring([bytes(32)])", 'RelayCredentials("", "", "")', "Acceptor(export, Path('/nowhere'))"]
 )
 def test_a_process_that_holds_a_key_leaves_no_core_dump_and_its_scripts_do_as_before(key: str) -> None:
     held = subprocess.run(
