@@ -110,7 +110,7 @@ BARE = Root("debian", 1024)
 DATABASE = Root(
     "database",
     2048,
-    ("initramfs-tools", "kmod", "mdadm", "nbdkit", "postgresql", "procps", "udev", "xfsprogs"),
+    ("initramfs-tools", "kmod", "mdadm", "postgresql", "procps", "udev", "xfsprogs"),
     PREPARE_DATABASE,
 )
 ROOTS = {each.name: each for each in (BARE, DATABASE)}

@@ -24,7 +24,7 @@ from tests.machines.machine import wait_until
 from tests.support.logs import LOGS, tails
 
 KILLS = int(os.environ.get("KAGE_KILLS", "4"))
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300 + 240 * KILLS)]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster, pytest.mark.timeout(300 + 240 * KILLS)]
 
 DEVICE, DISK_MB = "/dev/md/dir1", 64
 BLOCKS = (48 << 20) // BLOCK_BYTES
