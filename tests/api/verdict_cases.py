@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import NamedTuple
 
 from msgspec import structs
@@ -14,6 +13,7 @@ from agent.api.reports import (
     ReachView,
     ResourceOnNode,
     ResourceView,
+    Saying,
     StatusReport,
     WaitView,
 )
@@ -29,8 +29,7 @@ STOPPED = resources("OSU", "OSU")
 MIRRORED = [structs.replace(each, replicated=not each.depends_on) for each in STOPPED]
 UNMADE = hierarchy(None, ("stopped", "stopped"), why_not=("no copy", "no copy"), tree=MIRRORED)
 NIGHT = 1_795_000_090.0
-CLOCK = time.strftime("%H:%M:%S", time.localtime(NIGHT))
-UNTIL = time.strftime("%Y-%m-%d %H:%M", time.localtime(NIGHT))
+NIGHT_VALUE = "1795000090"  # as a message holds it
 UPKEEP = MaintenanceView(until_time=NIGHT, since_time=NIGHT - 60, why="new disks")
 
 
@@ -39,8 +38,13 @@ class Case(NamedTuple):
 
     report: StatusReport
     tone: str
-    sentence: str
+    messages: list[Saying]  # the headline, then the reasons
     commands: tuple[str, ...] = ()  # of the advice
+
+
+def saying(id_: str, /, **values: str | list[str]) -> Saying:
+    """Return one message of a verdict."""
+    return Saying(id=id_, values=values)
 
 
 def waits(reason: str, **more: object) -> StatusReport:
@@ -86,22 +90,32 @@ def drained(view: HierarchyView) -> StatusReport:
 
 
 CASES = {
-    "all is well": Case(status(), "ok", "groupware is in service on db-01; db-02 can take over"),
+    "all is well": Case(
+        status(), "ok", [saying("in-service", node="db-01"), saying("standby", nodes=["db-02"])]
+    ),
     "an operator stopped a resource alone": Case(
         status(hierarchy(tree=resources(ALONE))),
         "warning",
-        "groupware is in service on db-01; an operator stopped ip-vip; db-02 can take over",
+        [
+            saying("in-service", node="db-01"),
+            saying("stopped", tags=["ip-vip"]),
+            saying("standby", nodes=["db-02"]),
+        ],
         ("kage start ip-vip",),
     ),
     "a resource is being repaired": Case(
         status(hierarchy(tree=batch("OSF", "recover"))),
         "warning",
-        "groupware is in service on db-01; batch failed, and a repair is in progress; db-02 can take over",
+        [
+            saying("in-service", node="db-01"),
+            saying("repairing", tags=["batch"]),
+            saying("standby", nodes=["db-02"]),
+        ],
     ),
     "the standby that is asked doesn't reach the arbiter": Case(
         structs.replace(status(), node="db-02", arbiter=ArbiterView(kind="s3", trouble="slow", needed=True)),
         "warning",
-        "groupware is in service on db-01; no other node can take over; db-02 doesn't reach the arbiter",
+        [saying("in-service", node="db-01"), saying("no-standby"), saying("no-arbiter", node="db-02")],
         ("kage check",),
     ),
     "the standby has told the owner that it doesn't reach the arbiter": Case(
@@ -110,54 +124,71 @@ CASES = {
             arbiter=ArbiterView(kind="s3", needed=True),
         ),
         "warning",
-        "groupware is in service on db-01; no other node can take over; db-02 doesn't reach the arbiter",
+        [saying("in-service", node="db-01"), saying("no-standby"), saying("no-arbiter", node="db-02")],
         ("kage check",),
     ),
     "the other node is lost": Case(
         status(hierarchy(phases=("running", "unknown"), why_not=("", "it is lost")), LOST),
         "warning",
-        "groupware is in service on db-01; no other node can take over; db-02 is lost",
+        [saying("in-service", node="db-01"), saying("no-standby"), saying("lost", node="db-02")],
     ),
     "the other node's agent was stopped": Case(
         status(hierarchy(phases=("running", "unknown"), why_not=("", "its agent was stopped")), LEFT),
         "warning",
-        "groupware is in service on db-01; no other node can take over; the agent on db-02 was stopped",
+        [saying("in-service", node="db-01"), saying("no-standby"), saying("left", node="db-02")],
         ("systemctl start kagemusha",),
     ),
     "it failed on the other node": Case(
         status(hierarchy(why_not=("", "fs-dir1 failed there"), tree=resources("ISP", BROKEN))),
         "warning",
-        "groupware is in service on db-01; db-02 takes over only if db-01 is lost; fs-dir1 failed on db-02",
+        [
+            saying("in-service", node="db-01"),
+            saying("last-resort", node="db-02", owner="db-01"),
+            saying("failed-there", node="db-02", tags=["fs-dir1"]),
+        ],
         ("kage recover fs-dir1",),
     ),
     "the other copy lacks writes": Case(
         status(in_sync(hierarchy(why_not=("", "its copy lacks writes")), "db-01")),
         "warning",
-        "groupware is in service on db-01; no other node can take over; "
-        "the copy of the data on db-02 isn't complete",
+        [
+            saying("in-service", node="db-01"),
+            saying("no-standby"),
+            saying("lacks-writes", node="db-02", in_sync=["db-01"]),
+        ],
         ("kage mirror status",),
     ),
     "the other node can't for a reason of its own": Case(
         status(hierarchy(why_not=("", "its machine is stopping"))),
         "warning",
-        "groupware is in service on db-01; no other node can take over; "
-        "db-02 can't run it: its machine is stopping",
+        [
+            saying("in-service", node="db-01"),
+            saying("no-standby"),
+            saying("unfit", node="db-02", why="its machine is stopping"),
+        ],
         ("kage events --limit 100",),
     ),
     "the other node is cut off at its back": Case(
         status(reaching(3, 0)),
         "warning",
-        "groupware is in service on db-01; db-02 can take over; "
-        "db-02 reaches 0 of the 3 targets that it needs",
+        [
+            saying("in-service", node="db-01"),
+            saying("standby", nodes=["db-02"]),
+            saying("reaches-less", node="db-02", reached="0", asked="3"),
+        ],
         ("kage explain groupware",),
     ),
     "both nodes miss a target": Case(
-        status(reaching(2, 2)), "ok", "groupware is in service on db-01; db-02 can take over"
+        status(reaching(2, 2)), "ok", [saying("in-service", node="db-01"), saying("standby", nodes=["db-02"])]
     ),
     "it is in maintenance": Case(
         status(structs.replace(hierarchy(), maintenance=UPKEEP)),
         "warning",
-        f"groupware is in service on db-01; in maintenance until {UNTIL}; new disks",
+        [
+            saying("in-service", node="db-01"),
+            saying("maintenance", until=NIGHT_VALUE),
+            saying("told", why="new disks"),
+        ],
         ("kage maintenance off groupware",),
     ),
     "it is stopped for maintenance": Case(
@@ -168,52 +199,76 @@ CASES = {
             )
         ),
         "off",
-        f"groupware is not in service; in maintenance until {UNTIL}",
+        [saying("not-in-service"), saying("maintenance", until=NIGHT_VALUE)],
         ("kage maintenance off groupware",),
     ),
     "its owner is lost in maintenance": Case(
         status(structs.replace(waits("maintenance").hierarchies[0], maintenance=UPKEEP), LOST),
         "down",
-        f"groupware is not in service; in maintenance until {UNTIL}; new disks",
+        [
+            saying("not-in-service"),
+            saying("maintenance", until=NIGHT_VALUE),
+            saying("told", why="new disks"),
+        ],
         ("kage in-service groupware", "kage maintenance off groupware"),
     ),
     "the other node is in maintenance": Case(
         status(hierarchy(why_not=("", "it is in maintenance")), structs.replace(peer(), maintenance=UPKEEP)),
         "warning",
-        "groupware is in service on db-01; no other node can take over; "
-        f"db-02 is in maintenance until {UNTIL}",
+        [
+            saying("in-service", node="db-01"),
+            saying("no-standby"),
+            saying("node-maintenance", node="db-02", until=NIGHT_VALUE),
+        ],
         ("kage maintenance off db-02",),
     ),
     "its node is in maintenance, and no other can take it yet": Case(
         drained(hierarchy(why_not=("", "its disk is full"))),
         "warning",
-        "groupware is in service on db-01; no other node can take over; "
-        "db-02 can't run it: its disk is full; "
-        f"db-01 is in maintenance until {UNTIL}; new disks; it leaves db-01 when another node can take it",
+        [
+            saying("in-service", node="db-01"),
+            saying("no-standby"),
+            saying("unfit", node="db-02", why="its disk is full"),
+            saying("node-maintenance", node="db-01", until=NIGHT_VALUE),
+            saying("told", why="new disks"),
+            saying("to-move", node="db-01"),
+        ],
         ("kage events --limit 100", "kage maintenance off db-01"),
     ),
     "something isn't watched": Case(
         status(hierarchy(tree=batch("ISU"))),
         "warning",
-        "groupware is in service on db-01; batch isn't watched; db-02 can take over",
+        [
+            saying("in-service", node="db-01"),
+            saying("unwatched", tags=["batch"]),
+            saying("standby", nodes=["db-02"]),
+        ],
     ),
     "a state isn't known": Case(
         status(hierarchy(tree=batch("unknown"))),
         "warning",
-        "groupware is in service on db-01; the state of batch is unknown; db-02 can take over",
+        [
+            saying("in-service", node="db-01"),
+            saying("unsure", tags=["batch"]),
+            saying("standby", nodes=["db-02"]),
+        ],
     ),
     "a new resource is being restored": Case(
-        status(hierarchy(tree=batch("unknown", "restore"))), "moving", "groupware is starting on db-01"
+        status(hierarchy(tree=batch("unknown", "restore"))), "moving", [saying("starting", node="db-01")]
     ),
     "a restore is repeated, since nobody knows how it ended": Case(
         status(hierarchy(tree=batch("unknown", "restore", "EC2 doesn't answer"))),
         "warning",
-        "groupware is in service on db-01; the state of batch is unknown; db-02 can take over",
+        [
+            saying("in-service", node="db-01"),
+            saying("unsure", tags=["batch"]),
+            saying("standby", nodes=["db-02"]),
+        ],
     ),
     "what nothing else needs has failed": Case(
         status(hierarchy(tree=batch("OSF"))),
         "warning",
-        "groupware is in service on db-01, but batch failed",
+        [saying("damaged", node="db-01", tags=["batch"])],
         ("kage recover batch",),
     ),
     "it failed with nowhere to go": Case(
@@ -222,37 +277,37 @@ CASES = {
             LOST,
         ),
         "down",
-        "groupware is down: fs-dir1 failed on db-01; db-02 is lost",
+        [saying("failed", node="db-01", tags=["fs-dir1"]), saying("lost", node="db-02")],
         ("kage recover fs-dir1",),
     ),
     "it can't be stopped": Case(
         status(hierarchy("db-01", ("stuck", "stopped"), tree=resources(BROKEN))),
         "down",
-        "groupware is stuck on db-01: fs-dir1 can't be stopped",
+        [saying("stuck", node="db-01", tags=["fs-dir1"])],
         ("kage recover fs-dir1",),
     ),
     "it starts": Case(
         status(hierarchy("db-02", ("stopped", "starting"), tree=STOPPED)),
         "moving",
-        "groupware is starting on db-02",
+        [saying("starting", node="db-02")],
     ),
     "it stops": Case(
-        status(hierarchy("db-01", ("stopping", "stopped"))), "moving", "groupware is stopping on db-01"
+        status(hierarchy("db-01", ("stopping", "stopped"))), "moving", [saying("stopping", node="db-01")]
     ),
     "its owner begins soon": Case(
         status(hierarchy("db-01", ("stopped", "stopped"), tree=STOPPED)),
         "moving",
-        "groupware is to be started on db-01",
+        [saying("stopped", node="db-01")],
     ),
     "its owner looks whether it runs": Case(
         status(hierarchy("db-01", ("probing", "stopped"), tree=STOPPED)),
         "moving",
-        "groupware is being checked on db-01",
+        [saying("probing", node="db-01")],
     ),
     "an operator stopped it": Case(
         status(hierarchy(None, ("stopped", "stopped"), held=True, tree=STOPPED)),
         "off",
-        "groupware is held out of service by an operator",
+        [saying("held")],
         ("kage in-service groupware",),
     ),
     "a worker without an instance of a pool": Case(
@@ -260,11 +315,11 @@ CASES = {
             status(hierarchy(None, ("stopped", "stopped"), held=True, tree=STOPPED)), pools=["groupware"]
         ),
         "off",
-        "groupware is a pool without an instance here",
+        [saying("no-instance")],
         ("kage pools",),
     ),
     "nobody owns it yet": Case(
-        status(hierarchy(None, ("stopped", "stopped"), tree=STOPPED)), "moving", "groupware is not in service"
+        status(hierarchy(None, ("stopped", "stopped"), tree=STOPPED)), "moving", [saying("not-in-service")]
     ),
     "nobody can own it": Case(
         status(
@@ -272,25 +327,37 @@ CASES = {
             peer("never-heard", "dead", []),
         ),
         "down",
-        "groupware is not in service; db-01 can't run it: its disk is gone; db-02 hasn't been heard yet",
+        [
+            saying("not-in-service"),
+            saying("unfit", node="db-01", why="its disk is gone"),
+            saying("never-heard", node="db-02"),
+        ],
         ("kage events --limit 100",),
     ),
     "its mirror hasn't been created": Case(
         status(UNMADE),
         "down",
-        "groupware is not in service; db-01 can't run it: no copy; db-02 can't run it: no copy",
+        [
+            saying("not-in-service"),
+            saying("unfit", node="db-01", why="no copy"),
+            saying("unfit", node="db-02", why="no copy"),
+        ],
         ("kage mirror status",),
     ),
     "no copy is known, and a node that may have one isn't heard": Case(
         status(UNMADE, peer("never-heard", "dead", [])),
         "down",
-        "groupware is not in service; db-01 can't run it: no copy; db-02 hasn't been heard yet",
+        [
+            saying("not-in-service"),
+            saying("unfit", node="db-01", why="no copy"),
+            saying("never-heard", node="db-02"),
+        ],
         ("kage events --limit 100",),
     ),
     "its owner is lost": Case(
         status(hierarchy("db-02", ("stopped", "unknown"), why_not=("", "it is lost"), tree=STOPPED), LOST),
         "moving",
-        "groupware is moving away from db-02, which is lost",
+        [saying("owner-lost", node="db-02")],
     ),
     "its owner is lost, and nobody can take over": Case(
         status(
@@ -298,8 +365,11 @@ CASES = {
             LOST,
         ),
         "down",
-        "groupware is owned by db-02, which doesn't answer; db-02 is lost; "
-        "the copy of the data on db-01 isn't complete",
+        [
+            saying("silent", node="db-02"),
+            saying("lost", node="db-02"),
+            saying("lacks-writes", node="db-01", in_sync=["db-02"]),
+        ],
         ("kage mirror status",),
     ),
     "its owner's agent was stopped": Case(
@@ -307,88 +377,88 @@ CASES = {
             hierarchy("db-02", ("stopped", "unknown"), why_not=("", "?"), tree=STOPPED, unattended=True), LEFT
         ),
         "warning",
-        "groupware is left running on db-02, whose agent was stopped",
+        [saying("left-running", node="db-02")],
         ("systemctl start kagemusha", "kage in-service groupware --owner-is-off db-02"),
     ),
     "its owner was removed": Case(
         status(hierarchy("db-03", ("stopped", "stopped"), tree=STOPPED)),
         "down",
-        "groupware is owned by db-03, which was removed from the cluster",
+        [saying("owner-removed", node="db-03")],
         ("kage in-service groupware --owner-is-off db-03",),
     ),
     "an operator is asked": Case(
         waits("confirming"),
         "asks",
-        "groupware is waiting for you to decide whether db-01 takes over from db-02",
+        [saying("confirming", node="db-01", lost=["db-02"])],
         ("kage confirm groupware yes",),
     ),
     "an operator is asked, and db-01 takes over without an answer": Case(
         waits("confirming", default=True, default_time=NIGHT),
         "asks",
-        "groupware is waiting for you to decide whether db-01 takes over from db-02; "
-        f"without an answer db-01 takes over at {CLOCK}",
+        [
+            saying("confirming", node="db-01", lost=["db-02"]),
+            saying("answer-yes", node="db-01", lost=["db-02"], at=NIGHT_VALUE),
+        ],
         ("kage confirm groupware yes",),
     ),
     "an operator is asked, and without an answer nothing happens": Case(
         waits("confirming", default=False, default_time=NIGHT),
         "asks",
-        "groupware is waiting for you to decide whether db-01 takes over from db-02; "
-        f"without an answer it stays with db-02 from {CLOCK} on",
+        [
+            saying("confirming", node="db-01", lost=["db-02"]),
+            saying("answer-no", node="db-01", lost=["db-02"], at=NIGHT_VALUE),
+        ],
         ("kage confirm groupware yes",),
     ),
     "an operator said no": Case(
         waits("confirming", answered=False),
         "unknown",
-        "groupware is owned by db-02, which doesn't answer; db-01 leaves it to db-02, as answered",
+        [saying("silent", node="db-02"), saying("declined", node="db-01", lost=["db-02"])],
         ("kage confirm groupware yes",),
     ),
     "an operator said yes": Case(
-        waits("confirming", answered=True), "moving", "groupware is waiting to be taken over by db-01"
+        waits("confirming", answered=True), "moving", [saying("waiting", node="db-01", lost=["db-02"])]
     ),
     "the lost node is being fenced": Case(
         waits("fencing"),
         "moving",
-        "groupware is waiting for the fencing of db-02",
+        [saying("fencing", node="db-01", lost=["db-02"])],
         ("kage in-service groupware --owner-is-off db-02",),
     ),
     "fencing fails": Case(
         waits("fencing", why="ec2: UnauthorizedOperation"),
         "down",
-        "groupware is waiting for the fencing of db-02; ec2: UnauthorizedOperation",
+        [saying("fencing", node="db-01", lost=["db-02"]), saying("told", why="ec2: UnauthorizedOperation")],
         ("kage in-service groupware --owner-is-off db-02",),
     ),
     "the next node is cut off": Case(
         waits("isolated"),
         "unknown",
-        "groupware is owned by db-02, which doesn't answer; "
-        "db-01 doesn't take over: it reaches too few addresses outside the cluster",
+        [saying("silent", node="db-02"), saying("isolated", node="db-01", lost=["db-02"])],
         ("kage check",),
     ),
     "too few voters are there": Case(
         waits("votes", lack="unreached"),
         "unknown",
-        "groupware is owned by db-02, which doesn't answer; "
-        "db-01 doesn't take over: too few voters answer to make a majority",
+        [saying("silent", node="db-02"), saying("unreached", node="db-01", lost=["db-02"])],
         ("kage explain groupware",),
     ),
     "a majority was asked, and votes for another": Case(
         waits("votes"),
         "unknown",
-        "groupware is owned by db-02, which doesn't answer; "
-        "db-01 doesn't take over: no majority votes for it",
+        [saying("silent", node="db-02"), saying("votes", node="db-01", lost=["db-02"])],
         ("kage explain groupware",),
     ),
     "the next node's vote is still promised": Case(
-        waits("promised"), "moving", "groupware is waiting to be taken over by db-01"
+        waits("promised"), "moving", [saying("waiting", node="db-01", lost=["db-02"])]
     ),
     "the arbiter's vote is still the lost owner's": Case(
         waits("votes", lack="arbiter_bound"),
         "unknown",
-        "groupware is owned by db-02, which doesn't answer; db-01 can't take over yet: the owner has the "
-        "arbiter's vote, and keeps it while it runs",
+        [saying("silent", node="db-02"), saying("arbiter_bound", node="db-01", lost=["db-02"])],
         ("kage explain groupware",),
     ),
     "a newer agent waits for something new": Case(
-        waits("moonrise"), "moving", "groupware is waiting to be taken over by db-01"
+        waits("moonrise"), "moving", [saying("waiting", node="db-01", lost=["db-02"])]
     ),
 }

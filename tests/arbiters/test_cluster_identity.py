@@ -20,6 +20,7 @@ from agent.services.name_collision import SETTLED, OnlyCluster
 from tests.arbiters.benches import Bench
 from tests.arbiters.fake import ScriptedArbiter, ScriptedStore, Trouble
 from tests.support.inside import ME, PEER, read_config, write_config
+from tests.support.messages import fields
 from tests.support.services import make_context
 from tests.support.waiting import until
 
@@ -68,7 +69,7 @@ def test_two_running_clusters_of_one_name_are_told_on_both_with_both_ones_nodes(
         for each in (ours, theirs):
             (alarm,) = each.notices
             assert in_english(alarm.phrase) == await each.look()
-            assert "another cluster called inside runs with the same arbiter" in in_english(alarm.phrase)
+            assert fields(alarm, "namesake-runs")["name"] == "inside"
             assert in_english(alarm.phrase).count("a (127.92.1.1), b (127.92.1.2)") == 2
         for _ in range(SETTLED + 3):  # they got a name of their own
             await ours.look()

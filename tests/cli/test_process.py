@@ -17,6 +17,7 @@ import pytest
 
 from tests.api.example_reports import event, hierarchy, status
 from tests.api.fake_agent import FakeAgent
+from tests.support.messages import english
 
 ROOT = Path(__file__).parents[2]
 LIMIT_S = 20
@@ -103,9 +104,9 @@ def test_a_terminal_without_unicode_is_no_reason_to_fail(agent: FakeAgent, socke
 def test_watch_follows_and_ends_on_ctrl_c(agent: FakeAgent, socket_path: Path) -> None:
     terminal = Terminal("status", "--watch", "--socket", str(socket_path))
     try:
-        terminal.read_until(lambda text: "in service on db-01" in text)
+        terminal.read_until(lambda text: english("headline.in-service", node="db-01") in text)
         agent.then = [status(hierarchy("db-02", ("stopped", "running")))]
-        terminal.read_until(lambda text: "in service on db-02" in text)
+        terminal.read_until(lambda text: english("headline.in-service", node="db-02") in text)
         agent.defect = ValueError()
         terminal.read_until(lambda text: "a defect" in text)
         terminal.process.send_signal(signal.SIGINT)

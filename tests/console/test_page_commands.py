@@ -14,6 +14,7 @@ from tests.api.mirrored import IN_SYNC, copy, mirrored, source, target
 from tests.api.pooled import run_pool
 from tests.console.conftest import Node
 from tests.console.windows import Page, opened
+from tests.support.messages import english
 
 pytestmark = pytest.mark.slow
 
@@ -53,7 +54,7 @@ def test_a_switchover_is_planned_left_and_moved_by_keyboard_alone(node: Node, br
 def test_a_move_that_somebody_else_made_first_is_refused(node: Node, browser: Any) -> None:
     window = Page(browser, node)
     window.page.get_by_text("Move to db-02…").click()
-    window.wait_for("What happens")
+    window.wait_for(english("page.steps"))
 
     def move(request: Any) -> None:
         """While the request is on its way, so that the page can't have heard of it."""
@@ -96,7 +97,7 @@ def test_an_operator_starts_an_instance_and_answers_what_the_cluster_asks(node: 
         window.page.get_by_role("button", name=f"Yes {question}").click()
     window.page.evaluate("location.hash = '#/pools'")
     window.wait_for("Up on app-01; 2 to 3 are wanted.")
-    assert window.page.get_by_role("button", name="Stop everywhere").count() == 0
+    assert window.page.get_by_role("button", name=english("page.stop-pool")).count() == 0
     window.page.get_by_role("button", name="Start on app-03").click()
     window.wait_for("kage pool start shop --node app-03")
     with window.page.expect_response("**/instances/shop"):
@@ -109,9 +110,9 @@ def test_an_operator_starts_an_instance_and_answers_what_the_cluster_asks(node: 
 
 def test_an_administrator_stops_a_service_after_a_question(node: Node, browser: Any) -> None:
     page = opened(browser, f"{node.url}/#token={node.link('administrator')}")
-    page.get_by_text("Stop it…").click()
+    page.get_by_text(english("page.stop-it")).click()
     page.get_by_text("no node starts it automatically").wait_for()
-    page.get_by_text("Stop it now").click()
+    page.get_by_text(english("page.stop-now")).click()
     page.get_by_text("begun").wait_for()
     page.close()
     assert [type(each) for each in node.agent.commands] == [TakeOutOfService]
@@ -133,14 +134,14 @@ def test_an_administrator_types_whose_data_is_lost_and_sees_what_a_configuration
         go.click()
     page.evaluate("location.hash = '#/nodes'")
     page.get_by_role("button", name="Change the configuration…").click()
-    page.get_by_label("The configuration of all nodes").fill("refuse")
-    page.get_by_text("Preview the change").click()
+    page.get_by_label(english("page.configure-how")).fill("refuse")
+    page.get_by_text(english("page.look-first")).click()
     page.get_by_text("would: refuse").wait_for()
-    assert page.get_by_text("Apply to every node").is_disabled()
-    page.get_by_label("The configuration of all nodes").fill("changed")
-    page.get_by_text("Preview the change").click()
+    assert page.get_by_text(english("page.apply")).is_disabled()
+    page.get_by_label(english("page.configure-how")).fill("changed")
+    page.get_by_text(english("page.look-first")).click()
     page.get_by_text("would: changed").wait_for()
-    page.get_by_text("Apply to every node").click()
+    page.get_by_text(english("page.apply")).click()
     page.get_by_text("did: changed").wait_for()
     page.close()
 
@@ -152,7 +153,7 @@ def test_an_administrator_has_a_machine_reset_once_he_has_typed_its_name(node: N
     page.evaluate("location.hash = '#/nodes'")
     page.get_by_role("button", name="If db-02 is lost…").click()
     page.get_by_text("db-02 isn't known to be ready for groupware").wait_for()
-    go = page.get_by_role("button", name="Reset it now")
+    go = page.get_by_role("button", name=english("page.reset"))
     assert go.is_disabled()
     page.get_by_label("Type db-02 to continue").fill("db-02")
     go.click()
@@ -166,4 +167,4 @@ def test_a_guest_gets_no_buttons_that_change_anything(node: Node, browser: Any) 
     page.get_by_text("live from db-01").wait_for()
     names = page.eval_on_selector_all("button", "buttons => buttons.map(each => each.innerText)")
     page.close()
-    assert names == ["日本語", "Copy a summary", "Only alarms and warnings"]
+    assert names == ["日本語", english("page.summary"), english("page.trouble")]

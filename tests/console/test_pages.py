@@ -18,6 +18,7 @@ from tests.api.verdict_cases import CASES
 from tests.api.views.test_drills import drilled
 from tests.console.conftest import Node
 from tests.console.windows import ALL, LANGUAGES, LOOKS, WIDTHS, Page, faults
+from tests.support.messages import english
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.slow]
 
@@ -227,7 +228,7 @@ def test_the_page_goes_on_with_the_next_node_when_its_own_dies(
         first.end()
         window.wait_for("live from db-02")
         second.end_agent()
-        window.wait_for("No agent answers")
+        window.wait_for(english("page.silent"))
         window.wait_for("ago: groupware is in service on db-01")
         window.page.close()
         assert window.complaints == []

@@ -30,6 +30,7 @@ from agent.core.messages import Command, Report
 from agent.core.model import Cluster, CommPath, Hierarchy, Resource
 from agent.core.node import Node
 from agent.i18n import texts
+from tests.support.messages import find
 
 ME, PEER, ETH0 = NodeId("a"), NodeId("b"), PathId("eth0")
 DB = HierarchyId("db")
@@ -116,6 +117,11 @@ class Host:
 
     def happens(self, event: Event) -> None:
         self._follow(self.node.step(event))
+
+    def with_message(self, id_: str, **values: object) -> list[Notice]:
+        """Return the notices that contain this message with these values."""
+        found = ((notice, find(notice, id_)) for notice in self.notices)
+        return [notice for notice, has in found if has is not None and values.items() <= has.items()]
 
     def told(self, words: str) -> list[Notice]:
         return [each for each in self.notices if words in each.text]

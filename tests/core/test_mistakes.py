@@ -20,8 +20,11 @@ from agent.core.messages import (
     TakeOutOfService,
 )
 from agent.core.model import Resource, Thing
+from agent.core.phrases import say
 from agent.core.policy.eligibility import why_not_fit
+from agent.i18n import in_english
 from tests.core.host import ADDRESS, APP, CLUSTER, DB, DISK, ME, PEER, SPEC, Host, with_resources
+from tests.support.messages import fields
 
 NEW = Tag("new")
 WITH_NEW = with_resources(*SPEC.resources, Resource(tag=NEW, kit="k", depends_on=(APP,)))
@@ -46,6 +49,12 @@ def mistyped(host: Host) -> None:
     for action in (Action.CHECK, Action.RESTORE, *EVERY_REMOVE):
         host.failing[action, NEW] = Fault.MISSING
     host.happens(ConfigLoaded(Instant(host.now), WITH_NEW))
+
+
+def fails_over_for(host: Host, tag: str) -> bool:
+    """Return whether a notice reports a failover to b whose reason starts with this tag."""
+    notices = host.with_message("failing-over", to="b")
+    return any(in_english(fields(notice, "failing-over")["why"]).startswith(tag) for notice in notices)
 
 
 def test_a_new_resource_with_a_mistyped_script_leaves_alone_what_runs() -> None:
@@ -79,7 +88,7 @@ def test_a_new_resource_that_does_not_work_moves_nothing(action: Action) -> None
     assert not host.disk.added
     host.failing = {(Action.CHECK, NEW): Fault.HERE, (Action.RECOVER, NEW): Fault.HERE}
     host.pass_time(60_000)
-    assert host.told("failing over to b: new"), "it worked, and is one like the others"
+    assert fails_over_for(host, "new"), "it worked, and is one like the others"
 
 
 def test_a_real_failure_beside_it_moves_the_service_at_once() -> None:
@@ -89,7 +98,7 @@ def test_a_real_failure_beside_it_moves_the_service_at_once() -> None:
     host.pass_time(2_000)
     host.failing |= dict.fromkeys(((each, APP) for each in (Action.CHECK, Action.RECOVER)), Fault.HERE)
     host.pass_time(10_000)
-    assert host.told("failing over to b: app")
+    assert fails_over_for(host, "app")
     assert not host.runs
 
 
@@ -108,7 +117,7 @@ def test_a_new_resource_whose_check_takes_long_holds_up_no_stop() -> None:
     host.happens(ConfigLoaded(Instant(host.now), WITH_NEW))
     host.asks(TakeOutOfService(hierarchy=DB))
     host.pass_time(3_000)
-    assert host.told("out of service here")
+    assert host.with_message("out-of-service")
     assert not host.runs
 
 
@@ -133,7 +142,7 @@ def test_a_new_service_that_can_neither_start_nor_stop_resets_no_node() -> None:
     host.happens(ConfigLoaded(Instant(host.now), host.cluster))
     host.peer_says(Report(revision=2, hierarchies=(*standby().hierarchies, there)))
     host.pass_time(60_000)
-    assert host.told("It never worked, so this node isn't reset for it")
+    assert host.with_message("no-reset-never-worked")
     assert not host.ended
     host.begin(same_boot=True)
     host.pass_time(60_000)
@@ -148,7 +157,7 @@ def test_a_clusters_first_file_resets_no_node_for_a_service_that_can_neither_sta
         host.begin(same_boot=same_boot)
         host.peer_says(standby())
         host.pass_time(60_000)
-        assert host.told("It never worked, so this node isn't reset for it")
+        assert host.with_message("no-reset-never-worked")
         assert not host.ended
 
 
@@ -206,7 +215,7 @@ def test_a_takeover_goes_on_to_a_node_that_has_the_script() -> None:
     host.failing = {(Action.RESTORE, APP): Fault.MISSING, (Action.REMOVE, APP): Fault.MISSING}
     host.peer_says(standby())
     host.pass_time(5_000)
-    assert host.told("failing over to b")
+    assert host.with_message("failing-over", to="b")
     assert not host.ended
 
 
@@ -228,13 +237,13 @@ def test_what_cannot_be_removed_ends_the_node_once_and_then_waits_for_an_operato
     host.pass_time(2_000)
     assert host.ended == ["app can't be removed: scripted"]
     host.begin(same_boot=False)
-    assert host.told("this node was reset because app couldn't be removed")
+    assert host.with_message("was-reset", tag="app")
     assert host.runs == {DISK, APP, ADDRESS}, "nobody else runs it, so it may try again"
     host.asks(TakeOutOfService(hierarchy=DB))
     host.pass_time(60_000)
     assert not host.ended
     (alarm,) = [each for each in host.notices if each.kind is Kind.NOWHERE_TO_GO]
-    assert "Stop app manually, then: kage recover app" in alarm.text
+    assert fields(alarm, "unremoved-stays")["tag"] == "app"
     host.failing.clear()
     host.asks(Recover(hierarchy=DB, tag=APP))
     host.pass_time(2_000)
@@ -301,8 +310,8 @@ def test_what_comes_up_with_the_machine_and_cannot_be_removed_resets_nothing(quo
         host.peer_says(Report(revision=2, hierarchies=(runs,)))
         host.pass_time(5_000)
         assert not host.ended
-        (alarm,) = host.told("Stop app manually, then: kage recover app")
-        assert "No agent started it here" in alarm.text
+        (alarm,) = host.with_message("unremoved-stays", tag="app")
+        assert fields(alarm, "unremoved-stays")["no_reset"] == say("no-reset-not-started")
     host.failing.clear()
     host.asks(Recover(hierarchy=DB, tag=APP))
     host.pass_time(1_000)
@@ -323,7 +332,7 @@ def test_what_somebody_starts_by_hand_on_a_standby_and_cannot_be_removed_resets_
     host.begin(same_boot=True)
     host.peer_says(Report(revision=3, hierarchies=(runs,)))
     host.pass_time(5_000)
-    assert host.told("No agent started it here, so this node isn't reset for it")
+    assert host.with_message("no-reset-not-started")
     assert not host.ended
 
 

@@ -14,6 +14,7 @@ from agent.notify.contract import NotSent
 from agent.notify.mail import Mail
 from tests.notify.messages import message
 from tests.notify.servers import PostOffice, mail_server, odd_server
+from tests.support.messages import shows
 from tests.support.waiting import on_loop
 
 TO = ("ops@example.com", "boss@example.com")
@@ -41,7 +42,7 @@ async def test_a_mail_says_everything_and_is_sent_once(certificate: tuple[Path, 
     assert got["Message-ID"] == "<7.20261118T110640250Z.db-01.shop@kagemusha.invalid>"
     assert got["Bcc"] is None
     assert "\n日本語  Bcc: nobody@example.com\r\n" in got.get_content()
-    assert "What is left to do: " in got.get_content()
+    assert shows(got.get_content(), "message-left")
     ((sender, to),) = office.envelopes
     assert "<kage@example.com>" in sender
     assert to == TO

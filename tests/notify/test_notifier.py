@@ -24,6 +24,7 @@ from agent.storage.notice_log import NoticeLog
 from tests.notify.messages import ME, notice
 from tests.notify.servers import odd_server, web_server
 from tests.support.inside import make_agent, read_config, running, told, write_config
+from tests.support.messages import english
 from tests.support.ports import free_port
 from tests.support.waiting import on_loop, until
 
@@ -191,7 +192,7 @@ async def test_a_running_agent_tells_and_reloads_without_a_restart(tmp_path: Pat
     ops, more = script(tmp_path, "ops"), script(tmp_path, "more")
     agent: Agent = await make_agent(tmp_path, read_config(write_config(tmp_path, more=ops)))
     async with running(agent):
-        await until(lambda: "in service here" in got(tmp_path, "ops"))
+        await until(lambda: english("in-service") in got(tmp_path, "ops"))
         assert figures(agent.node) == NodeFigures(nodes_alive=1, in_service={"app": True})
         write_config(tmp_path, more=ops + more, port=agent.config.paths[0].port)
         assert (await build_reloader(agent).reload()).accepted
@@ -209,7 +210,7 @@ async def test_a_running_agent_tells_and_reloads_without_a_restart(tmp_path: Pat
 async def test_each_destination_is_told_in_its_language(tmp_path: Path) -> None:
     more = script(tmp_path, "en") + script(tmp_path, "ja") + 'language = "ja"\n'
     async with running(await make_agent(tmp_path, read_config(write_config(tmp_path, more=more)))):
-        await until(lambda: "in service here" in got(tmp_path, "en"))
+        await until(lambda: english("in-service") in got(tmp_path, "en"))
         await until(lambda: "このノードで稼働しています" in got(tmp_path, "ja"))
     first = json.loads((tmp_path / "ja.got").read_text().splitlines()[0])
     assert not any(first[key].isascii() for key in ("happened", "did", "left"))

@@ -25,6 +25,7 @@ from agent.notify.outbox import Outbox, pause_s
 from agent.storage import notice_log
 from agent.storage.notice_log import NoticeLog
 from tests.notify.messages import ME, notice
+from tests.support.messages import english
 from tests.support.waiting import on_loop, until
 
 
@@ -235,7 +236,7 @@ async def test_what_falls_out_of_the_log_is_said_in_its_place(
         await until(lambda: destination.texts[-1:] == ["30"])
     dropped, *rest = destination.got
     assert dropped.kind == "notices-dropped"
-    assert dropped.text == "up to 21 notices were dropped: those from no. 1 to 21"
+    assert dropped.text == english("notices-dropped", count=21, first=1, last=21)
     assert [each.text for each in rest] == [str(number) for number in range(21, 31)]
     assert [each.id for each in destination.got] == list(range(21, 32))
 
@@ -249,7 +250,7 @@ async def test_a_position_that_cannot_be_read_is_said_and_not_guessed(tmp_path: 
         ops.add("1")
         await until(lambda: len(destination.got) == 2)
         await until(lambda: ops.position() == "1\n")
-    assert "it is unknown which of the notices before no. 1 were sent" in destination.texts[0]
+    assert english("notices-unknown", before=1) in destination.texts[0]
     assert destination.texts[1] == "1"
 
 

@@ -14,6 +14,7 @@ from agent.pools.model import InstanceState, PoolSpec, Worker
 from agent.pools.rolling import AWAY_FOR_MS, Halt, Look
 from agent.pools.state import PoolState, Roll, Step
 from agent.services.pools.commands import progress
+from tests.support.messages import english, shows
 
 SHOP = HierarchyId("shop")
 ONE, TWO, THREE = NODES = tuple(NodeId(f"app-0{i}") for i in (1, 2, 3))
@@ -81,7 +82,9 @@ def test_a_program_runs_at_last_on_nodes_without_an_instance_and_starts_none_the
     shop = Shop(Roll(number=1, left=NODES, program="upgrade"), ONE, TWO, broken=NODES)
     roll = shop.finish()
     assert roll is not None
-    assert (roll.halted, shop.programs) == (f"it failed on {ONE}", [ONE]), "the others can take its place"
+    assert (roll.halted, shop.programs) == (english("halt-failed", node=ONE), [ONE]), (
+        "the others can take its place"
+    )
 
 
 def test_a_spare_node_that_is_off_is_named_once_all_others_have_changed() -> None:
@@ -106,7 +109,7 @@ def test_a_version_that_is_broken_stops_at_the_first_node() -> None:
     shop = Shop(Roll(number=1, left=NODES), *NODES, broken=NODES)
     roll = shop.finish()
     assert roll is not None
-    assert roll.halted == f"it failed on {ONE}"
+    assert roll.halted == english("halt-failed", node=ONE)
     assert shop.stopped == [ONE]
 
 
@@ -133,7 +136,7 @@ def test_a_program_that_fails_halts_it_and_one_whose_turn_it_isnt_changes_nothin
     after = ran(page, ONE, "exit 1", 0)
     assert after.runs == page.runs
     assert after.roll is not None
-    assert after.roll.halted == f"the program failed on {ONE}: exit 1"
+    assert after.roll.halted == english("halt-program", node=ONE, why="exit 1")
     assert ran(page, TWO, "", 0) == page
 
 
@@ -142,7 +145,8 @@ def test_where_no_node_is_free_it_says_how_to_free_one() -> None:
         at_ms=0, workers={n: Worker(node=n, instances={SHOP: InstanceState.UP}) for n in NODES}, free=()
     )
     page = PoolState(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE, TWO)))
-    for not_on, cure in (((), "add one to `nodes`"), ((THREE,), f"`kage pool start shop --node {THREE}`")):
+    cures = {(): english("add-a-node"), (THREE,): english("free-a-node", pool="shop", node=THREE)}
+    for not_on, cure in cures.items():
         roll = go_on(SPEC, replace(page, not_on=not_on), look).roll
         assert roll is not None
         assert cure in roll.halted
@@ -163,7 +167,7 @@ def test_without_a_free_node_it_says_what_is_missing() -> None:
     after = go_on(SPEC, page, Look(at_ms=0, workers=up, free=()))
     assert after.runs == page.runs
     assert after.roll is not None
-    assert "no other node is free" in after.roll.halted
+    assert shows(after.roll.halted, "halt-no-room")
 
 
 def halted(page: PoolState, *workers: Worker, at_ms: int = 0) -> str:
@@ -176,28 +180,32 @@ def halted(page: PoolState, *workers: Worker, at_ms: int = 0) -> str:
 def test_a_worker_that_is_lost_amid_its_turn_halts_it_after_a_while() -> None:
     page = PoolState(runs=(TWO, THREE), roll=Roll(number=1, left=(ONE,), now=ONE))
     assert halted(page, Worker(node=ONE, heard=False, silent_ms=AWAY_FOR_MS)) == ""
-    assert halted(page, Worker(node=ONE, heard=False, silent_ms=AWAY_FOR_MS + 1)) == f"{ONE} is lost"
+    assert halted(page, Worker(node=ONE, heard=False, silent_ms=AWAY_FOR_MS + 1)) == english(
+        "node-lost", node=ONE
+    )
     unknown = Worker(node=ONE, heard=False)  # to whoever has planned since it was lost
-    assert [halted(page, unknown, at_ms=AWAY_FOR_MS + each) for each in (0, 1)] == ["", f"{ONE} is lost"]
+    assert [halted(page, unknown, at_ms=AWAY_FOR_MS + each) for each in (0, 1)] == [
+        "",
+        english("node-lost", node=ONE),
+    ]
 
 
 def test_no_program_runs_beneath_an_instance_that_cant_be_stopped() -> None:
     page = PoolState(runs=(TWO, THREE), roll=Roll(number=1, left=(ONE,), program="upgrade", now=ONE))
     stuck = Worker(node=ONE, instances={SHOP: InstanceState.FAILED})
-    assert halted(page, stuck) == f"it can't be stopped on {ONE}"
+    assert halted(page, stuck) == english("halt-stuck", node=ONE)
 
 
 def test_what_would_make_it_wait_for_ever_halts_it() -> None:
     ill = Worker(node=TWO, instances={SHOP: InstanceState.FAILED})
     well = Worker(node=ONE, instances={SHOP: InstanceState.UP})
-    assert (
-        halted(PoolState(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE,))), ill, well)
-        == f"it has failed on {TWO}"
+    assert halted(PoolState(runs=(ONE, TWO), roll=Roll(number=1, left=(ONE,))), ill, well) == english(
+        "halt-has-failed", node=TWO
     )
     stopped = PoolState(
         runs=(TWO,), not_on=(ONE,), roll=Roll(number=1, left=(ONE,), now=ONE, step=Step.START)
     )
-    assert halted(stopped, well) == f"it was stopped on {ONE}"
+    assert halted(stopped, well) == english("halt-stopped", node=ONE)
 
 
 def test_an_instance_that_is_repaired_while_it_settles_has_to_settle_anew() -> None:

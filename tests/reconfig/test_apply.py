@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from agent.reconfig.drift import LASTS_S
 from agent.reconfig.startup import begin_with
 from tests.support.inside import ME, NAME, PEER, make_agent, running, told
 from tests.support.members import DEAD_AFTER, WEB, both, member, text, until_b_stands_by
+from tests.support.messages import english, fields, shows
 from tests.support.waiting import on_loop, until
 
 __all__ = ["text"]
@@ -36,11 +36,12 @@ async def test_it_is_in_force_and_in_the_file_on_every_node(tmp_path: Path, text
         before = a.digest
         would = await a.applying.apply(text + WEB, dry_run=True)
         assert would.accepted, would.text
-        assert "b: new: web" in would.text
+        assert f"b: {english('would-add', tags='web')}" in would.text
         assert (a.digest, b.digest) == (before, before)
         result = await a.applying.apply(text + WEB, dry_run=False)
         assert result.accepted, result.text
-        assert result.text.startswith("version 2\na, b: in force now: ")
+        assert result.text.startswith(f"{english('apply-version', number=2)}\na, b: ")
+        assert shows(result.text.splitlines()[1], "config-activated")
         assert a.digest == b.digest != before
         assert a.file.read_text() == b.file.read_text() == text + WEB
         for each in (a, b):
@@ -59,7 +60,9 @@ async def test_what_is_allowed_but_not_wise_is_a_warning_before_and_after(tmp_pa
             assert result.accepted, result.text
             assert result.all_text.endswith(warning)
         known = await a.applying.apply(f"{unwise}# the same", dry_run=False)
-        assert "\nit replaces version 2, made on a " in known.text, "a colleague may have made it"
+        assert fields(known, "apply-replaces").items() >= {"number": 2, "node": "a"}.items(), (
+            "a colleague may have made it"
+        )
         assert known.warnings == (), "only the change that brings it is warned of"
 
 
@@ -72,7 +75,7 @@ async def test_what_one_node_refuses_is_in_force_on_none(tmp_path: Path, text: s
         assert not refused.accepted
         assert "b: web: " in refused.text
         assert "a: " not in refused.text
-        assert refused.text.endswith("\nnothing was changed")
+        assert refused.text.endswith(f"\n{english('apply-unchanged')}")
         assert (a.digest, b.digest, b.file.read_text()) == (before, before, text)
         assert (await b.applying.apply(text + WEB, dry_run=False)).accepted, (
             "nobody waits for the refused one"
@@ -87,13 +90,13 @@ async def test_a_change_made_from_an_older_configuration_undoes_nobodys(tmp_path
         for dry_run in (True, False):
             refused = await b.applying.apply(f"{text}# mine", dry_run=dry_run, instead_of=read)
             assert not refused.accepted
-            assert refused.text.startswith("version 2, made on a, is in force instead of ")
+            assert refused.message == say("apply-stale-version", number=2, node="a")
         assert a.file.read_text() == b.file.read_text() == text + WEB
         again = await b.applying.apply(
             f"{text}{WEB}# mine", dry_run=False, instead_of=b.agent.config.text_digest
         )
         assert again.accepted, again.text
-        assert "only comments, or the order of keys, changed" in again.text
+        assert shows(again.text, "changed-comments")
         unseen = await a.applying.apply(text, dry_run=True, instead_of=digest_of(text + WEB))
         assert not unseen.accepted, "a colleague's comment would be lost"
 
@@ -134,7 +137,7 @@ async def test_what_needs_a_restart_is_refused_with_the_way_to_do_it(tmp_path: P
         refused = await a.applying.apply(other, dry_run=False)
         assert not refused.accepted
         for each in (a, b):
-            assert f"before that, write the new configuration into {each.file}" in refused.text
+            assert english("restart-by-hand", steps="", source=each.file).splitlines()[-1] in refused.text
             assert each.file.read_text() == text
 
 
@@ -147,8 +150,9 @@ async def test_other_voters_are_refused_without_the_advice_to_restart_while_serv
     async with both(tmp_path, text) as (a, _):
         refused = await a.applying.apply(with_machine(text, PEER, {"lo1": "127.92.1.9"}), dry_run=False)
         assert not refused.accepted
-        assert "a: or by hand: take every hierarchy out of service" in refused.text
+        assert f"a: {english('restart-all-by-hand', source=a.file)}" in refused.text
         assert "applications keep running" not in refused.text
+        assert not any(shows(refused.text, id_) for id_ in ("config-used-by-owners", "restart-for-config"))
 
 
 @on_loop
@@ -198,10 +202,12 @@ async def test_each_node_explains_for_itself_why_it_doesnt_run_it(tmp_path: Path
 @on_loop
 async def test_versions_count_up_and_only_what_changes_something_is_one(tmp_path: Path, text: str) -> None:
     async with both(tmp_path, text) as (a, b):
-        assert (await a.applying.apply(text + WEB, dry_run=False)).text.startswith("version 2\n")
+        assert (await a.applying.apply(text + WEB, dry_run=False)).text.startswith(
+            f"{english('apply-version', number=2)}\n"
+        )
         again = await b.applying.apply(text + WEB, dry_run=False)
         assert again.accepted
-        assert not again.text.startswith("version ")
+        assert not shows(again.text.partition("\n")[0], "apply-version")
         for by_hand in (text, text + WEB):
             a.file.write_text(by_hand)
             assert (await a.reloader.reload()).accepted
@@ -239,10 +245,10 @@ async def test_nodes_that_stay_apart_are_named_once_with_commands_that_heal_it(
             assert len(told(a.agent, "config-apart")) == (at_s >= LASTS_S)
         assert not told(b.agent, "config-apart"), "the other one has told it"
         (alarm,) = told(a.agent, "config-apart")
-        assert alarm.notice.text.startswith(
-            "b has another configuration than a (+7 -0 lines), changed on b at "
-        )
-        to_mine, to_theirs = re.findall(r"run\s+there: kage config rollback (\d+)", alarm.notice.text)
+        differs = {"peer": "b", "node": "a", "more": 7, "less": 0, "where": "b"}
+        assert fields(alarm, "config-differs").items() >= differs.items()
+        apart = fields(alarm, "config-apart")
+        to_mine, to_theirs = apart["mine"], apart["its"]
         for member, number in ((b, to_theirs), (a, to_mine)):  # as printed, one after the other
             chosen = member.applying.versions.find(int(number))
             assert chosen is not None
@@ -250,7 +256,7 @@ async def test_nodes_that_stay_apart_are_named_once_with_commands_that_heal_it(
             assert a.digest == b.digest == chosen.digest
         await until(lambda: a.agent.comm.peer_info()[PEER].config_digest == a.digest)
         await a.applying._compare(LASTS_S + 2)
-        assert told(a.agent, "config-apart")[-1].notice.text == "b and a have the same configuration again"
+        assert told(a.agent, "config-apart")[-1].notice.phrase == say("config-same", peer="b", node="a")
 
 
 @pytest.mark.usefixtures("compared_by_hand")

@@ -5,8 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from agent.core.enums import PeerStanding
+from agent.core.phrases import say
 from tests.support.inside import ME, PEER, told
 from tests.support.members import DEAD_AFTER, WEB, Member, both, member, text
+from tests.support.messages import fields, shows
 from tests.support.waiting import on_loop, until
 
 __all__ = ["text"]
@@ -29,12 +31,14 @@ async def test_a_node_that_was_away_takes_it_when_it_is_back(tmp_path: Path, tex
     async with member(tmp_path / "a", ME, text) as a:
         await was_here(a, tmp_path / "b", text)
         result = await a.applying.apply(text + WEB, dry_run=False)
-        assert result.text.endswith("b: away; gets it when it is back")
+        assert fields(result, "apply-later") == {"node": "b"}
         async with member(tmp_path / "b", PEER, text) as b:
             await until(lambda: b.digest == a.digest, 30)
             assert b.file.read_text() == text + WEB
             (loaded,) = told(b.agent, "config-loaded")
-            assert loaded.notice.text == "version 2, applied on a while this node was away, is in force"
+            assert fields(loaded, "config-in-force") == {
+                "which": say("version-applied", number=2, node="a", how=say("applied-while-away"))
+            }
 
 
 @on_loop
@@ -44,9 +48,7 @@ async def test_an_agent_that_may_be_of_the_first_release_is_not_said_to_take_it_
     async with member(tmp_path / "a", ME, text) as a:  # which never heard b
         result = await a.applying.apply(text + WEB, dry_run=False)
         assert result.accepted
-        assert (
-            f"\nb: away, and its agent may be too old to take it later: write it into {a.file}" in result.text
-        )
+        assert fields(result, "apply-later-by-hand") == {"node": "b", "source": str(a.file)}
 
 
 @on_loop
@@ -86,7 +88,7 @@ async def test_edits_of_a_file_that_was_refused_outlive_what_others_apply(tmp_pa
             applied = await a.applying.apply(text + WEB, dry_run=False)
             assert applied.accepted, applied.text
             edits = b.file.with_name("cluster.toml.replaced")
-            assert f"they are in {edits}" in applied.text
+            assert shows(applied.text, "config-edits-saved", copy=edits)
             assert edits.read_text() == edited
             assert b.file.read_text() == text + WEB
 
@@ -105,7 +107,7 @@ async def test_a_node_that_cant_take_what_was_applied_meanwhile_says_so_once(
                 await b.applying._catch_up(ME)
                 b.applying._untaken = b.applying._untaken._replace(again_at=0.0)  # a minute later
             (refused,) = told(b.agent, "config-refused")
-            assert "version 2 of the configuration, applied while this node was away," in refused.notice.text
+            assert fields(refused, "config-not-taken")["number"] == 2
             assert "/no/such" in refused.notice.text
             assert b.file.read_text() == text
 

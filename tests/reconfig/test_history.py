@@ -9,6 +9,7 @@ import pytest
 from agent.reconfig.history import MOST, ConfigHistory, Version, Versions
 from tests.support.inside import ME, read_config, write_config
 from tests.support.members import text
+from tests.support.messages import fields
 from tests.support.waiting import on_loop
 
 __all__ = ["text"]
@@ -36,7 +37,7 @@ async def test_nothing_is_written_over_earlier_versions_that_a_slow_disk_hasnt_s
     monkeypatch.setattr(book.versions, "load", slow)
     config = read_config(write_config(tmp_path))
     assert book.enter(config) == "a new configuration"
-    assert "can't be read yet" in str(await book.check_loaded())
+    assert fields(await book.check_loaded(), "history-unreadable")
     await book.open(config)
     assert await book.check_loaded() is None
     assert [each.number for each in book.versions.all()] == [7, 8]

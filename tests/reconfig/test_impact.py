@@ -12,6 +12,7 @@ from agent.core.enums import Outcome, Switchback
 from agent.core.events import ActionFinished, Stopping, Tick
 from agent.core.ids import Instant
 from agent.core.node import Node
+from agent.core.phrases import say
 from agent.core.state import Goal
 from agent.daemon import build_reloader
 from agent.reconfig import reload as module
@@ -24,6 +25,7 @@ from tests.core.replicated import begun, replicated
 from tests.core.test_mistakes import standby
 from tests.reconfig.test_reload import WEB, rewrite
 from tests.support.inside import make_agent, read_config, running, told, write_config
+from tests.support.messages import english
 from tests.support.waiting import on_loop, until
 
 CHECK = 'quick_check = "/bin/true"'
@@ -87,7 +89,7 @@ async def test_a_check_is_tried_for_as_long_as_it_may_take(
         for text in (None, (tmp_path / "cluster.toml").read_text()):
             would = await reloader.preview(text)
             assert "with its new parameters its check fails" in would.text, "a slow check is waited for"
-        assert "in progress" in (await reloader.reload()).text
+        assert (await reloader.reload()).message == say("reload-in-progress")
         await until(lambda: reloader.refused is not None)
         assert not told(agent, "config-loaded")
 
@@ -188,7 +190,7 @@ async def test_saving_a_file_moves_nothing_to_another_node(
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         rewrite(tmp_path, ('nodes = ["a", "b"]', 'nodes = ["b", "a"]\nswitchback = "automatic"'))
-        assert "app moves to b, and saving a file moves nothing" in await refusal(reloader)
+        assert english("saving-moves-nothing", clauses="app moves to b") in await refusal(reloader)
         assert "app moves to b" in (await reloader.preview()).text
         assert (await reloader.reload()).text.endswith("; app moves to b")
 
@@ -207,7 +209,7 @@ async def test_saving_a_file_stops_no_pools_instance(tmp_path: Path) -> None:
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
         rewrite(tmp_path, ('["w1", "w2"]\nleast', '["w1"]\nleast'))
-        assert "pool shop ends on w2, and saving a file stops nothing" in await refusal(reloader)
+        assert english("saving-stops-no-pool", clauses="pool shop ends on w2") in await refusal(reloader)
         rewrite(tmp_path, ("pool.shop", "pool.store"))
         assert "pool shop ends on w1, w2" in await refusal(reloader)
         assert "pool shop ends on w1, w2" in (await reloader.preview()).text

@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 
 from agent.comm.keys import KEY_BYTES, Keyring
+from agent.core.phrases import say
 from agent.daemon import build_reloader
 from tests.support.inside import KEY, make_agent, running, told
+from tests.support.messages import fields, shows
 from tests.support.waiting import on_loop
 
 
@@ -28,8 +30,8 @@ async def test_a_changed_key_file_is_in_force_at_once_and_told_by_ids(tmp_path: 
             write_keys(tmp_path, *keys)
             await reloader.changed()
             assert agent.comm.key_ids == Keyring(keys).ids
-        assert [each.notice.text for each in told(agent, "config-loaded")] == [
-            f"keys in force now: {Keyring(keys)}" for keys in ((KEY, new), (new, KEY), (new,))
+        assert [each.notice.phrase for each in told(agent, "config-loaded")] == [
+            say("keys-in-force", keys=str(Keyring(keys))) for keys in ((KEY, new), (new, KEY), (new,))
         ]
         await reloader.changed()
         assert len(told(agent, "config-loaded")) == 3, "what says the same is no reload"
@@ -49,12 +51,12 @@ async def test_a_wrong_key_file_is_refused_without_being_quoted_and_the_old_keys
         path.unlink()
         result = await reloader.reload()
         assert not result.accepted
-        assert "no such file" in result.text
-        assert result.text.startswith("nothing changed"), "the configuration is another matter"
+        assert shows(result.text, "keys-missing", path=path)
+        assert shows(result.text.partition("\n")[0], "changed-nothing"), "the configuration is another matter"
         assert agent.comm.key_ids == before
         refused = told(agent, "config-refused")
         assert len(refused) == 4
-        assert all(each.notice.text.startswith("the previous keys stay in force: ") for each in refused)
+        assert all(fields(each, "about")["what"] == say("keys-stay") for each in refused)
         assert not any("0202" in each.notice.text for each in refused)
         write_keys(tmp_path, KEY)
         assert (await reloader.reload()).accepted

@@ -26,6 +26,7 @@ from agent.runtime.result import Result, Status
 from agent.system.clock import boottime_ms
 from recovery_kits.registry import kits
 from tests.support.inside import ME, NAME, make_agent, read_config, running, told, write_config
+from tests.support.messages import english, fields
 from tests.support.waiting import on_loop, until
 
 WEB = """
@@ -44,7 +45,7 @@ async def test_a_good_change_is_in_force_at_once_and_told(tmp_path: Path) -> Non
     reloader, port = build_reloader(agent), agent.config.paths[0].port
     async with running(agent):
         await until(lambda: told(agent, "in-service"))
-        assert (await reloader.reload()).text.startswith("nothing changed: ")
+        assert fields(await reloader.reload(), "changed-nothing")
         loaded_time, digest = reloader.loaded_time, agent.config.digest
         write_config(tmp_path, port=port, more=WEB)
         result = await reloader.reload()
@@ -71,7 +72,7 @@ async def test_a_wrong_file_is_refused_with_all_problems_and_the_old_one_stays(t
         assert f"{path}:" in result.text
         assert agent.config is before
         (refused,) = told(agent, "config-refused")
-        assert refused.notice.text == f"the previous configuration stays in force: {result.text}"
+        assert refused.notice.text == english("about", what=english("config-stays"), why=result.text)
         for broken in (b"", b"[", b"\xff\xfe"):
             path.write_bytes(broken)
             assert not (await reloader.reload()).accepted
@@ -79,7 +80,7 @@ async def test_a_wrong_file_is_refused_with_all_problems_and_the_old_one_stays(t
         assert "doesn't exist" in (await reloader.reload()).text
         assert agent.config is before
         write_config(tmp_path, port=port)
-        assert (await reloader.reload()).text.startswith("nothing changed")
+        assert fields(await reloader.reload(), "changed-nothing")
 
 
 def rewrite(home: Path, *changes: tuple[str, str]) -> None:
@@ -138,7 +139,7 @@ async def test_an_agent_that_is_stopping_leaves_a_new_file_to_the_next_one(tmp_p
         await until(lambda: told(agent, "out-of-service"))
         rewrite(tmp_path, ('id = "x"', 'id = "z"'))
         agent.feed(Stopping(boottime_ms()))
-        assert "this agent is stopping" in (await reloader.reload()).text
+        assert fields(await reloader.reload(), "reload-while-stopping") == {}
         assert agent.config is before
 
 
@@ -146,7 +147,7 @@ async def test_an_agent_that_is_stopping_leaves_a_new_file_to_the_next_one(tmp_p
     ("was", "now", "why"),
     [
         ("hierarchy.app", "hierarchy.shop", "app is in service on a"),
-        ('id = "x"', 'id = "z"', "db was started meanwhile"),
+        ('id = "x"', 'id = "z"', english("started-meanwhile", tag="db")),
     ],
     ids=["renamed", "changed"],
 )
@@ -205,18 +206,18 @@ async def test_only_an_operators_word_takes_anything_out_of_service(tmp_path: Pa
         rewrite(tmp_path, ('id = "y"', 'id = "z"'))
         await reloader.changed()
         assert agent.config is before
-        assert is_refused(reloader, "web would have to be taken out of service")
+        assert is_refused(reloader, english("saving-stops-no-resource", tags="web"))
         preview = await reloader.preview()
-        assert "taken out of service and restarted: web" in preview.text
+        assert fields(preview, "would-restart") == {"tags": ["web"]}
         assert agent.config is before
         result = await reloader.reload()
         assert result.accepted
-        assert result.text.endswith("; restarted: web")
+        assert fields(result, "resources-restarted") == {"tags": ["web"]}
         await until(lambda: len(told(agent, "action-finished")) == mark + 2)
         done = told(agent, "action-finished")[mark:]
-        assert [(each.notice.tag, each.notice.text) for each in done] == [
-            ("web", "remove: ok"),
-            ("web", "restore: ok"),
+        assert [(each.notice.tag, each.notice.phrase) for each in done] == [
+            ("web", say("action-ended", action="remove", outcome=say("outcome-ok"))),
+            ("web", say("action-ended", action="restore", outcome=say("outcome-ok"))),
         ]
 
 
@@ -274,7 +275,7 @@ async def test_what_a_disk_writes_too_late_is_not_begun_with(
     monkeypatch.setattr(reloader, "_keep", impatiently)
     async with running(agent):
         write_config(tmp_path, port=before.paths[0].port, more=WEB)
-        assert "can't be saved" in (await reloader.reload()).text
+        assert fields(await reloader.reload(), "config-unsavable")
         back.set()
         await until(lambda: not reloader._disk.under_way)
         kept = read_kept(tmp_path / "state")
@@ -309,7 +310,10 @@ async def test_the_last_word_counts_while_a_restart_waits_also_after_one_that_ca
             assert (await reloader.apply(slower)) == Result(Status.PENDING, say("restart-for-config"))
             assert reloader.renewal.next is not None
             early = await reloader.preview(slower + WEB)
-            assert f"restarts with configuration {refused_digest} first: try again" in early.text
+            assert fields(early, "restart-pending") == {
+                "digest": refused_digest,
+                "then": say("retry-after-restart"),
+            }
             assert (await reloader.apply(later)).accepted
             assert reloader.renewal.next is None
         (tmp_path / "cluster.toml").write_text(slower)
@@ -379,7 +383,7 @@ async def test_who_takes_a_text_up_learns_what_became_of_it_however_long_that_ta
     reloader = build_reloader(agent)
     monkeypatch.setattr(module, "ANSWER_S", 0.0)
     async with running(agent):
-        assert (await reloader.apply("[")).text.startswith("in progress")
+        assert (await reloader.apply("[")).message == say("reload-in-progress")
         assert not (await reloader.take_up("[")).accepted
 
 
@@ -411,7 +415,7 @@ async def test_a_deleted_file_is_told_once_until_it_is_back(tmp_path: Path) -> N
             assert refused() is None
         configuration, keys = (each.notice.text for each in told(agent, "config-refused"))
         assert f"{tmp_path}/cluster.toml: doesn't exist" in configuration
-        assert f"{tmp_path}/cluster.key: no such file; copy {tmp_path}/state/{KEYS} there" in keys
+        assert english("keys-missing", path=tmp_path / "cluster.key", copy=tmp_path / "state" / KEYS) in keys
 
 
 def full(_path: Path, _content: bytes) -> None:

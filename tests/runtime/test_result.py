@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from agent.core.phrases import say
@@ -12,18 +13,19 @@ from agent.i18n import in_english
 from agent.reconfig import apply
 from agent.runtime.result import REJECTION, RESULT, Rejection, Result, Status, join_lines, rejection_of
 from tests.support.inside import make_agent
+from tests.support.messages import english
 from tests.support.waiting import on_loop
 
 
 def test_pending_result_is_sent_as_accepted_with_english_text() -> None:
     pending = Result(Status.PENDING, say("reload-in-progress"))
-    expected = b'{"accepted":true,"text":"in progress: kage status and kage events show the result"}'
+    expected = b'{"accepted":true,"text":%s}' % msgspec.json.encode(english("reload-in-progress"))
     assert RESULT.encode(pending) == expected
 
 
 def test_rejected_result_stays_rejected_across_rpc() -> None:
     received = RESULT.decode(RESULT.encode(Result.rejected(Rejection(say("task-answered", number=7)))))
-    assert received == Result(Status.REJECTED, "task 7 was answered a moment ago")
+    assert received == Result(Status.REJECTED, english("task-answered", number=7))
 
 
 def test_absent_rejection_is_an_empty_reply() -> None:

@@ -12,6 +12,7 @@ from agent.services.approvals import Tasks
 from tests.core.reference import GROUPWARE, A, B, C, groupware, running
 from tests.simulated.world import World
 from tests.support.desk import Desk
+from tests.support.messages import fields
 
 
 def asking() -> tuple[World, Tasks, Tasks]:
@@ -59,4 +60,4 @@ def test_a_question_whose_reason_has_gone_is_gone() -> None:
     assert asyncio.run(other.all()) == ([], {})
     late = asyncio.run(asker.answer(task.number, accept=True))
     assert not late.accepted
-    assert f"there is no task {task.number}" in late.text
+    assert fields(late, "task-unknown") == {"number": task.number}

@@ -12,8 +12,8 @@ from agent.config.schema.health import HealthSetup
 from agent.config.toml.time_window import parse_hours
 from agent.core.effects import Kind, Severity
 from agent.core.ids import HierarchyId, NodeId
-from agent.core.phrases import Phrase
-from agent.i18n import in_english, texts
+from agent.core.phrases import Phrase, Words, say
+from agent.i18n import texts
 from agent.pools.health import (
     Figures,
     HealthRecord,
@@ -26,6 +26,7 @@ from agent.pools.health import (
     seen,
 )
 from agent.services.health_policies import HealthWatch, PolicySubject
+from tests.support.messages import english, shows
 from tests.support.services import FakeClock, make_config, make_context
 
 SHOP, AT_MS, HOUR_MS = HierarchyId("shop"), 10**12, 3_600_000
@@ -33,15 +34,15 @@ LEAK = Policy(name="leak", of=(SHOP,), memory_above=85, lasting_ms=300_000)
 THING = PolicySubject(SHOP, NodeId("app-01"))
 
 
-def wrong(policy: Policy, record: HealthRecord, figures: Figures, at_ms: int) -> str:
-    return in_english(breach(policy, record, figures, at_ms) or "")
+def wrong(policy: Policy, record: HealthRecord, figures: Figures, at_ms: int) -> Words:
+    return breach(policy, record, figures, at_ms) or ""
 
 
 def test_memory_breaches_a_policy_only_when_it_lasts() -> None:
     full = Figures(memory=90.0)
     record = seen(LEAK, HealthRecord(), full, AT_MS)
     assert wrong(LEAK, record, full, AT_MS + 299_999) == ""
-    assert wrong(LEAK, record, full, AT_MS + 300_000) == "it has had more than 85 % of its memory for 300 s"
+    assert wrong(LEAK, record, full, AT_MS + 300_000) == say("breach-memory", percent=85, seconds=300)
     assert seen(LEAK, record, Figures(memory=84.0), AT_MS + 1).full_since_ms is None
     assert seen(LEAK, record, Figures(), AT_MS + 1).full_since_ms is None, "what is unknown is no breach"
 
@@ -49,7 +50,7 @@ def test_memory_breaches_a_policy_only_when_it_lasts() -> None:
 def test_what_is_old_breaches_a_policy() -> None:
     old = Policy(name="old", of=(SHOP,), older_than_ms=HOUR_MS)
     assert wrong(old, HealthRecord(), Figures(age_ms=HOUR_MS), AT_MS) == ""
-    assert wrong(old, HealthRecord(), Figures(age_ms=HOUR_MS + 1), AT_MS) == "it has run for more than 60 min"
+    assert wrong(old, HealthRecord(), Figures(age_ms=HOUR_MS + 1), AT_MS) == say("breach-age", minutes=60)
     assert wrong(old, HealthRecord(), Figures(), AT_MS) == ""
 
 
@@ -58,7 +59,7 @@ def test_slow_answers_breach_a_policy_only_when_they_last() -> None:
     record = seen(policy, HealthRecord(), Figures(answer_ms=501), AT_MS)
     assert wrong(policy, record, Figures(answer_ms=501), AT_MS + 59_999) == ""
     told = wrong(policy, record, Figures(answer_ms=501), AT_MS + 60_000)
-    assert told == "it has taken more than 500 ms to answer for 60 s"
+    assert told == say("breach-slow", ms=500, seconds=60)
     for well in (Figures(answer_ms=500), Figures()):
         assert wrong(policy, seen(policy, record, well, AT_MS + 1), well, AT_MS + 60_000) == ""
 
@@ -66,9 +67,7 @@ def test_slow_answers_breach_a_policy_only_when_they_last() -> None:
 def test_many_requests_breach_a_policy() -> None:
     policy = Policy(name="worn", of=(SHOP,), requests_above=1_000)
     assert wrong(policy, HealthRecord(), Figures(requests=1_000), AT_MS) == ""
-    assert (
-        wrong(policy, HealthRecord(), Figures(requests=1_001), AT_MS) == "it has had more than 1000 requests"
-    )
+    assert wrong(policy, HealthRecord(), Figures(requests=1_001), AT_MS) == say("breach-requests", count=1000)
     assert wrong(policy, HealthRecord(), Figures(), AT_MS) == ""
 
 
@@ -162,10 +161,10 @@ def test_a_supervised_one_asks_and_an_answer_counts_once() -> None:
     watched = Watched(PolicyMode.SUPERVISED)
     watched.look()
     (asked,) = watched.watch.open()
-    assert asked.task.question.endswith("(health policy old). Restart it?")
+    assert shows(asked.task.question, "unwell", policy="old", then=". Restart it?")
     (told,) = watched.told
     number = asked.task.number
-    assert told.endswith(f". Restart it? kage accept {number}, or kage deny {number}")
+    assert shows(told, "unwell", then=english("unwell-question", number=number))
     assert asyncio.run(asked.take(True)).accepted
     assert not asyncio.run(asked.take(True)).accepted
     assert watched.begun == [THING]
@@ -204,4 +203,4 @@ def test_there_is_one_alarm_when_new_starts_dont_help() -> None:
         watched.now_ms += HOUR_MS // 12
     assert len(watched.begun) == 3
     (alarm,) = watched.alarms
-    assert alarm.endswith("(health policy leak); 3 restarts in a row didn't help, so it is left as it is")
+    assert shows(alarm, "unwell", policy="leak", then=english("unwell-hopeless", restarts=3))

@@ -14,6 +14,7 @@ from agent.services.scheduled_events import BEFORE_S, Announcements
 from tests.core.reference import GROUPWARE, A, B, running
 from tests.simulated.world import World
 from tests.support.desk import Desk
+from tests.support.messages import english, shows
 
 AT = 4_000_000_000.0  # after any test
 RETIREMENT = Announcement(id="event-1", code="instance-retirement", begins=AT, ends=AT)
@@ -47,7 +48,7 @@ def test_an_accepted_announcement_moves_what_runs_in_time_and_only_then(tmp_path
     ((kind, severity, text),) = machine.desk.told
     assert (kind, severity) == (Kind.ANNOUNCED, Severity.ALARM)
     (number,) = machine.questions()
-    assert f"kage accept {number}" in text
+    assert shows(text, "announced-ask", number=number)
     assert asyncio.run(machine.tasks.answer(number, accept=True)).accepted
     assert machine.questions() == []
     machine.look(AT - BEFORE_S - 60)
@@ -61,7 +62,8 @@ def test_a_denied_one_moves_nothing_and_is_not_asked_again_by_the_next_agent(tmp
     machine.look(AT - 86_400)
     (number,) = machine.questions()
     asyncio.run(machine.tasks.answer(number, accept=False, user="m.sato"))
-    assert machine.desk.told[-1][2] == f"deny {number}, asked for by m.sato: {A} keeps its services"
+    asked = english("asked-by", what=f"deny {number}", user="m.sato")
+    assert machine.desk.told[-1][2] == english("about", what=asked, why=english("keeps-services", node=A))
     machine.begin()
     asyncio.run(machine.watch.remember())
     machine.look(AT)

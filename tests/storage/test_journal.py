@@ -27,6 +27,7 @@ from agent.storage.replay import NOT_COMPARABLE, ReplayError, replay
 from tests.storage.test_journal_codec import AT, CLUSTER, A
 from tests.support.inside import NAME, make_agent, running, told
 from tests.support.loopback import loopback
+from tests.support.messages import english
 from tests.support.waiting import on_loop, until, wait_until
 
 OTHERWISE = "!! this version decides differently from the agent"
@@ -274,7 +275,7 @@ def test_a_killed_agents_journal_replays_up_to_its_death(tmp_path: Path) -> None
         wait_until(lambda: b.sees("b", "ISP", "ISP"))
         b_journal = b.state / "journal" / "journal-0.jsonl"
         wait_until(lambda: in_service in "".join(replay(b_journal)))  # written within a second
-        assert "taking it: its owner is lost" in "".join(replay(b_journal))
+        assert english("taking", why=english("reason-owner-lost")) in "".join(replay(b_journal))
         os.kill(b.process.pid, signal.SIGKILL)
         b.process.wait()
         for path in (journal, b_journal):

@@ -33,6 +33,7 @@ from agent.runtime.view import ClusterView, LocalHierarchy
 from agent.services.pools import replication
 from agent.services.pools.coordinator import Coordinator
 from agent.services.pools.worker import WorkerDuty
+from tests.support.messages import shows
 from tests.support.services import FakeClock, NoConsumption, Unavailable, make_config, make_context, reraise
 from tests.support.virtual_time import VirtualTime
 
@@ -179,6 +180,10 @@ class Farm:
 
     def _tell(self, kind: Kind, severity: Severity, says: Phrase) -> None:
         self.notices.append((kind, severity, texts(self.language).tell(says)))
+
+    def showing(self, id_: str, /, **values: object) -> list[str]:
+        """Return the texts of the notices that contain this message with these values."""
+        return [text for _, _, text in self.notices if shows(text, id_, **values)]
 
     def told(self, words: str) -> list[str]:
         """The notices that have these words."""

@@ -15,6 +15,7 @@ from agent.core.policy.takeover import WAITS
 from agent.i18n import LANGUAGES, texts
 from tests.api.example_reports import status
 from tests.api.verdict_cases import CASES, waits
+from tests.support.messages import english
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -22,7 +23,12 @@ def test_a_report_says_whether_it_is_up_and_what_to_do(name: str) -> None:
     case = CASES[name]
     (hierarchy,) = judged(case.report).hierarchies
     assert hierarchy.verdict is not None
-    assert sentence(hierarchy) == case.sentence
+    headline = Saying(id=hierarchy.verdict.id, values=hierarchy.verdict.values)
+    assert [headline, *hierarchy.verdict.why] == case.messages
+    words = texts()
+    what = words.fill(words.headline[headline.id], headline.values)
+    reasons = [words.fill(words.why[reason.id], reason.values) for reason in hierarchy.verdict.why]
+    assert sentence(hierarchy) == "; ".join([english("page.is", name="groupware", what=what), *reasons])
     assert hierarchy.verdict.tone == case.tone
     assert tuple(each.command for each in hierarchy.verdict.advice if each.command) == case.commands
 
@@ -36,7 +42,7 @@ def test_only_what_is_well_or_needs_time_leaves_nothing_to_do() -> None:
 def test_a_newer_agents_answer_is_replaced_by_one_that_has_words_here() -> None:
     newer = structs.replace(status().hierarchies[0], verdict=Verdict(id="sleeping", tone="calm"))
     (view,) = judged(status(newer)).hierarchies
-    assert sentence(view) == CASES["all is well"].sentence
+    assert view.verdict == judged(CASES["all is well"].report).hierarchies[0].verdict
 
 
 def test_every_text_is_used_and_has_its_values_in_each_language() -> None:

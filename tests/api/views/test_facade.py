@@ -18,6 +18,7 @@ from agent.system.clock import boottime_ms
 from tests.support.inside import NAME, make_agent, make_backend, running, told, write_config
 from tests.support.loopback import NOBODY_DIES, AgentProcess, Loopback, loopback
 from tests.support.members import DEAD_AFTER, both, until_b_stands_by
+from tests.support.messages import english
 from tests.support.waiting import on_loop, until, wait_until
 
 LO2 = """
@@ -268,7 +269,7 @@ async def test_what_people_want_to_change_is_foreseen(tmp_path: Path) -> None:
         assert (app.before, app.after) == ("a", "a")
         assert [each.name for each in app.steps] == ["remove db", "restore db"]
         assert app.out_ms >= sum(each.length_ms for each in app.steps)
-        assert "a: taken out of service and restarted: db" in change.remarks
+        assert f"a: {english('would-restart', tags='db')}" in change.remarks
         wrong = await facade.plan_config(text.replace('"inside"', '"other"'), "new.toml")
         assert "cluster.name changed" in wrong.refused
         assert facade.config().text == text

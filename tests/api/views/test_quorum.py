@@ -28,6 +28,7 @@ from agent.system.clock import boottime_ms
 from tests.core.reference import GROUPWARE, A, B, C, cluster, groupware, running
 from tests.simulated.world import World
 from tests.support.inside import ME, NAME, make_agent, make_backend, read_config, write_config
+from tests.support.messages import shows
 
 MINUTE_MS = 60_000
 THREE = {"quorum": Quorum.MAJORITY, "nodes": (A, B, C), "witnesses": (C,)}
@@ -225,5 +226,5 @@ def test_another_cluster_of_the_same_name_is_the_first_warning(agent: Agent) -> 
     facade, mine = build_backend(agent, services).reports, mark_of(agent.config, agent.keyring.ids)
     its = ClusterMark(("0badc0de",), {"app-1": ("10.9.0.1",)})
     services.only_cluster.namesake = Namesake("shop", mine, its, runs=True)
-    assert facade.status().warnings[0].startswith("another cluster called shop runs with the same arbiter")
+    assert shows(facade.status().warnings[0], "namesake-runs", name="shop")
     assert "app-1 (10.9.0.1)" in facade.status().warnings[0]

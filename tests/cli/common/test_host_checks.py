@@ -20,6 +20,7 @@ from recovery_kits.contract import Finding
 from recovery_kits.generic import GenericKit
 from tests.aws_server import REGION, AwsServer, World
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback, world
+from tests.support.messages import shows
 from tests.support.small_cluster import ALONE, cluster_toml
 
 __all__ = ["aws_process", "aws_server", "only_loopback", "world"]
@@ -75,7 +76,7 @@ def test_an_arbiter_without_a_table_is_found_and_one_that_another_cluster_of_thi
     table = DynamoDbParameters(table="kagemusha")
     asyncio.run(come())
     (found,) = checked.findings(ARBITER)
-    assert "another cluster called lab was here, and may still run" in found
+    assert shows(found, "namesake-was", name="lab")
     assert "app-1 (10.9.0.1)" in found
 
 

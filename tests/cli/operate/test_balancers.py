@@ -14,6 +14,7 @@ from tests.api.fake_agent import FakeAgent
 from tests.api.mirrored import told
 from tests.api.pooled import FIRST, SECOND, balanced, run_pool, seen
 from tests.cli.conftest import Kage
+from tests.support.messages import english
 
 PAGE = """\
 shop  served by db-01  lb-web of groupware, 2 requests wait
@@ -226,7 +227,7 @@ def test_a_worker_leaves_its_instance_to_whoever_plans(
     agent.then = [structs.replace(status(held), pools=["groupware"])]
     assert kage("status") == 0
     said = capsys.readouterr().out
-    assert "a pool without an instance here" in said
+    assert english("headline.no-instance") in said
     assert "kage in-service" not in said
     assert kage("in-service", "groupware") == 1
     assert "kage pool start groupware --node db-01" in capsys.readouterr().err

@@ -16,6 +16,7 @@ from agent.core.messages import AskKit, BringInService, Confirm, Recover, TakeOu
 from tests.api.example_reports import hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
+from tests.support.messages import english
 
 GROUPWARE = HierarchyId("groupware")
 OSF = {"cyde_5_0": ResourceOnNode(state="OSF", why="exited with 1")}
@@ -108,25 +109,25 @@ def test_a_look_tells_reached_from_hopeless(goal: Goal, view: HierarchyView, loo
             ("in-service", "groupware", "--node", "db-02"),
             (HERE, MOVING, THERE),
             BringInService(hierarchy=GROUPWARE, node=NodeId("db-02")),
-            "groupware is in service on db-02",
+            f"groupware is {english('headline.in-service', node='db-02')}",
         ),
         (
             ("in-service", "ip-vip"),
             (HELD, HELD, HERE),
             BringInService(hierarchy=GROUPWARE),
-            "groupware is in service on db-01",
+            f"groupware is {english('headline.in-service', node='db-01')}",
         ),
         (
             ("out-of-service", "groupware"),
             (HERE, MOVING, HELD),
             TakeOutOfService(hierarchy=GROUPWARE),
-            "groupware is held out of service by an operator",
+            f"groupware is {english('headline.held')}",
         ),
         (
             ("recover", "cyde_5_0"),
             (hierarchy(tree=resources(OSF)), hierarchy(tree=resources(MENDING)), HERE),
             Recover(hierarchy=GROUPWARE, tag=Tag("cyde_5_0")),
-            "groupware is in service on db-01",
+            f"groupware is {english('headline.in-service', node='db-01')}",
         ),
         (
             ("stop", "ip-vip"),
@@ -138,13 +139,13 @@ def test_a_look_tells_reached_from_hopeless(goal: Goal, view: HierarchyView, loo
             ("start", "ip-vip"),
             (hierarchy(tree=resources({"ip-vip": ResourceOnNode(state="OSU", why="stopped")})), HERE),
             AskKit(hierarchy=GROUPWARE, tag=Tag("ip-vip"), node=None, verb="start"),
-            "groupware is in service on db-01",
+            f"groupware is {english('headline.in-service', node='db-01')}",
         ),
         (
             ("confirm", "groupware", "yes"),
             (LOST, FENCING, THERE),
             Confirm(hierarchy=GROUPWARE, take=True),
-            "groupware is in service on db-02",
+            f"groupware is {english('headline.in-service', node='db-02')}",
         ),
     ],
 )

@@ -18,6 +18,7 @@ from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
 from tests.cli.golden_text import drawn, hold_against
 from tests.support.inside import write_config
+from tests.support.messages import english
 
 FAILOVER = timeline(
     "failover",
@@ -59,7 +60,7 @@ def test_bars_fit_whatever_was_measured(width: int, start_ms: int) -> None:
 
 def test_no_timeline_is_said(agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]) -> None:
     assert kage("timeline") == 0
-    assert capsys.readouterr().out == "nothing has failed over or moved yet\n"
+    assert capsys.readouterr().out == f"{english('no-timeline')}\n"
 
 
 def test_the_last_timelines_are_asked_for(

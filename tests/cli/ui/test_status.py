@@ -24,6 +24,7 @@ from agent.cli.ui.status import doing, nodes_page, status_page, walk
 from tests.api.example_reports import hierarchy, path, peer, resources, status
 from tests.api.pooled import run_pool
 from tests.cli.golden_text import drawn, hold_against
+from tests.support.messages import english
 
 
 def page_of(report: StatusReport, *, terminal: bool) -> Page:
@@ -179,10 +180,11 @@ def test_a_resource_that_two_depend_on_is_explained_once() -> None:
 def test_what_another_node_waits_for_is_done_there() -> None:
     elsewhere = structs.replace(STATES["fencing"], node="db-03")
     text = drawn(page_of(elsewhere, terminal=False), terminal=False)
-    assert "the service runs twice): db-01$ kage in-service groupware --owner-is-off db-02\n" in text
+    advice = english("advice.owner-off", lost="db-02")
+    assert f"{advice} db-01$ kage in-service groupware --owner-is-off db-02\n" in text
     several = lost_owner(reason="fencing", lost=["db-02", "db-03"])
     text = drawn(page_of(several, terminal=False), terminal=False)
-    assert "waiting for the fencing of db-02 and db-03" in text
+    assert english("headline.fencing", lost="db-02 and db-03") in text
     assert re.findall(r"--owner-is-off (.+)", text) == ["db-02", "db-03"]
 
 

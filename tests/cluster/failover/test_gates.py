@@ -11,6 +11,7 @@ from tests.cluster.cluster import GRANT_MS, MARGIN_MS, WITHIN_S, Cluster, now_ms
 from tests.machines import cloud
 from tests.machines.lab import HIERARCHY, NODES, WITHOUT_QUORUM
 from tests.machines.settings import Settings
+from tests.support.messages import fields, find
 
 pytestmark = [pytest.mark.start_first, pytest.mark.cluster]
 
@@ -117,7 +118,7 @@ def test_where_an_operator_is_to_confirm_a_failover_nothing_starts_before(cluste
     cluster.power_off("db-01")
     question = cluster.wait_for(mark, "db-02", "confirmation")
     assert question.severity == "alarm"
-    assert f"kage confirm {HIERARCHY} yes" in question.text
+    assert fields(question, "question")["hierarchy"] == HIERARCHY
     cluster.wait_past(mark + 3 * (GRANT_MS + MARGIN_MS))
     assert cluster.touched() == before
 
@@ -130,7 +131,11 @@ def test_without_an_answer_in_time_the_default_holds(cluster: Cluster) -> None:
     before, mark = cluster.touched(), now_ms()
     cluster.power_off("db-01")
     cluster.wait_until(
-        lambda: [each for each in cluster.since(mark, "db-02", "confirmation") if "nobody" in each.text],
+        lambda: [
+            each
+            for each in cluster.since(mark, "db-02", "confirmation")
+            if find(each, "nobody-answered") is not None
+        ],
         WITHIN_S,
         "nobody answered in time",
     )

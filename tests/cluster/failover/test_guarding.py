@@ -22,6 +22,7 @@ from tests.cluster.cluster import (
 )
 from tests.machines.lab import NODES
 from tests.machines.leftovers import HostState
+from tests.support.messages import english
 
 pytestmark = [pytest.mark.start_first, pytest.mark.quick, pytest.mark.cluster]
 STOOD_STILL_MS = 30_000
@@ -100,7 +101,7 @@ def test_an_agent_that_is_stopped_where_nobody_can_consent_leaves_its_node_to_th
     cluster.agents["db-01"].stop()
     cluster.wait_off("db-01")
     log = (cluster.logs / "db-01.agent.log").read_text()
-    assert "this agent stops before a majority knows" in log
+    assert english("stops-unagreed") in log
 
 
 def test_a_guardian_that_is_killed_is_an_alarm_and_is_replaced(cluster: Cluster) -> None:
@@ -153,7 +154,7 @@ def test_what_was_left_with_consent_needs_none_again_when_its_agent_comes_and_go
     agent.start()
     cluster.wait_until(lambda: cluster.status("db-01"), WITHIN_S, "the agent answers")
     agent.stop()
-    assert "before a majority knows" not in (cluster.logs / "db-01.agent.log").read_text()
+    assert english("stops-unagreed") not in (cluster.logs / "db-01.agent.log").read_text()
     assert _guardians(cluster, "db-01") == []
     assert cluster.touched() == before
 

@@ -7,6 +7,7 @@ import pytest
 from agent.api.analysis.event_filter import LARGEST_LIMIT, Wanted
 from tests.cluster.cluster import RESOURCE, WITHIN_S, Cluster, now_ms
 from tests.machines.lab import HIERARCHY, NODES
+from tests.support.messages import english, fields
 
 pytestmark = [pytest.mark.start_first, pytest.mark.quick, pytest.mark.cluster]
 
@@ -69,9 +70,9 @@ def test_what_a_drill_tried_out_is_undone_and_kept_in_the_events_of_all_nodes(cl
 
     cluster.wait_until(lambda: len(kept()) >= 3, WITHIN_S, "db-01's new agent answers, and has heard of all")
     assert [each.partition(":")[0] for each in kept()] == [
-        f"path-lost {path}, asked for by root",
-        "resource-failed cyde_5_0, asked for by root",
-        "leave db-01, asked for by root",
+        english("asked-by", what=f"path-lost {path}", user="root"),
+        english("asked-by", what="resource-failed cyde_5_0", user="root"),
+        english("asked-by", what="leave db-01", user="root"),
     ]
 
 
@@ -87,7 +88,7 @@ def test_with_automatic_switchback_the_service_returns_to_the_better_node(cluste
     cluster.wait_down("db-02")
     moved = cluster.since(mark, "db-02", "move-begun")
     assert len(moved) == 1
-    assert "switchback is automatic" in moved[0].text
+    assert fields(moved[0], "switchback")
     assert cluster.routes_lead_to("db-01")
     assert not cluster.holds_address("db-02")
 
@@ -111,7 +112,7 @@ def test_a_node_without_memory_starts_nothing_alone_before_an_operator_says_that
     mark = now_ms()
     dark.start("db-02")
     told = dark.wait_for(mark, "db-02", "store-failed")
-    assert "--owner-is-off db-01" in told.text
+    assert fields(told, "if-voter-is-off")["voter"] == "db-01"
     assert not dark.since(mark, "db-02", "ownership-sought")
     dark.wait_until(
         lambda: "the arbiter" not in dark.hierarchy("db-02").nodes["db-02"].why_not, WITHIN_S, "it was read"

@@ -11,6 +11,7 @@ from agent.core.effects import Kind
 from tests.aws_server import Rule
 from tests.cluster.cluster import GRANT_MS, MARGIN_MS, STANDSTILL_S, TAGS, WITHIN_S, Cluster, now_ms
 from tests.machines.lab import HIERARCHY, NODES
+from tests.support.messages import english
 
 pytestmark = [pytest.mark.start_first, pytest.mark.cluster]
 
@@ -46,8 +47,8 @@ def test_parted_nodes_that_both_reach_the_arbiter_leave_the_service_where_it_is(
     assert not [each for node in NODES for each in cluster.since(mark, node, *MOVES, "fencing-myself")]
     assert len(cluster.arbiter_writes()) > written, "which is why db-01 may go on"
     owner, other = (cluster.kage_text(node, "status") for node in NODES)
-    assert f"{HIERARCHY}  in service on db-01" in owner
-    assert "no other node can take over; db-02 is lost" in owner
+    assert f"{HIERARCHY}  {english('headline.in-service', node='db-01')}" in owner
+    assert f"{english('why.no-standby')}; {english('why.lost', node='db-02')}" in owner
     assert f"{HIERARCHY}  owned by db-01, which doesn't answer" in other
     assert "dead, lost" in other
 

@@ -10,6 +10,7 @@ import pytest
 from tests.cluster.cluster import RESOURCE, WITHIN_S, Cluster, now_ms
 from tests.machines.lab import CONFIG, HIERARCHY, NODES
 from tests.machines.machine import CommandFailed
+from tests.support.messages import english, opening, shows
 
 pytestmark = [pytest.mark.start_first, pytest.mark.cluster]
 
@@ -28,7 +29,7 @@ def test_a_wrong_file_is_refused_with_its_line_and_the_one_before_stays(cluster:
     assert cluster.api("db-01").config() == before
     assert cluster.in_service("db-01")
     cluster.write_config(before.text)
-    assert "nothing changed" in cluster.kage_text("db-01", "config", "reload")
+    assert shows(cluster.kage_text("db-01", "config", "reload"), "changed-nothing")
 
 
 def test_a_good_change_is_adopted_when_the_file_is_written(cluster: Cluster) -> None:
@@ -56,8 +57,9 @@ def test_a_configuration_is_applied_to_all_nodes_from_any_and_taken_back(cluster
         cluster.machines[node].run("sh", "-c", f"cat > {path} <<'EOF'\n{new}EOF")
     would = cluster.kage_text("db-02", "config", "apply", str(path), "--dry-run")
     assert '+startup_grace = "9s"' in would
-    assert "db-01: nothing that runs here changes" in would
-    assert "db-01: in force now" in cluster.kage_text("db-02", "config", "apply", str(path))
+    assert f"db-01: {english('would-change-nothing-running')}" in would
+    applied = cluster.kage_text("db-02", "config", "apply", str(path))
+    assert f"db-01: {opening('config-activated')}" in applied
     digests = {cluster.api(node).config().digest for node in NODES}
     assert len(digests) == 1
     assert before.digest not in digests
@@ -87,13 +89,14 @@ def test_a_running_resource_changes_alone_and_only_by_an_operators_word(cluster:
     cluster.configure({f"{RESOURCE}.ip-vip.address": "10.1.0.11/32"})
     for node in NODES:
         refused = cluster.wait_for(mark, node, "config-refused")
-        assert "ip-vip would have to be taken out of service" in refused.text
+        assert english("saving-stops-no-resource", tags="ip-vip") in refused.text
     assert "isn't in force" in cluster.kage_text("db-01", "status").splitlines()[0]
     assert cluster.in_service("db-01")
 
-    with pytest.raises(CommandFailed, match="ip-vip on db-01: run kage config reload there first"):
+    behind = english("config-peer-behind", clauses=english("resources-on", tags="ip-vip", node="db-01"))
+    with pytest.raises(CommandFailed, match=re.escape(behind)):
         cluster.kage_text("db-02", "config", "reload")
-    assert "restarted: ip-vip" in cluster.kage_text("db-01", "config", "reload")
+    assert english("resources-restarted", tags="ip-vip") in cluster.kage_text("db-01", "config", "reload")
     cluster.kage("db-02", "config", "reload")
     cluster.wait_until(lambda: cluster.in_service("db-01"), WITHIN_S, "all is in service again")
     shown = cluster.machines["db-01"].run("ip", "-4", "address", "show", "dev", "eth0")

@@ -17,6 +17,7 @@ from tests.machines.lab import CONFIG, HIERARCHY, NODES
 from tests.machines.machine import CommandFailed
 from tests.machines.reference import KAGE, RUNTIME, answered, environment
 from tests.machines.settings import Settings, overlay
+from tests.support.messages import english
 
 pytestmark = [pytest.mark.start_first, pytest.mark.cluster]
 
@@ -122,7 +123,7 @@ def test_another_arbiter_takes_the_place_of_the_one_before_by_one_command(cluste
     with pytest.raises(CommandFailed, match=r"(?s)the new arbiter(?!.*by hand)"):  # no such table yet
         cluster.kage_text("db-01", "config", "apply", CONFIG, within_s=60)
     cluster.machines["db-01"].run(sys.executable, "-c", MAKE_TABLE, env=environment("db-01"), within_s=60)
-    assert "votes, too" in cluster.kage_text("db-01", "config", "apply", CONFIG, within_s=60)
+    assert english("both-arbiters-vote") in cluster.kage_text("db-01", "config", "apply", CONFIG, within_s=60)
 
     def is_in_force() -> bool:
         return all(cluster.api(node).config().text == text for node in NODES)

@@ -15,6 +15,7 @@ from tests.machines.machine import Machine, wait_until
 from tests.machines.network import Device
 from tests.machines.reference import agent_argv, environment
 from tests.machines.supervisor import Supervised
+from tests.support.messages import shows
 
 pytestmark = pytest.mark.cluster
 
@@ -54,7 +55,7 @@ def test_a_copy_of_a_node_starts_nothing_and_says_what_to_do(cluster: Cluster, n
     mark, before = now_ms(), cluster.touched()
     with copy_of(cluster, node) as machine:
         log = cluster.logs / f"{machine.name}.agent.log"
-        wait_until(lambda: "it takes nothing over" in log.read_text(), WITHIN_S, "the copy's alarm")
+        wait_until(lambda: shows(log.read_text(), "not-addressed"), WITHIN_S, "the copy's alarm")
         cluster.wait_past(now_ms() + 8_000)  # it would wait no longer for nodes that it doesn't hear
         assert "ownership-sought" not in log.read_text()
         assert "systemctl disable --now kagemusha" in log.read_text()

@@ -11,6 +11,7 @@ import pytest
 from tests.cluster.cluster import GRANT_MS, WITHIN_S, Cluster
 from tests.machines.lab import CONFIG, HIERARCHY
 from tests.machines.machine import CommandFailed
+from tests.support.messages import english, opening
 
 pytestmark = pytest.mark.cluster
 
@@ -26,8 +27,8 @@ def test_a_replayed_failover_comes_to_the_same_decisions(cluster: Cluster) -> No
     found = [
         story.index(each)
         for each in (
-            "peer-lost db-01: silent on every comm path",
-            "ownership-sought groupware db-01: taking it: its owner is lost",
+            f"peer-lost db-01: {opening('silent')}",
+            f"ownership-sought groupware db-01: {english('taking', why=english('reason-owner-lost'))}",
             "start restore of fs-dir1",
             "start restore of ip-vip",
             "in-service groupware",

@@ -19,6 +19,7 @@ from agent.config.toml.host_port import HostPort
 from tests.kits.haproxy.asking import Visitor, answer
 from tests.support.control_groups import control_group
 from tests.support.loopback import KAGE, AgentProcess
+from tests.support.messages import find
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from tests.support.workers import WITHIN_S, WORKERS, Workers
@@ -237,7 +238,7 @@ def test_an_application_that_leaks_begins_anew_and_no_visitor_notices(shop: Shop
         (shop.home / "leaks").unlink()
         assert shop.agents["a"].api.apply_config(before + LEAK, dry_run=False).accepted
         wait_until(
-            lambda: any("is restarted" in each.text for each in shop.agents["a"].events("unwell")), WITHIN_S
+            lambda: any(find(each, "restarted") for each in shop.agents["a"].events("unwell")), WITHIN_S
         )
         wait_until(lambda: (pool := shop.pool("a")) is not None and not pool.rolling, WITHIN_S)
     assert shop.agents["a"].api.apply_config(before, dry_run=False).accepted

@@ -16,6 +16,7 @@ from tests.core.reference import FS, GROUPWARE, A, B, bring, cluster, groupware,
 from tests.core.seen import starts
 from tests.simulated.script import Turn
 from tests.simulated.world import World
+from tests.support.messages import fields
 
 
 @pytest.fixture
@@ -63,7 +64,7 @@ def test_a_record_that_somebody_edited_is_an_alarm_and_demotes_nobody(world: Wor
     world.arbiter.held[GROUPWARE] = ArbiterRecord(register=register, term=99, candidate=B), "edited"
     world.run(100_000)
     (alarm,) = (notice for _, _, notice in world.notices[told:] if notice.severity is Severity.ALARM)
-    assert "Was the arbiter's record edited" in alarm.text
+    assert fields(alarm, "contradicted")
     assert {start.action for _, _, start in world.actions[done:]} == {Action.CHECK}
     assert world.in_service(GROUPWARE) == [A]
 

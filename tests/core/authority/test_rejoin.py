@@ -17,6 +17,7 @@ from tests.core.host import CLUSTER, DB, ME, PEER, Host
 from tests.core.reference import FS, GROUPWARE, A, B, C, cluster, groupware, running, with_resource
 from tests.core.seen import why_not
 from tests.simulated.world import World
+from tests.support.messages import fields
 
 MAJORITY = replace(CLUSTER, quorum=Quorum.MAJORITY)
 
@@ -46,8 +47,8 @@ def test_it_grants_nobody_before_it_has_heard_every_other_voter() -> None:
     assert vote(host) is None
     host.pass_time(60_000)
     assert vote(host) is None
-    (alarm,) = host.told("the state directory is empty, or another machine's")
-    assert "kage in-service NAME --owner-is-off b" in alarm.text
+    (alarm,) = host.with_message("votes-forgotten")
+    assert fields(alarm, "if-voter-is-off")["voter"] == "b"
 
 
 @pytest.mark.parametrize("machine", ["i-1", UNKNOWN_MACHINE])
@@ -139,8 +140,8 @@ def test_a_copy_of_a_node_that_has_none_of_its_addresses_takes_nothing_over() ->
     host.happens(Addressed(Instant(host.now), own=False))
     host.pass_time(30_000)
     assert not host.runs
-    (alarm,) = host.told("has none of a's comm path addresses")
-    assert "systemctl disable --now kagemusha" in alarm.text
+    (alarm,) = host.with_message("not-addressed")
+    assert fields(alarm, "not-addressed") == {"node": "a"}
     host.happens(Addressed(Instant(host.now), own=True))
     host.pass_time(5_000)
     assert host.runs

@@ -28,6 +28,7 @@ from tests.core.reference import (
 from tests.core.seen import of_kind, starts, state, why_not
 from tests.simulated.script import ACCEPTED, FAILS, HANGS, NOT_SHOWN, UNANSWERED, WORKS
 from tests.simulated.world import World
+from tests.support.messages import fields
 
 
 def test_of_a_long_reason_the_first_and_the_last_words_are_told_whole() -> None:
@@ -254,15 +255,15 @@ def test_after_an_hour_of_calm_local_tries_begin_anew() -> None:
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
     world.breaks(A, CYDE)
     world.run(200_000)
-    waits = [each.text.rsplit("next try in ", 1)[1] for each in of_kind(world, Kind.NOWHERE_TO_GO)]
-    assert waits[:3] == ["30 s", "60 s", "120 s"]
+    waits = [fields(each, "stays-here")["seconds"] for each in of_kind(world, Kind.NOWHERE_TO_GO)]
+    assert waits[:3] == [30, 60, 120]
     world.script.well()
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [A], within_ms=700_000)
     world.run(3_700_000)
     world.script.always(A, CYDE, Action.RECOVER, FAILS)
     world.breaks(A, CYDE)
     world.run(30_000)
-    assert of_kind(world, Kind.NOWHERE_TO_GO)[-1].text.endswith("next try in 30 s")
+    assert fields(of_kind(world, Kind.NOWHERE_TO_GO)[-1], "stays-here")["seconds"] == 30
 
 
 def test_the_last_node_tries_again_whatever_failed_there_before() -> None:

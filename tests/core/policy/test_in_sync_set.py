@@ -16,6 +16,7 @@ from tests.core.replicated import OTHER, beginning, begun, in_sync, replicated, 
 from tests.core.seen import of_kind, starts, why_not
 from tests.simulated.script import Turn
 from tests.simulated.world import World
+from tests.support.messages import english, fields
 
 
 def test_where_no_copy_counts_yet_nobody_starts_it_and_status_says_why() -> None:
@@ -70,8 +71,14 @@ def test_a_dropped_copy_is_an_alarm_and_a_whole_one_again_is_told() -> None:
     say(world, A, A)
     say(world, A, A, B)
     dropped, added = of_kind(world, Kind.REPLICAS_CHANGED)[-2:]
-    assert (dropped.text, dropped.severity) == ("writes continue without db-02", Severity.ALARM)
-    assert (added.text, added.severity) == ("db-02 is in sync again", Severity.INFO)
+    assert (fields(dropped, "clauses")["clauses"], dropped.severity) == (
+        [{"id": "dropped", "node": B}],
+        Severity.ALARM,
+    )
+    assert (fields(added, "clauses")["clauses"], added.severity) == (
+        [{"id": "in-sync", "node": B}],
+        Severity.INFO,
+    )
 
 
 def test_a_node_that_was_taken_from_the_hierarchy_is_told_and_no_alarm() -> None:
@@ -80,7 +87,10 @@ def test_a_node_that_was_taken_from_the_hierarchy_is_told_and_no_alarm() -> None
     world.reload(replace(world.cluster, hierarchies=(replace(spec, nodes=(A,)),)), A, B)
     say(world, A, A)
     (told,) = of_kind(world, Kind.REPLICAS_CHANGED)[-1:]
-    assert (told.text, told.severity) == ("db-02 keeps no copy any more", Severity.INFO)
+    assert (fields(told, "clauses")["clauses"], told.severity) == (
+        [{"id": "no-copy", "node": B}],
+        Severity.INFO,
+    )
 
 
 @pytest.mark.parametrize("lost", [True, False])
@@ -125,7 +135,7 @@ def test_a_move_raises_an_alarm_only_if_the_other_copy_is_not_back_within_a_minu
     if is_back:
         say(world, B, A, B)
     world.run(120_000)
-    assert alarms() == ([] if is_back else ["writes continue without db-01"])
+    assert alarms() == ([] if is_back else [english("dropped", node=A)])
 
 
 def test_a_copy_that_is_dropped_while_the_hierarchy_stops_is_an_alarm_at_once() -> None:
@@ -135,7 +145,10 @@ def test_a_copy_that_is_dropped_while_the_hierarchy_stops_is_an_alarm_at_once() 
     world.run(1_000)
     say(world, A, A)
     (told,) = of_kind(world, Kind.REPLICAS_CHANGED)[-1:]
-    assert (told.text, told.severity) == ("writes continue without db-02", Severity.ALARM)
+    assert (fields(told, "clauses")["clauses"], told.severity) == (
+        [{"id": "dropped", "node": B}],
+        Severity.ALARM,
+    )
 
 
 def test_only_the_owners_kit_is_believed() -> None:

@@ -12,6 +12,7 @@ from agent.core.enums import Action, Quorum, ResourceState, Switchback
 from agent.core.events import ClockRead
 from agent.core.ids import FOREVER, HierarchyId, Instant
 from agent.core.messages import BringInService, Maintain, Maintenance
+from agent.core.phrases import say
 from agent.core.policy.explanation import explain
 from agent.core.protocol_version import FIRST
 from tests.core.reference import CYDE, GROUPWARE, A, B, C, bring, cluster, groupware, running, take_out
@@ -37,8 +38,8 @@ def test_an_owner_killed_in_maintenance_is_replaced_once_that_is_over() -> None:
     world.run(20_000)
     assert world.in_service(GROUPWARE) == []
     alarms = [each for each in of_kind(world, Kind.MAINTENANCE, B) if each.severity is Severity.ALARM]
-    why = "db-01 is lost, and nothing happens automatically in maintenance"
-    assert [each.text for each in alarms] == [f"{why}; to start it: kage in-service groupware"]
+    state = say("node-lost", node=A)
+    assert [each.phrase for each in alarms] == [say("left-in-maintenance", state=state, hierarchy=GROUPWARE)]
     assert world.run_until(lambda: world.in_service(GROUPWARE) == [B], within_ms=11_000)
 
 

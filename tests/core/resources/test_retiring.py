@@ -5,8 +5,10 @@ from __future__ import annotations
 from agent.core.enums import Action, Fault
 from agent.core.events import ConfigLoaded, Retiring
 from agent.core.ids import Instant, Tag
+from agent.i18n import in_english
 from tests.core.host import ADDRESS, APP, CLUSTER, DB, DISK, SPEC, Host, with_resources
 from tests.core.test_mistakes import standby
+from tests.support.messages import fields
 
 
 def in_service() -> Host:
@@ -45,7 +47,8 @@ def test_where_all_was_changed_and_does_not_work_the_other_node_may_try() -> Non
     retire(host, DISK, APP, ADDRESS)
     host.failing = {(Action.RESTORE, DISK): Fault.HERE}
     host.happens(ConfigLoaded(Instant(host.now), CLUSTER, (DISK, APP, ADDRESS)))
-    assert host.told("failing over to b: disk")
+    assert fields(host.notices, "failing-over")["to"] == "b"
+    assert in_english(fields(host.notices, "failing-over")["why"]).startswith("disk")
 
 
 def test_what_a_new_configuration_has_not_got_goes_alone() -> None:

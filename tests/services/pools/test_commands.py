@@ -8,25 +8,25 @@ import pytest
 
 from agent.core.ids import HierarchyId, NodeId
 from agent.core.model import Hierarchy
-from agent.i18n import in_english
+from agent.core.phrases import Words, say
 from agent.pools.model import Mode, PoolSpec
 from agent.pools.reports import Order
 from agent.pools.state import PoolState, Roll, Step
 from agent.services.pools.commands import ordered, progress
+from tests.support.messages import fields
 
 ONE, TWO, THREE = NODES = tuple(NodeId(f"app-0{i}") for i in (1, 2, 3))
 SPEC = PoolSpec(hierarchy=Hierarchy(name=HierarchyId("shop"), resources=(), nodes=NODES), least=1, most=2)
 
 
-def said(page: PoolState, do: str, at_ms: int = 1_000, **more: object) -> tuple[PoolState | None, str]:
-    after, what = ordered(SPEC, page, Order(pool="shop", do=do, **more), at_ms)
-    return after, in_english(what)
+def said(page: PoolState, do: str, at_ms: int = 1_000, **more: object) -> tuple[PoolState | None, Words]:
+    return ordered(SPEC, page, Order(pool="shop", do=do, **more), at_ms)
 
 
 def test_what_was_stopped_stays_stopped_until_it_is_started() -> None:
     page, text = said(PoolState(runs=(ONE, TWO)), "stop")
     assert page == PoolState(stopped=True)
-    assert text == "shop stops on every node, and stays stopped"
+    assert text == say("pool-stops", pool="shop")
     assert said(PoolState(stopped=True), "start")[0] == PoolState()
 
 
@@ -49,48 +49,48 @@ def test_one_instance_is_stopped_and_started_alone() -> None:
     assert said(page, "start", node=TWO)[0] == PoolState(runs=(ONE, TWO))
     assert said(PoolState(runs=(ONE, TWO)), "start", node=THREE) == (
         None,
-        "2 instances run already, the most: stop one first, or raise `most`",
+        say("pool-at-maximum", full=say("pool-full", most=2)),
     )
 
 
 def test_a_node_is_free_again_also_while_the_most_run() -> None:
     page, text = said(PoolState(runs=(ONE, TWO), not_on=(THREE,)), "start", node=THREE)
     assert page == PoolState(runs=(ONE, TWO))
-    assert text == "shop may run on app-03 again; 2 instances run already, the most"
-    assert "but not on app-03" in said(PoolState(not_on=(THREE,)), "start")[1]
+    assert text == say("pool-may-run", pool="shop", node=THREE, full=say("pool-full", most=2))
+    assert list(fields(said(PoolState(not_on=(THREE,)), "start")[1], "pool-runs-but")["nodes"]) == [THREE]
 
 
 def test_an_instance_that_is_lost_does_not_count_as_one_that_runs() -> None:
     order = Order(pool="shop", do="start", node=THREE)
     page, text = ordered(SPEC, PoolState(runs=(ONE, TWO)), order, 1_000, lost=[TWO])
     assert page == PoolState(runs=(ONE, THREE))
-    assert in_english(text) == "shop starts on app-03, in the place of the one on app-02, which isn't there"
+    assert text == say("pool-starts-instead", pool="shop", node=THREE, lost=TWO)
 
 
 def test_a_mode_may_end_by_itself() -> None:
     page, _ = said(PoolState(), "mode", mode="manual", for_s=60.0)
     assert page is not None
     assert [page.mode_at(SPEC, at_ms) for at_ms in (60_999, 61_000)] == [Mode.MANUAL, Mode.AUTOMATIC]
-    assert said(page, "start") == (None, "shop is manual: say where, by --node")
+    assert said(page, "start") == (None, say("pool-needs-node", pool="shop"))
 
 
 @pytest.mark.parametrize("program", ["upgrade", "'/opt/upgrade", "''", " "])
 def test_a_program_that_nobody_could_run_is_refused(program: str) -> None:
     page, text = said(PoolState(runs=(ONE,)), "roll", program=program)
     assert page is None
-    assert "absolute path" in text
+    assert fields(text, "roll-bad-program")
 
 
 def test_one_rolling_change_at_a_time() -> None:
     page, text = said(PoolState(runs=(ONE, TWO)), "roll", program="/opt/upgrade 2.1", settle_s=5.0)
     assert page is not None
     assert page.roll == Roll(number=1_000, left=NODES, program="/opt/upgrade 2.1", settle_ms=5_000)
-    rest = "then the program runs on app-03, without an instance"
-    assert text == f"shop changes on app-01, then app-02; {rest}"
-    assert said(PoolState(runs=(ONE, TWO)), "roll")[1] == "shop changes on app-01, then app-02"
+    begun = say("roll-begun", pool="shop", turns=[ONE, TWO])
+    assert text == say("roll-spares", first=begun, nodes=[THREE])
+    assert said(PoolState(runs=(ONE, TWO)), "roll")[1] == begun
     assert said(page, "roll")[0] is None
     assert said(page, "end-roll")[0] == PoolState(runs=(ONE, TWO))
-    assert said(PoolState(runs=(ONE,)), "end-roll") == (None, "no rolling change runs in shop")
+    assert said(PoolState(runs=(ONE,)), "end-roll") == (None, say("roll-absent", pool="shop"))
     running = replace(page, roll=replace(page.roll, now=ONE, step=Step.RUN))
     assert progress(running) == "run on app-01, 3 left"
     assert progress(running, [ONE]) == "app-01 isn't heard: waits for it at run, 3 left"

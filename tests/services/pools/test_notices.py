@@ -12,6 +12,7 @@ from agent.core.enums import Phase
 from agent.core.ids import NodeId
 from agent.pools.model import Mode
 from agent.pools.reports import Order
+from tests.support.messages import english, shows
 from tests.support.virtual_pools import SHOP, WORKERS, Farm
 
 LOSSES = (Kind.WORKER_LOST, Kind.WORKER_BACK)
@@ -33,14 +34,19 @@ def test_people_are_told_once_of_a_lost_worker_and_when_it_is_back_whoever_plans
         await asyncio.sleep(20)
         assert told() == [], "a machine that restarts alarms nobody"
         await asyncio.sleep(100)
-        assert told() == [(Kind.WORKER_LOST, f"{gone}: it isn't heard")], "as b knows, who never heard it"
+        assert told() == [(Kind.WORKER_LOST, english("worker-lost", node=gone))], (
+            "as b knows, who never heard it"
+        )
         farm.start(gone)
         await asyncio.sleep(10)
         second = next(each for each in WORKERS if farm.instances[each].phase is Phase.RUNNING)
         farm.kill(second)
         await asyncio.sleep(60)
-        lost = Kind.WORKER_LOST, f"{second}: it isn't heard; shop ran there"
-        assert told()[1:] == [(Kind.WORKER_BACK, f"{gone}: it is heard again"), lost]
+        lost = Kind.WORKER_LOST, english("worker-lost-with", node=second, pools="shop")
+        assert told()[1:] == [
+            (Kind.WORKER_BACK, english("about", what=gone, why=english("worker-back"))),
+            lost,
+        ]
 
     farm.run(story)
 
@@ -101,11 +107,9 @@ def test_people_are_told_what_a_configuration_waits_for_while_a_dead_worker_cant
         farm.apply("another")
         await asyncio.sleep(60)
         assert farm.taken_up == []
-        (text,) = farm.told("will apply it when")
-        assert text == (
-            f"configuration another: {', '.join(others)} will apply it when shop is up on {w1}, or "
-            f"{w1} isn't among its nodes any more"
-        )
+        (text,) = farm.showing("workers-wait")
+        until = english("up-or-removed", pool="shop", node=w1)
+        assert text == english("workers-wait", digest="another", nodes=", ".join(others), until=until)
         farm.start(w1)
         await asyncio.sleep(60)
         assert {node for node, _ in farm.taken_up} == set(WORKERS)
@@ -126,11 +130,11 @@ def test_people_are_told_when_an_instance_is_lost_and_nothing_replaces_it(
         farm.kill(WORKERS[0])
         await asyncio.sleep(300)
         (told,) = (each for each in farm.notices if each[0] is Kind.POOL_SHORT)
-        why = "it is manual" if mode is Mode.MANUAL else "no other worker can take one"
+        why = english("pool-is-manual" if mode is Mode.MANUAL else "no-worker-free")
         assert told == (
             Kind.POOL_SHORT,
             Severity.ALARM,
-            f"shop: 3 of at least 4 instances are there, and {why}",
+            english("pool-has", pool="shop", count=3, least=4, why=why),
         )
 
     farm.run(story)
@@ -147,7 +151,7 @@ def test_a_notice_of_a_supervised_pool_says_how_to_answer(
         (asked,) = farm.planners[NodeId("a")].open()
         ((_, _, text),) = farm.notices
         number = asked.task.number
-        assert text == f"{asked.task.question} kage accept {number}, or kage deny {number}"
+        assert text == english("how-to-answer", question=asked.task.question, number=number)
         assert (await asked.take(True)).accepted
 
     farm.run(story)
@@ -198,12 +202,13 @@ def test_what_happens_to_a_pool_can_be_read_in_japanese_while_answers_and_the_bo
         planner = farm.planners[NodeId("a")]
         await asyncio.sleep(60)
         done = await planner.order(Order(pool=SHOP, do="roll", user="aoi"))
-        assert done.text.startswith("shop changes on ")
+        assert shows(done.text, "roll-begun", pool="shop")
         await asyncio.sleep(10)
         farm.kill(WORKERS[0])
         await asyncio.sleep(60)
         (pool,) = await planner.show()
-        assert pool.rolling.startswith("halted: 4 have to run, and no other node is free")
+        assert pool.rolling.startswith("halted: ")
+        assert shows(pool.rolling, "halt-no-room", least=4)
         assert farm.told(f"{WORKERS[0]} で起動します")
         assert farm.told("の順に変更します")
         assert len(farm.told("4 個の稼働が必要ですが、ほかに空いているノードがありません")) == 1

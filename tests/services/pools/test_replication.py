@@ -12,6 +12,7 @@ from agent.pools.model import Mode
 from agent.pools.reports import Order
 from agent.services.pools import replication
 from agent.services.pools.messages import AGREE
+from tests.support.messages import english, shows
 from tests.support.virtual_pools import SHOP, Farm
 
 A, B, C = (NodeId(each) for each in "abc")
@@ -31,7 +32,7 @@ def test_an_operator_hears_which_disk_is_full(tmp_path: Path, monkeypatch: pytes
         monkeypatch.setattr(replication, "replace_file", write)
         said = await farm.planners[A].order(Order(pool=SHOP, do="stop"))
         assert said.accepted
-        assert "b can't write that to disk" in said.text
+        assert shows(said.text, "pools-unsaved", nodes="b")
         full.clear()
         await asyncio.sleep(10)
         assert (tmp_path / "b" / "pools.json").read_bytes() == (tmp_path / "a" / "pools.json").read_bytes()
@@ -51,7 +52,7 @@ def test_a_change_that_too_few_answer_is_not_called_another_nodes(
             farm.tellers[node].pop(AGREE.topic)
         said = await farm.planners[A].order(Order(pool=SHOP, do="stop"))
         assert not said.accepted
-        assert said.text.startswith("too few nodes answered")
+        assert said.text == english("pools-unconfirmed")
 
     farm.run(story)
 
@@ -71,11 +72,12 @@ def test_people_are_told_once_that_a_rolling_change_halted(
         silent = {node: farm.tellers[node].pop(AGREE.topic) for node in (B, C)}
         farm.instances[first].failure = "shop-app: exit 1"
         await asyncio.sleep(20)
-        assert farm.told("halted") == [], "nobody has agreed"
+        assert farm.showing("halted") == [], "nobody has agreed"
         for node, teller in silent.items():
             farm.tellers[node][AGREE.topic] = teller
         await asyncio.sleep(20)
-        assert len(farm.told("halted")) == 1
-        assert farm.told(f"in the place of {first}: it failed on {first}: shop-app: exit 1")
+        assert len(farm.showing("halted")) == 1
+        why = english("instance-failed", node=first, why="shop-app: exit 1")
+        assert farm.showing("instance-moves", stop=first, why=why)
 
     farm.run(story)

@@ -9,6 +9,7 @@ import pytest
 
 from agent.api.reports import TaskView
 from agent.api.transport.caller import user_here
+from tests.support.messages import english, shows
 from tests.support.waiting import wait_until
 from tests.support.workers import WITHIN_S, WORKERS, workers
 
@@ -81,8 +82,9 @@ def test_an_operator_is_asked_about_a_supervised_pool_and_is_obeyed(tmp_path: Pa
             return asked[-1]
 
         first = wait_asked(2)[0]
-        node = first.question.split()[3].strip(":")
-        assert first.question == f"shop: starts on {node}: fewer than the least number run. Do that?"
+        (node,) = (name for name in WORKERS if shows(first.question, "instance-starts", node=name))
+        change = english("instance-starts", pool="shop", node=node, why=english("pool-for-missing"))
+        assert first.question == english("proposal", change=change)
         assert made.agents["b"].api.answer_task(first.number, accept=True).accepted
         assert not made.agents["a"].api.answer_task(first.number, accept=True).accepted, "it counts once"
         made.wait_up(node)

@@ -17,6 +17,7 @@ from agent.core.ids import NodeId
 from agent.pools.health import Policy, PolicyMode
 from agent.pools.model import Mode
 from agent.pools.reports import Order
+from tests.support.messages import english
 from tests.support.virtual_pools import DEAD_S, SHOP, START_S, WORKERS, Farm
 
 OLD = Policy(name="old", of=(SHOP,), older_than_ms=60_000, mode=PolicyMode.AUTOMATIC)
@@ -78,7 +79,7 @@ def test_load_that_lasts_adds_an_instance_as_the_mode_says(
         assert len(open_ones) == (mode is Mode.SUPERVISED)
         assert len(farm.touched) == (3 if mode is Mode.AUTOMATIC else 2)
         for each in open_ones:
-            assert "busy for a minute" in each.task.question
+            assert english("pool-for-busy") in each.task.question
             await each.take(True)
         await asyncio.sleep(10)
         assert len(farm.touched) == (2 if mode is Mode.MANUAL else 3)
@@ -170,13 +171,13 @@ def test_nothing_is_restarted_while_a_rolling_change_is_halted_and_people_are_to
         ):
             assert (await planner.order(order)).accepted
         await asyncio.sleep(300)
-        assert farm.told("the rolling change halted")
-        assert len(farm.told("`kage pool end-roll shop` ends it")) == 2, "once for each instance"
+        assert farm.showing("halted")
+        assert len(farm.showing("roll-is-halted", pool="shop")) == 2, "once for each instance"
         assert (len(farm.touched), [*planner.open()]) == (2, [])
         for order in (Order(pool=SHOP, do="start", node=free[0]), Order(pool=SHOP, do="end-roll")):
             assert (await planner.order(order)).accepted
         await asyncio.sleep(20)
-        assert farm.told("is restarted" if mode is PolicyMode.AUTOMATIC else "Restart it?")
+        assert farm.showing("restarted" if mode is PolicyMode.AUTOMATIC else "unwell-question")
 
     farm.run(story)
 
@@ -263,8 +264,9 @@ def test_operators_start_an_instance_in_the_place_of_a_lost_one(
         farm.kill(NodeId("w1"))
         await asyncio.sleep(10)
         said = await planner.order(Order(pool=SHOP, do="start", node="w2", user="alice"))
-        assert said.text == "shop starts on w2, in the place of the one on w1, which isn't there"
-        assert (Kind.COMMAND, Severity.INFO, f"pool start, asked for by alice: {said.text}") in farm.notices
+        assert said.text == english("pool-starts-instead", pool="shop", node="w2", lost="w1")
+        asked = english("asked-by", what="pool start", user="alice")
+        assert (Kind.COMMAND, Severity.INFO, english("about", what=asked, why=said.text)) in farm.notices
         await asyncio.sleep(10)
         assert farm.up() == 1
 
