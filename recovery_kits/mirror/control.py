@@ -33,7 +33,7 @@ from recovery_kits.mirror.operator_settings import OperatorSettings
 from recovery_kits.mirror.parameters import MirrorParameters
 from recovery_kits.mirror.replication.leg_controller import LegController
 from recovery_kits.mirror.replication.leg_policy import Member
-from recovery_kits.mirror.resize import Growth
+from recovery_kits.mirror.resize import Growth, Sizes
 from recovery_kits.mirror.source import Source
 from recovery_kits.mirror.spec import MirrorSpec
 from recovery_kits.mirror.target import Target
@@ -325,13 +325,23 @@ class Controls:
     async def _grow(self, _arguments: Arguments) -> str:
         source = self._require_source("grow")
         growth = Growth(self._tools.tag, self._array, source, self._tools.run)
+        self._require_no_job("grow")  # first, because a running growth takes copies out of sync
         growth.require_whole()
 
-        async def work(tell: Tell) -> str:
+        async def measure() -> Sizes:
             await self._mapping.follow_growth()
-            return await growth.grow(tell)
+            return await growth.measure()
 
-        return self._begin("grow", work, "the mirror and its filesystem grow as far as the disks do")
+        async def work(tell: Tell) -> str:
+            return await growth.grow(await measuring, tell)
+
+        # The job starts in any case, so that status shows the result of every run.
+        measuring = asyncio.create_task(measure(), name="mirror grow: measure")
+        started = self._begin("grow", work, "the mirror and its filesystem grow as far as the disks do")
+        await asyncio.wait({measuring}, timeout=_SOON_S)
+        if measuring.done() and measuring.exception() is None and measuring.result().is_complete:
+            return measuring.result().whole_disk_message
+        return started
 
     async def _rebuild_bitmap(self, _arguments: Arguments) -> str:
         rebuild = BitmapRebuild(self._tools.tag, self._array, self._require_source("rebuild-bitmap"))

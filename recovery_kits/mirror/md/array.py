@@ -275,6 +275,10 @@ class Array:
         disks = [await self._device_bytes(f"/dev/{member.name}") for member in state.members]
         return min(disks) - (await self._local()).superblock.data_offset_bytes
 
+    async def local_capacity_bytes(self) -> int:
+        """Return the size that this node's own disk allows, whatever the other legs allow."""
+        return await self._device_bytes(self.disk) - (await self._local()).superblock.data_offset_bytes
+
     async def grow(self, chunk_bytes: int | None = None) -> None:
         """Use all that the smallest leg has, and start copying the new part.
 

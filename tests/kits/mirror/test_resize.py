@@ -4,20 +4,26 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from agent.system.blocking import Blocking
 from recovery_kits.contract import KitError
 from recovery_kits.filesystem.mounts import Mount
-from recovery_kits.mirror import mounted_filesystem, resize
+from recovery_kits.mirror import control, mounted_filesystem, resize
+from recovery_kits.mirror.control import Controls
 from recovery_kits.mirror.md.array import Array
+from recovery_kits.mirror.md.leg import read_leg
 from recovery_kits.mirror.md.sysfs import ArrayState
 from recovery_kits.mirror.resize import Growth
 from tests.kits.fakes import Table
+from tests.kits.mirror.legs import DiskLeg, Image
 from tests.kits.mirror.test_kit import RUNNING
-from tests.support.waiting import on_loop
+from tests.kits.mirror.test_kit import World as KitWorld
+from tests.support.waiting import on_loop, until
 
 MIB = 1 << 20
 CHUNK_BYTES = 64 << 10
@@ -38,10 +44,11 @@ class FakeKeeper:
     def __init__(self, node: str, *, whole: bool = True, returns: bool = True, current: bool = True) -> None:
         self.link = SimpleNamespace(has_current_server=current)
         self.node, self.whole, self.afresh, self.why = node, whole, False, ""
-        self._returns = returns
+        self._returns, self.reconnects = returns, 0
 
     def copy_afresh(self, *, full: bool) -> None:
         assert not full
+        self.reconnects += 1
         if not self._returns:
             self.whole, self.why = False, "Connection refused"
 
@@ -52,6 +59,7 @@ class World:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *keepers: FakeKeeper, kind: str = "xfs") -> None:
         self.keepers = {each.node: each for each in keepers}
         self.to_bytes = 2 * RUNNING.size_bytes
+        self.local_bytes: int | None = None  # if this node's disk is larger than the smallest
         self.states = [replace(RUNNING, chunk_bytes=CHUNK_BYTES)]
         self.filesystem_bytes, self.smallest_chunk_bytes = RUNNING.size_bytes, CHUNK_BYTES
         self.done: list[tuple[str | int, ...]] = []
@@ -77,6 +85,12 @@ class World:
 
     def preferred_chunk_bytes(self, size_bytes: int) -> int:
         return size_bytes // 256
+
+    async def run_growth(self) -> str:
+        return await self.growth.grow(await self.growth.measure(), self.told.append)
+
+    async def local_capacity_bytes(self) -> int:
+        return self.local_bytes or self.to_bytes
 
     async def max_size_bytes(self) -> int:
         return self.to_bytes
@@ -119,18 +133,18 @@ async def test_the_filesystem_grows_after_the_mirror(
     monkeypatch: pytest.MonkeyPatch, kind: str, call: tuple[str, ...] | None
 ) -> None:
     world = World(monkeypatch, *PAIR, kind=kind)
-    text = await world.growth.grow(world.told.append)
+    text = await world.run_growth()
     assert world.told == [25.0]
     assert world.done == [("grow", world.to_bytes // 256), *([call] if call else [])]
     assert text.startswith(f"{RUNNING.size_bytes} bytes became {world.to_bytes}, and")
 
 
 @on_loop
-async def test_disks_that_are_no_larger_are_told(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_grow_changes_nothing_if_only_the_source_is_larger(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(monkeypatch, *PAIR)
-    world.to_bytes = RUNNING.size_bytes
+    world.to_bytes, world.local_bytes = RUNNING.size_bytes, 2 * RUNNING.size_bytes
     world.filesystem_bytes -= 15 * MIB  # a last block group that was left out
-    assert "enlarge every node's disk first" in await world.growth.grow(world.told.append)
+    assert "as before: enlarge every node's disk first" in await world.run_growth()
     assert world.done == []
 
 
@@ -141,7 +155,7 @@ async def test_nothing_grows_while_a_copy_is_missing(monkeypatch: pytest.MonkeyP
         world.growth.require_whole()
     world = World(monkeypatch, FakeKeeper("db-02"), FakeKeeper("db-03", returns=False))
     with pytest.raises(KitError, match="db-03 wasn't taken back within"):
-        await world.growth.grow(world.told.append)
+        await world.run_growth()
     assert world.done == []
 
 
@@ -153,15 +167,16 @@ async def test_rerun_copies_what_lies_behind_the_filesystem_before_it_grows(
 ) -> None:
     world = World(monkeypatch, *PAIR, kind=kind)
     world.to_bytes, world.filesystem_bytes = factor * RUNNING.size_bytes, 512 * MIB
-    assert f"so did the {kind}" in await world.growth.grow(world.told.append)
+    assert f"so did the {kind}" in await world.run_growth()
     assert (world.done[-2], world.done[-1][0]) == (("resync", 512 * MIB), program)
 
 
 @on_loop
 async def test_grow_thaws_an_array_that_was_left_frozen(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(monkeypatch, *PAIR)
+    world = World(monkeypatch, keeper := FakeKeeper("db-02"))
     world.to_bytes, world.states = RUNNING.size_bytes, [replace(RUNNING, sync_action="frozen")]
-    assert "as before" in await world.growth.grow(world.told.append)
+    assert "already uses the whole disk" in await world.run_growth()
+    assert (world.states, keeper.reconnects) == ([RUNNING], 0)
 
 
 @on_loop
@@ -170,7 +185,7 @@ async def test_grow_fails_if_the_copy_does_not_advance(monkeypatch: pytest.Monke
     world = World(monkeypatch, *PAIR)
     world.to_bytes, world.states = RUNNING.size_bytes, [replace(RUNNING, sync_action="resync")]
     with pytest.raises(KitError, match=r"has not advanced .*repeat the command"):
-        await world.growth.grow(world.told.append)
+        await world.run_growth()
 
 
 @on_loop
@@ -180,10 +195,10 @@ async def test_grow_beside_an_earlier_release_never_replaces_the_bitmap(
     world = World(monkeypatch, FakeKeeper("db-02"), FakeKeeper("db-03", current=False))
     world.smallest_chunk_bytes = 2 * CHUNK_BYTES
     with pytest.raises(KitError, match=r"needs a new bitmap.*upgrade db-03, run kage mirror pause m db-03"):
-        await world.growth.grow(world.told.append)
+        await world.run_growth()
     assert world.done == []
     world.smallest_chunk_bytes = CHUNK_BYTES
-    await world.growth.grow(world.told.append)
+    await world.run_growth()
     assert world.done[0] == ("grow", CHUNK_BYTES)
 
 
@@ -202,3 +217,71 @@ async def test_array_is_thawed_if_freezing_it_times_out(monkeypatch: pytest.Monk
     with pytest.raises(TimeoutError):
         await array.resync_from(0)
     assert [state.sync_action for state in states] == ["idle", "frozen", "idle"]
+
+
+def controls_of(world: World, monkeypatch: pytest.MonkeyPatch, folder: Path) -> Controls:
+    """Return the controls of a kit whose mirror is `world`."""
+    controls = KitWorld(monkeypatch, folder).kit._controls
+    controls.source = world  # type: ignore[assignment]
+    monkeypatch.setattr(control, "Growth", lambda *_arguments: world.growth)
+    monkeypatch.setattr(control, "_SOON_S", 30.0)
+    return controls
+
+
+@pytest.mark.parametrize("kind", ["xfs", "ext4", ""])
+@on_loop
+async def test_grow_without_unused_space_answers_at_once_and_detaches_no_leg(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, kind: str
+) -> None:
+    world = World(monkeypatch, keeper := FakeKeeper("db-02"), kind=kind)
+    world.to_bytes = RUNNING.size_bytes + 4096  # mdadm does not use such a remainder
+    world.filesystem_bytes -= 15 * MIB
+    controls = controls_of(world, monkeypatch, tmp_path)
+    answer = await controls.do("grow", {})
+    assert answer.startswith("the mirror already uses the whole disk")
+    await until(lambda: not controls.jobs.running)
+    assert controls.jobs.details() == {"verb": "grow", "state": "done", "percent": None, "text": answer}
+    assert (keeper.reconnects, world.done) == (0, [])
+
+
+@on_loop
+async def test_second_grow_is_refused_because_the_first_is_running(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    world = World(monkeypatch, keeper := FakeKeeper("db-02", returns=False))
+    monkeypatch.setattr(resize, "_RECONNECT_S", 30.0)
+    controls = controls_of(world, monkeypatch, tmp_path)
+    assert (await controls.do("grow", {})).endswith("kage mirror status shows the result")
+    await until(lambda: not keeper.whole)
+    with pytest.raises(KitError, match="grow is still under way"):
+        await controls.do("grow", {})
+    keeper.whole = True
+    await until(lambda: not controls.jobs.running)
+    assert (keeper.reconnects, world.done[-1]) == (1, ("xfs_growfs", "/mnt/DIR1"))
+
+
+@on_loop
+async def test_grow_reports_an_unreadable_disk_as_the_result_of_its_job(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    world = World(monkeypatch, keeper := FakeKeeper("db-02"))
+    monkeypatch.setattr(world, "local_capacity_bytes", AsyncMock(side_effect=OSError("no answer")))
+    controls = controls_of(world, monkeypatch, tmp_path)
+    await controls.do("grow", {})
+    await until(lambda: not controls.jobs.running)
+    assert controls.jobs.details() == {
+        "verb": "grow",
+        "state": "failed",
+        "percent": None,
+        "text": "no answer",
+    }
+    assert keeper.reconnects == 0
+
+
+@on_loop
+async def test_local_capacity_excludes_the_header_of_the_leg(monkeypatch: pytest.MonkeyPatch) -> None:
+    array = Array("/dev/md/m", RUNNING.uuid, "/dev/sdx", run=Table(), blocking=Blocking("m", limit_s=1))
+    leg = await read_leg(Image(DiskLeg(array=RUNNING.uuid).image()))
+    monkeypatch.setattr(array, "_look", AsyncMock(return_value=leg))
+    monkeypatch.setattr(array, "_device_bytes", AsyncMock(side_effect={"/dev/sdx": 100 * MIB}.get))
+    assert await array.local_capacity_bytes() == 99 * MIB
