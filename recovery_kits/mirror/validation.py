@@ -17,6 +17,7 @@ from recovery_kits.mirror.convert.mapping import DMSETUP_PACKAGE
 from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.holders import users
 from recovery_kits.mirror.md.sysfs import device_size_bytes
+from recovery_kits.mirror.server.processes import listening_addresses
 from recovery_kits.mirror.spec import MirrorSpec
 
 _PROGRAMS = {"mdadm": "mdadm", "wipefs": "util-linux", "dd": "coreutils"}
@@ -41,7 +42,7 @@ async def findings(
         *_program_findings(),
         *await _module_findings(tools),
         *await _disk_findings(place, look, chunk_kib, mirror_exists=bool(tools.replicas.in_sync())),
-        *_network_findings(place),
+        *await asyncio.to_thread(_network_findings, place),
         *_name_findings(place.name),
         *await asyncio.to_thread(assembly_findings, configurations),
     ]
@@ -109,7 +110,7 @@ def _is_block_device(path: str) -> bool:
 
 
 def _network_findings(place: MirrorSpec) -> list[Finding]:
-    """A port that anybody has whose server isn't ours; ours holds it while this node stands by."""
+    """Report addresses on which the mirror's server cannot listen, unless it already does. Blocks."""
     if not place.own_addresses or not all(place.peers.values()) or not place.peers:
         return [Finding("a node of the hierarchy has no address, or there is only one", "name two nodes")]
     ours = place.runtime / place.tag
@@ -123,6 +124,9 @@ def _network_findings(place: MirrorSpec) -> list[Finding]:
             try:
                 sock.bind((address, place.port))
             except OSError as error:
+                # `kage check` has a temporary runtime directory, so only the process identifies the server.
+                if error.errno == errno.EADDRINUSE and address in listening_addresses(place.tag, place.port):
+                    continue
                 elsewhere = error.errno == errno.EADDRNOTAVAIL
                 remedy = "correct this node's comm path" if elsewhere else "write another port on all nodes"
                 found.append(Finding(f"{address} port {place.port}: {error.strerror}", remedy))

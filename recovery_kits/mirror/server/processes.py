@@ -14,6 +14,7 @@ recognised as well.
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import signal
 import time
@@ -52,6 +53,23 @@ async def serving(directory: Path) -> list[Serving]:
     except TimeoutError:
         raise NbdError(CONNECTION_NAME, f"/proc can't be read within {_LOOK_S:g} s") from None
     return [each for each in found if each.directory in {directory, None}]
+
+
+def listening_addresses(name: str, port: int) -> set[str]:
+    """Return the addresses on which a listener of the export `name` has `port`. Blocks.
+
+    The listener may have any runtime directory, and may belong to root as well as to this user.
+    """
+    addresses = set[str]()
+    for pid in _pids():
+        found = _read(pid)
+        if found is None or found.listens is None or user_of(_PROC / str(pid)) not in {0, os.getuid()}:
+            continue
+        with suppress(ValueError, KeyError, TypeError):  # the command line holds no export
+            export = json.loads(found.listens)
+            if (export["name"], export["port"]) == (name, port):
+                addresses.update(export["listen"])
+    return addresses
 
 
 def clients_before(listener: Serving) -> int:
@@ -98,8 +116,12 @@ async def _gone(pidfd: int) -> None:
         loop.remove_reader(pidfd)
 
 
+def _pids() -> list[int]:
+    return [int(entry.name) for entry in _PROC.iterdir() if entry.name.isdecimal()]
+
+
 def _everything() -> list[Serving]:
-    pids = [int(entry.name) for entry in _PROC.iterdir() if entry.name.isdecimal()]
+    pids = _pids()
     until = time.monotonic() + _EXEC_S
     return [found for pid in pids if (found := _settled(pid, until)) is not None]
 

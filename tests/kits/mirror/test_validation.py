@@ -11,6 +11,7 @@ from uuid import UUID
 
 import pytest
 
+from agent.process.runner import Runner
 from recovery_kits.contract import Finding
 from recovery_kits.mirror import chunk_check, validation
 from recovery_kits.mirror.convert.filesystems import Filesystem
@@ -18,6 +19,7 @@ from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.spec import MirrorSpec
 from recovery_kits.testing import tools
 from tests.kits.fakes import Table, failed
+from tests.kits.mirror.nbd_servers import Place
 from tests.support.ports import free_port
 from tests.support.waiting import on_loop
 
@@ -186,6 +188,35 @@ async def test_the_port_that_our_own_server_has_is_fine(place: MirrorSpec, run: 
     (place.runtime / place.tag).mkdir()
     with socket.create_server(("127.0.0.1", place.port)):
         assert await found(place, run) == []
+
+
+@pytest.mark.parametrize(("export", "conflicts"), [("mirror-dir1", 0), ("mirror-other", 1)])
+@on_loop
+async def test_listener_with_another_runtime_directory_conflicts_only_if_it_serves_another_mirror(
+    place: MirrorSpec, run: Table, real_run: Runner, export: str, conflicts: int
+) -> None:
+    agent = Place(place.runtime, real_run)
+    try:
+        await agent.server(agent.export(export, port=place.port)).start()
+        problems = [finding.problem for finding in await found(place, run)]
+        assert problems == [f"127.0.0.1 port {place.port}: Address already in use"] * conflicts
+    finally:
+        await agent.end()
+
+
+@on_loop
+async def test_own_listener_does_not_hide_a_conflict_on_another_address_or_port(
+    place: MirrorSpec, run: Table, real_run: Runner
+) -> None:
+    agent = Place(place.runtime, real_run)
+    try:
+        await agent.server(agent.export(place.tag, port=place.port)).start()
+        for address, port in (("127.0.0.3", place.port), ("127.0.0.1", free_port())):
+            with socket.create_server((address, port)):
+                (finding,) = await found(replace(place, own_addresses=(address,), port=port), run)
+            assert finding.problem == f"{address} port {port}: Address already in use"
+    finally:
+        await agent.end()
 
 
 @pytest.mark.parametrize(("in_sync", "note"), [((), False), (("db-02",), True)])
