@@ -41,15 +41,15 @@ def _about_connections(mirror: MirrorReport) -> Iterator[str]:
         leg = mirror.leg(node)
         if leg is None or leg.state not in {"in-sync", "copying"}:
             continue
-        # `pause` returns before the leg is detached, and the target polls for an idle server.
         which = f"{mirror.tag} {node}"
-        reconnect = f"kage mirror pause {which}, wait ten seconds, then kage mirror resume {which}"
         if leg.address and leg.preferred_address not in {"", leg.address}:
             yield (
                 f"replication to {node} uses {leg.address} instead of {leg.preferred_address} on the "
-                f"configured comm path; to move it once that path works: {reconnect}"
+                f"configured comm path; to move it there: kage mirror resync {which}"
             )
         if on.details is not None and on.details.outdated_server:
+            # `pause` returns before the leg is detached, and the target polls for an idle server.
+            reconnect = f"kage mirror pause {which}, wait ten seconds, then kage mirror resume {which}"
             yield f"{node} runs the slower disk server of an earlier release; to replace it: {reconnect}"
 
 
@@ -180,7 +180,9 @@ def _about_node(node: str, on: MirrorOnNode) -> Iterator[str]:
     if on.details is None:
         return
     disk, job = on.details.disk, on.details.job
-    if disk.why:
+    if disk.path and disk.why.startswith((f"{disk.path} ", f"{disk.path}:")):
+        yield f"{node}: {disk.why}"
+    elif disk.why:
         yield f"{disk.path or 'the disk'} on {node}: {disk.why}"
     if job is not None and job.state == "failed":
         yield f"{job.verb} on {node} failed: {job.text}"

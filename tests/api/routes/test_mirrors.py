@@ -318,7 +318,7 @@ def test_leg_on_another_comm_path_gets_a_remark(agent: FakeAgent, client: AgentC
     assert remarks_of(agent, client, BOTH, db_01=on_path, db_02=target()) == []
     (remark,) = remarks_of(agent, client, BOTH, db_01=off_path, db_02=target())
     assert remark.startswith("replication to db-02 uses 10.0.6.4 instead of 10.0.7.4")
-    assert remark.endswith(RECONNECT)
+    assert remark.endswith(f"comm path; to move it there: kage mirror resync {TAG} db-02")
 
 
 def test_server_of_an_earlier_release_gets_a_remark(agent: FakeAgent, client: AgentClient) -> None:
@@ -326,3 +326,12 @@ def test_server_of_an_earlier_release_gets_a_remark(agent: FakeAgent, client: Ag
     assert remarks_of(agent, client, BOTH, db_01=source(**IN_SYNC), db_02=outdated) == [
         f"db-02 runs the slower disk server of an earlier release; to replace it: {RECONNECT}"
     ]
+
+
+@pytest.mark.parametrize("rest", [" has unrecognised content", ": its superblock is damaged"])
+def test_remark_names_the_disk_once_if_the_reason_starts_with_it(
+    agent: FakeAgent, client: AgentClient, rest: str
+) -> None:
+    why = f"/dev/disk/by-id/nvme-vol1{rest}"
+    refused = target(state="foreign", why=why)
+    assert remarks_of(agent, client, BOTH, db_01=source(**IN_SYNC), db_02=refused) == [f"db-02: {why}"]
