@@ -25,7 +25,10 @@ def clash_text(clash: Clash, problems: Problems) -> str:
     holder = f"{show_key(clash.holder)} on line {problems.line_of(clash.holder)}"
     if clash.holder[0] == "comm_path":
         return f"{clash.thing} belongs to one node, by {holder}: choose one that may move between the nodes"
-    return f"{clash.thing} belongs to {holder} already: correct or delete one of the two"
+    remedy = "correct or delete one of the two"
+    if clash.thing.startswith("port "):
+        remedy = "give one of the two another port (for a mirror, set `port`)"
+    return f"{clash.thing} belongs to {holder} already: {remedy}"
 
 
 def find_clashes(paths: Iterable[PathDraft], hierarchies: Sequence[HierarchyDraft]) -> Iterator[Clash]:

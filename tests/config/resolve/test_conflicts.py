@@ -6,6 +6,7 @@ import pytest
 
 from agent.config.errors import ConfigError
 from agent.config.load import parse
+from recovery_kits.registry import kits
 from tests.config.fakes import GOOD, KITS, SOURCE
 from tests.config.test_good_files import parsed
 
@@ -86,3 +87,31 @@ def test_what_is_in_force_since_before_is_a_warning_and_something_new_is_not() -
     with pytest.raises(ConfigError) as refused:
         parse(worse, SOURCE, KITS, before.borne)
     assert [problem.key for problem in refused.value.problems] == ["hierarchy.other.resource.third"]
+
+
+TWO_MIRRORS = """
+[cluster]
+name = "shop"
+key_file = "/etc/kagemusha/cluster.key"
+quorum = "none"
+[comm_path.cluster]
+priority = 1
+a = "10.0.1.1"
+b = "10.0.1.2"
+[hierarchy.app]
+nodes = ["a", "b"]
+[hierarchy.app.resource.first]
+kit = "mirror"
+disk = "/dev/sdx"
+[hierarchy.app.resource.second]
+kit = "mirror"
+disk = "/dev/sdy"
+"""
+
+
+def test_second_mirror_on_the_default_port_is_told_to_set_another() -> None:
+    with pytest.raises(
+        ConfigError, match=r"port 10809 belongs to .* another port \(for a mirror, set `port`\)"
+    ):
+        parse(TWO_MIRRORS, SOURCE, kits())
+    assert parse(f"{TWO_MIRRORS}port = 10819\n", SOURCE, kits()).borne == ()
