@@ -8,7 +8,6 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
-from tests.runtime.waiting import on_loop
 
 from recovery_kits.contract import KitError
 from recovery_kits.mirror import MirrorKit, control, disk
@@ -20,6 +19,7 @@ from recovery_kits.mirror.validation import assembly_findings
 from tests.kits.mirror.converted import filesystem_image, layout_of
 from tests.kits.mirror.keeper_world import PLACE
 from tests.kits.mirror.test_kit import PROMOTED, RUNNING, World
+from tests.support.waiting import on_loop
 
 CONVERTED = FoundDisk(DiskContent.LEG, layout=layout_of("ext4"))
 
