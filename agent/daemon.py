@@ -180,6 +180,7 @@ def build_backend(agent: Agent, services: Services) -> Backend:
         get_config=lambda: agent.config,
         progress_of=agent.progress_of,
         missing_protections=lambda: agent.lifeline.troubles,
+        failing_tasks=agent.supervisor.failing,
     )
     core = CoreCommands(agent.context, agent.feed)
     return Backend(reports=Facade(source, services), core=core, services=services)

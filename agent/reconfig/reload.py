@@ -5,7 +5,8 @@ Keeps:
   saved, or found at a start;
 - whatever can be refused is refused before anything is touched;
 - only an operator's word takes anything out of service: not that a file was saved;
-- what is in force is on this node's disk before it is.
+- what is in force is on this node's disk before it is;
+- an unexpected failure between stopping resources for a change and activating it ends the agent.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import asyncio
 import threading
 import time
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Protocol
 
@@ -41,6 +42,7 @@ from agent.reconfig.startup import StartupConfig
 from agent.reconfig.validation import ChangeValidator, NeedsRestart, Refusal
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Result, Status, join_lines
+from agent.runtime.supervisor import FatalError
 from agent.system.blocking import Disk
 from agent.system.clock import boottime_ms
 from recovery_kits.contract import Kit
@@ -76,6 +78,9 @@ class ConfigTarget(Protocol):
     def reword(self, config: Config) -> None:
         """Replace the text of the active configuration with an equivalent one."""
 
+    def abort(self, defect: Exception) -> None:
+        """End the agent with `defect`."""
+
 
 class Reloader:
     """Reloads one agent's configuration and its keys."""
@@ -99,15 +104,22 @@ class Reloader:
         self.unkept = ""  # why what is in force isn't on disk for the next start
         if beginning is not None and beginning.refused:
             self.refused = FileRefused(beginning.refused, time.time(), beginning.refused_digest)
+        self._has_begun = self._secrets_checked = False
         self._one_at_a_time = asyncio.Lock()
         self._under_way = set[asyncio.Task[Result]]()
 
     async def begin(self) -> None:
-        """Keep what the agent began with, and judge the files once it is known what runs."""
-        if self.refused is not None:
+        """Store the active configuration, and reload the files once it is known what runs.
+
+        A restart of the reload task calls this again, which does not repeat the startup notices.
+        """
+        is_first, self._has_begun = not self._has_begun, True
+        if self.refused is not None and is_first:
             self._tell_refused(self.refused.why, self.refused.digest)
         await self.keep()
-        await self._tell_exposed()
+        if not self._secrets_checked:
+            self._secrets_checked = True
+            await self._tell_exposed()
         await self._settled(self._context.config.cluster.startup_grace_ms / 1_000 + SETTLE_LIMIT_S)
         await self.changed()
 
@@ -142,13 +154,17 @@ class Reloader:
         return await self._begun(self._apply(text))
 
     async def take_up(self, text: str) -> Result:
-        """The same, however long it takes."""
-        return await self._apply(text)
+        """Apply `text` and wait for the result. The change continues if the caller is cancelled."""
+        return await asyncio.shield(self._start(self._apply(text)))
 
-    async def _begun(self, reloading: Coroutine[Any, Any, Result]) -> Result:
+    def _start(self, reloading: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         work = asyncio.create_task(reloading, name="reload")
         self._under_way.add(work)
         work.add_done_callback(self._under_way.discard)
+        return work
+
+    async def _begun(self, reloading: Coroutine[Any, Any, Result]) -> Result:
+        work = self._start(reloading)
         await asyncio.wait({work}, timeout=ANSWER_S)
         if work.done():
             return work.result()
@@ -296,6 +312,38 @@ class Reloader:
             raise Refusal(say("saving-moves-nothing", clauses=moves))
         await self.judge.after_others(config, found.retiring)
         active = self.judge.active()
+        with self._critical():
+            await self._commit(config, found, made)
+        self.loaded_time = time.time()
+        self._context.emit(
+            Kind.CONFIG_LOADED, Severity.INFO, say("config-in-force", which=self.book.enter(config))
+        )
+        return say(
+            "clauses", clauses=[say("config-activated", digest=config.digest), *_did(found, active), *moves]
+        )
+
+    @contextmanager
+    def _critical(self) -> Iterator[None]:
+        """End the agent if the block is interrupted by anything but a Refusal.
+
+        Resources may be stopped by then, and either configuration may be stored. The next run of the agent
+        makes the resources match the stored one.
+        """
+        try:
+            yield
+        except Refusal:
+            raise
+        except BaseException as error:
+            fatal = FatalError(f"a configuration change was interrupted: {error!r}")
+            fatal.__cause__ = error
+            self._target.abort(fatal)
+            if isinstance(error, Exception):
+                raise fatal from error
+            raise
+
+    async def _commit(self, config: Config, found: Plan, made: Mapping[Tag, Kit[Any]]) -> None:
+        """Stop the resources that `config` retires, store it and activate it, or undo and raise Refusal."""
+        target, before = self._target, self._context.config
         await self._take_out(target.node, found.retiring)
         try:
             await self._keep(config)
@@ -313,13 +361,6 @@ class Reloader:
             await self._keep(before)
             raise Refusal(join_lines(*reasons))
         target.adopt(config, made, changed=found.replaced, grown=found.grown, altered=altered(before, config))
-        self.loaded_time = time.time()
-        self._context.emit(
-            Kind.CONFIG_LOADED, Severity.INFO, say("config-in-force", which=self.book.enter(config))
-        )
-        return say(
-            "clauses", clauses=[say("config-activated", digest=config.digest), *_did(found, active), *moves]
-        )
 
     async def _keep(self, config: Config) -> None:
         """Have it on disk for the next start; raises Refusal."""

@@ -292,6 +292,10 @@ class Agent:
         """End cleanly; what runs goes on running."""
         self._stop.set()
 
+    def abort(self, defect: Exception) -> None:
+        """End the agent as a failed step of the core does: `run` raises `defect` and says no goodbye."""
+        self._steps.abort(defect)
+
     def stop_with_others(self, before_goodbye: Callable[[], Awaitable[None]]) -> None:
         """The same, and it votes until that is over. Its core doesn't hear the others leave after it."""
         self._before_goodbye = before_goodbye
@@ -336,9 +340,12 @@ class Agent:
         self.config = config
         self.comm.config_digest, self.comm.text_digest = config.digest, config.text_digest
         self.outside.use(config)
-        if self._notifier is not None:
-            self._notifier.use(config)
         self.feed(ConfigLoaded(boottime_ms(), config.cluster, changed, grown, altered))
+        if self._notifier is not None:
+            try:
+                self._notifier.use(config)
+            except Exception as error:  # noqa: BLE001 (a defect in notifications must not fail the change)
+                self.supervisor.report("notify", error)
 
     def reword(self, config: Config) -> None:
         """Keep the text of a configuration that says the same as the one in force."""

@@ -56,11 +56,16 @@ class CoreDriver:
             while self._queue:
                 self._step(self._node, self._queue.popleft())
         except Exception as defect:  # noqa: BLE001 (the agent raises it; whoever fed the event isn't to blame)
-            self.defect = defect
-            self._broken()
-            return  # and feed nothing any more
+            self.abort(defect)
+            return
         self._feeding = False
         self._set_timer(self._node)
+
+    def abort(self, defect: Exception) -> None:
+        """Stop stepping the core, and have the agent raise the first `defect`."""
+        self.defect = self.defect or defect
+        self.end()
+        self._broken()
 
     def end(self) -> None:
         """No more steps: the agent is about to end."""

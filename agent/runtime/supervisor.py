@@ -21,11 +21,16 @@ from agent.runtime.context import Emit
 
 BACKOFF_S = (1.0, 2.0, 5.0, 15.0, 60.0)  # the last delay repeats
 SERIES_GAP_S = 600.0  # a failure after this long without one starts a new series
+STABLE_S = 60.0  # a restarted task counts as failing until it has run for this long
 MAX_ERROR_LENGTH = 200
 
 Run = Callable[[], Coroutine[Any, Any, None]]
 
 _log = logging.getLogger(__name__)
+
+
+class FatalError(Exception):
+    """A failure that is already ending the agent, so no alarm may claim that services continue."""
 
 
 @dataclass(frozen=True)
@@ -53,6 +58,7 @@ class Supervisor:
     def __init__(self, emit: Emit) -> None:
         self._emit = emit
         self._failures: dict[str, tuple[int, float]] = {}  # length of the series, and time of the last one
+        self._failing: dict[str, tuple[str, float]] = {}  # the cause, and when the job counts as recovered
 
     def start(self, group: asyncio.TaskGroup, *jobs: Job) -> list[asyncio.Task[None]]:
         """Start `jobs` in `group`, in order, and return their tasks."""
@@ -68,6 +74,8 @@ class Supervisor:
 
     def report(self, name: str, error: Exception) -> int:
         """Log a failure, raise an alarm if it starts a series, and return the number of earlier failures."""
+        if isinstance(error, FatalError):
+            return 0
         now = time.monotonic()
         earlier, last_at = self._failures.get(name, (0, now))
         if now - last_at > SERIES_GAP_S:
@@ -78,6 +86,11 @@ class Supervisor:
         if not earlier:
             self._emit(Kind.DUTY_BROKE, Severity.ALARM, say("task-failed", task=name, why=cause))
         return earlier
+
+    def failing(self) -> dict[str, str]:
+        """Return the last error of each job that awaits its restart or has not run for `STABLE_S` since."""
+        now = time.monotonic()
+        return {name: cause for name, (cause, until) in self._failing.items() if now < until}
 
     async def _keep_running(self, job: Job, attempt: asyncio.Task[None]) -> None:
         """Restart `job` until it returns.
@@ -91,12 +104,15 @@ class Supervisor:
             try:
                 await attempt
             except Exception as error:  # noqa: BLE001 (a defect in a feature must not stop the heartbeats)
-                earlier = self.report(job.name, error)
+                earlier, cause = self.report(job.name, error), _describe(error)
             else:
+                self._failing.pop(job.name, None)
                 return
             if supervising.cancelling():  # the job failed while it was being cancelled
                 raise asyncio.CancelledError
-            await asyncio.sleep(BACKOFF_S[min(earlier, len(BACKOFF_S) - 1)])
+            delay_s = BACKOFF_S[min(earlier, len(BACKOFF_S) - 1)]
+            self._failing[job.name] = cause, time.monotonic() + delay_s + STABLE_S
+            await asyncio.sleep(delay_s)
             attempt = asyncio.create_task(job.run(), name=job.name)
 
 

@@ -28,6 +28,7 @@ class ReportSource:
     get_config: Callable[[], Config]
     progress_of: Callable[[Tag], str]  # of the running action of a resource
     missing_protections: Callable[[], list[str]]  # self-fence timers that are unavailable
+    failing_tasks: Callable[[], dict[str, str]]  # the last error of each
 
     @property
     def config(self) -> Config:

@@ -11,6 +11,8 @@ from agent.comm.wire import DropReason
 from agent.core.enums import PeerStanding
 from agent.core.ids import NodeId
 from agent.core.node import Node
+from agent.core.phrases import say
+from agent.i18n import in_english
 from agent.reconfig.reload import Reloader
 
 
@@ -18,6 +20,9 @@ def warnings(agent: ReportSource, reloader: Reloader, node: Node, arbiter: Arbit
     """What protects less than it should, and what to do about it."""
     found = list(agent.config.notes)
     found += [f"a protection of this node is missing: {each}" for each in agent.missing_protections()]
+    found += [
+        in_english(say("task-failing", task=task, why=cause)) for task, cause in agent.failing_tasks().items()
+    ]
     if arbiter is not None and arbiter.trouble:
         since = f" (since {_clock(arbiter.since_time)})" if arbiter.since_time is not None else ""
         found.append(f"the arbiter is unavailable{since}: {arbiter.trouble}")
