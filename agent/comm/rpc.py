@@ -63,6 +63,7 @@ class Codec(Generic[T]):
 
 
 EMPTY = Codec[None](lambda _none: b"", lambda _body: None)
+BYTES = Codec[bytes](bytes, bytes)
 TEXT = Codec[str](str.encode, bytes.decode)
 
 
@@ -218,7 +219,8 @@ class PeerRpc:
             del self._open[number]
         if answer is None:
             raise PeerUnavailableError(
-                "its agent can't answer this: it has just started, or is another version"
+                "its agent can't answer this: it has just started, or is another version, "
+                "or the request failed there (see kage events on that node)"
             )
         return answer
 
