@@ -85,12 +85,15 @@ class Coordinator:
     async def run(self) -> None:
         """Until cancelled."""
         await self._agreement.load()
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._tell_balancers(), name="balancers")
-            while True:
-                if self._context.config.guests:
-                    await self._go_on()
-                await asyncio.sleep(LOOK_S)
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._tell_balancers(), name="balancers")
+                while True:
+                    if self._context.config.guests:
+                        await self._go_on()
+                    await asyncio.sleep(LOOK_S)
+        finally:
+            self._ready_at = None  # the RPC handlers outlive this task, and must not assign from stale state
 
     async def _tell_balancers(self) -> None:
         """Beside planning: one that doesn't answer holds nothing up."""

@@ -76,22 +76,34 @@ class WorkerDuty:
         self._starts_ms = dict[str, int]()  # by pool: how long the last start took
         self._failed_with: dict[str, str] = {}  # by pool: the digest of the configuration
         self._taken_up_at = float("-inf")
-        self._begun: dict[str, tuple[asyncio.Task[None], float]] = {}
-        self._group: asyncio.TaskGroup | None = None  # while it runs
+        self._begun: dict[str, tuple[asyncio.Task[object], float]] = {}  # these outlive a failure of `run`
+        self._failure: BaseException | None = None  # of one of those tasks, until `run` raises it
         self._again_at = 0.0  # when what was refused may be sent again
         self._called = asyncio.Event()  # by whoever plans: orders may wait there
         context.rpc.register(POLL, self._tell)
 
     async def run(self) -> None:
-        """Report until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            self._group = group
+        """Report until cancelled.
+
+        Cancellation also ends the assigned work. An exception does not, so a restart interrupts neither a
+        configuration change nor the program of a rolling change.
+        """
+        try:
             while True:
                 self._called.clear()
+                failure, self._failure = self._failure, None
+                if failure is not None:
+                    raise failure
                 await self._report()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(self._every_s):
                         await self._called.wait()
+        except asyncio.CancelledError:
+            tasks = [task for task, _ in self._begun.values()]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            raise
 
     @property
     def _every_s(self) -> float:
@@ -242,10 +254,18 @@ class WorkerDuty:
         """Unless the same is under way, or was tried a moment ago."""
         now = self._context.clock.monotonic()
         task, since = self._begun.get(what, (None, float("-inf")))
-        if self._group is None or (task is not None and not task.done()) or now - since < AGAIN_S:
+        if (task is not None and not task.done()) or now - since < AGAIN_S:
             work.close()
             return
-        self._begun[what] = self._group.create_task(_ended(work), name=what), now
+        task = asyncio.create_task(work, name=what)
+        task.add_done_callback(self._note_result)
+        self._begun[what] = task, now
+
+    def _note_result(self, task: asyncio.Task[object]) -> None:
+        """Pass the exception of `task` to `run`, so that the supervisor reports it."""
+        if not task.cancelled() and (failure := task.exception()) is not None:
+            self._failure = failure
+            self._called.set()
 
     async def _take_up(self, text: str, digest: str) -> None:
         """The configuration of the nodes that vote."""
@@ -258,10 +278,6 @@ class WorkerDuty:
         if not result.accepted:
             self._taken_up_at = before
             _log.warning("the other nodes' configuration can't be used here: %s", result.text)
-
-
-async def _ended(work: Coroutine[Any, Any, object]) -> None:
-    await work
 
 
 def state_of(hierarchy: LocalHierarchy) -> InstanceState:
