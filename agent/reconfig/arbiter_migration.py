@@ -49,7 +49,7 @@ class ArbiterMigration:
         known = before.cluster.arbiters
         if not known or not cluster.arbiters or not set(known).isdisjoint(cluster.arbiters):
             return text
-        return with_former_arbiter(text, before.text, before.aws.region)
+        return await asyncio.to_thread(with_former_arbiter, text, before.text, before.aws.region)
 
     async def go_on(self, same: Mapping[NodeId, bool], at_s: float) -> None:
         """Let the former arbiter go; `same`: which nodes are heard, and have this configuration."""
@@ -60,7 +60,10 @@ class ArbiterMigration:
         elif first == self._context.me and all(map(same.get, others)):
             self._since_s = at_s if self._since_s is None else self._since_s
             try:
-                result = await self._apply(without_former_arbiter(config.text))
+                text = await asyncio.to_thread(without_former_arbiter, config.text)
+                if self._context.config.text != config.text:
+                    return  # applying `text` would undo the change that was made meanwhile
+                result = await self._apply(text)
             except ConfigEditError as error:
                 result = Result.rejected(str(error))
             if not result.accepted and at_s - self._since_s > TELL_AFTER_S and result.text != self._told:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.comm.rpc import EMPTY, Method, compressed, json_of
+from agent.comm.rpc import BYTES, EMPTY, Method, compressed, json_of
 from agent.runtime.context import ServiceContext
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import Disk
@@ -25,6 +25,7 @@ MOST_BYTES = 2 * SHOWN_BYTES  # of a peer's
 DISK_S, WITHIN_S = 3.0, 2.0
 
 REPORTS = Method("drills", EMPTY, compressed(json_of(list[msgspec.Raw]), MOST_BYTES), WITHIN_S)
+_ENCODED_REPORTS = Method(REPORTS.topic, EMPTY, BYTES, WITHIN_S)  # the handler encodes in the disk thread
 
 
 class Kept(NamedTuple):
@@ -40,7 +41,7 @@ class DrillBook:
     def __init__(self, context: ServiceContext) -> None:
         self._context, self._disk = context, Disk(DISK_S)
         self._folder = context.state_dir / FOLDER
-        context.rpc.register(REPORTS, self._tell)
+        context.rpc.register(_ENCODED_REPORTS, self._tell)
 
     def place(self, event: str) -> Path:
         """Where the picture of a drill that is over lies; its report has the same name."""
@@ -68,12 +69,12 @@ class DrillBook:
             silent[self._context.me] = f"{self._folder} can't be read: {error.strerror}"
         return Kept([bytes(report) for reports in known for report in reports], silent)
 
-    async def _tell(self, _request: None) -> list[msgspec.Raw]:
-        """A peer asks."""
+    async def _tell(self, _request: None) -> bytes:
+        """Return the newest reports, encoded as the response of `REPORTS`."""
         try:
-            return await self._disk.do(self._newest)
+            return await self._disk.do(lambda: REPORTS.response.encode(self._newest()))
         except OSError:
-            return []
+            return REPORTS.response.encode([])
 
     def _newest(self) -> list[msgspec.Raw]:
         return [msgspec.Raw(each) for each in self._read()]
