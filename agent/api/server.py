@@ -10,7 +10,6 @@ import grp
 import logging
 import os
 from pathlib import Path
-from typing import TypeVar
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
@@ -27,12 +26,8 @@ from agent.api.routes.table import operations
 from agent.api.transport.caller import KnowsAsker
 from agent.api.transport.listener import serve_on
 from agent.api.transport.responses import HttpError, on_defect, on_http, on_refused, on_timeout, to_json
-from agent.core.resources.manual_stop import START, STOP
-
-T = TypeVar("T")
 
 CONSOLE_GROUP = "kagemusha-console"
-_WHOLE = {STOP: "out-of-service", START: "in-service"}  # what does the same to all of a hierarchy
 
 _log = logging.getLogger(__name__)
 

@@ -106,6 +106,9 @@ class ConfigCoordinator:
     ) -> Result:
         """Put it in force on every node that is heard, or say why it is on none.
 
+        The status is REJECTED if any node rejects the change. Otherwise it describes this node only: it is
+        DONE even while a peer is still pending, which only the message shows.
+
         `instead_of`: the digest of the text that it was made from, so that nobody's change is undone unseen.
         `name`: of the file that it is from; `user`: who wants it.
         """

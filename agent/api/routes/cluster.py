@@ -50,7 +50,6 @@ from agent.pools.reports import Order
 T = TypeVar("T")
 
 ANSWER_WITHIN_S = 10.0
-CONSOLE_GROUP = "kagemusha-console"
 _WHOLE = {STOP: "out-of-service", START: "in-service"}  # what does the same to all of a hierarchy
 
 _log = logging.getLogger(__name__)
