@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import http.client
 import json
 import signal
 import socket
 import stat
 import threading
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
@@ -25,21 +23,7 @@ from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, BringInService, Confirm, Recover, TakeOutOfService
 from tests.api.example_reports import event, hierarchy, status
 from tests.api.fake_agent import FakeAgent, served, until_it_listens
-
-
-def ask(path: Path, method: str, target: str, body: bytes | None = None) -> tuple[int, Any]:
-    """One request over a real socket: the status and the decoded JSON."""
-    connection = http.client.HTTPConnection("localhost", timeout=10)
-    connection.sock = socket.socket(socket.AF_UNIX)
-    connection.sock.settimeout(10)
-    connection.sock.connect(str(path))
-    try:
-        connection.request(method, target, body)
-        response = connection.getresponse()
-        assert response.headers["content-type"] == "application/json"
-        return response.status, json.loads(response.read())
-    finally:
-        connection.close()
+from tests.api.http_requests import ask
 
 
 def test_reports_are_served_as_they_are(agent: FakeAgent, socket_path: Path) -> None:

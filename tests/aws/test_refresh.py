@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 
@@ -17,6 +17,7 @@ from agent.aws import refresh as upkeep_module
 from agent.aws import session as session_module
 from tests.aws.conftest import PATIENCE
 from tests.aws_server import REGION, AwsServer, MetadataServer
+from tests.support.waiting import until
 
 LIMIT_S = 20.0
 
@@ -41,12 +42,6 @@ def issue(imds: MetadataServer, key: str) -> None:
     secret = {"AccessKeyId": key, "SecretAccessKey": "hush", "Token": "hush"}
     life = {"Code": "Success", "Type": "AWS-HMAC", "Expiration": "2030-01-01T00:00:00Z"}
     imds.profile = replace(imds.profile, credentials=secret | life)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(LIMIT_S):
-        while not condition():  # noqa: ASYNC110 (it tells nobody)
-            await asyncio.sleep(0.01)
 
 
 async def calls_until_signed_by(session: AwsSession, aws_server: AwsServer, key: str) -> None:

@@ -20,7 +20,7 @@ from agent.aws.client import Client
 from agent.aws.pagination import whole
 from agent.aws.session import Caller
 from recovery_kits.contract import ALWAYS, Aws, Identity
-from tests.aws.test_session_in_time import Dripping
+from tests.aws.dripping_server import Dripping
 from tests.aws_server import REGION, AwsServer, Habits, MetadataServer, Rule, World
 from tests.aws_server.fixtures import KEY
 from tests.support.ports import free_port

@@ -3,52 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import socket
-import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
 
 import pytest
 
 from agent.aws import AwsError, AwsFault, AwsSession
 from agent.aws.session import THREADS
+from tests.aws.dripping_server import Dripping
 from tests.aws_server import AwsServer, Rule
-
-
-class Dripping:
-    """A server that answers each connection with `answer`, a byte at a time, and ends with `with`."""
-
-    def __init__(self, answer: bytes, every_s: float) -> None:
-        self._answer, self._every_s, self._stop = answer, every_s, threading.Event()
-        self._listener = socket.create_server(("127.0.0.1", 0), backlog=64)
-        self._threads = [threading.Thread(target=self._accept)]
-        self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
-
-    def __enter__(self) -> Dripping:
-        self._threads[0].start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stop.set()
-        self._listener.shutdown(socket.SHUT_RDWR)
-        for thread in self._threads:
-            thread.join()
-        self._listener.close()
-
-    def _accept(self) -> None:
-        with suppress(OSError):  # shut down
-            while True:
-                connection, _ = self._listener.accept()
-                self._threads.append(threading.Thread(target=self._drip, args=(connection,)))
-                self._threads[-1].start()
-
-    def _drip(self, connection: socket.socket) -> None:
-        with closing(connection), suppress(OSError):
-            connection.recv(65_536)
-            for byte in self._answer:
-                if self._stop.wait(self._every_s):
-                    return
-                connection.send(bytes([byte]))
 
 
 async def until_under_way(session: AwsSession, calls: int) -> None:

@@ -25,7 +25,7 @@ from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.testing import tools as usual
 from tests.bench.figures import Figure
 from tests.cluster.cluster import Cluster, now_ms
-from tests.cluster.failover.test_reach import cut_off, wait_reached
+from tests.cluster.failover.reachability import cut_off, wait_reached
 from tests.kits.haproxy.asking import answer, ask, free_place, seen, serving
 from tests.kits.haproxy.conftest import Member, running
 from tests.machines.balanced import BALANCED, Members

@@ -49,9 +49,9 @@ from tests.comm.world import (
     report,
     running,
     two_paths,
-    until,
 )
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 
 @on_loop

@@ -17,9 +17,9 @@ from tests.comm.world import (
     paths_heard,
     running,
     two_paths,
-    until,
 )
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 
 @on_loop

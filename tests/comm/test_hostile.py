@@ -36,9 +36,9 @@ from tests.comm.world import (
     report,
     running,
     two_paths,
-    until,
 )
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 BALANCED = Heartbeat(interval_ms=250, dead_after_ms=2_000)
 RELAY_AT = "127.10.0.9"

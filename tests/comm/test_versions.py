@@ -13,7 +13,6 @@ from agent.core.events import HeartbeatHeard, MessageHeard
 from agent.core.ids import RequestId
 from agent.core.messages import BringInService, Forward, Reply, TakeOutOfService
 from agent.core.protocol_version import NEWEST
-from tests.comm.test_comm import pair
 from tests.comm.world import (
     FORWARD,
     PATIENT,
@@ -22,11 +21,12 @@ from tests.comm.world import (
     B,
     clock_ms,
     on_loop,
+    pair,
     running,
     two_paths,
-    until,
 )
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 KEY = bytes(range(KEY_BYTES))
 FIRST_WIRE = WIRE

@@ -146,13 +146,6 @@ async def running(*agents: Agent) -> AsyncIterator[None]:
             task.cancel()
 
 
-async def until(condition: Callable[[], object], within_s: float = 10) -> None:
-    """Wait for it, or fail."""
-    async with asyncio.timeout(within_s):
-        while not condition():  # noqa: ASYNC110 - what it waits for sets no event
-            await asyncio.sleep(0.005)
-
-
 def redirected(paths: list[PathAddresses], path: PathId, node: NodeId, to: str) -> list[PathAddresses]:
     """The same, but `node` is believed to be at another address on that path."""
     return [

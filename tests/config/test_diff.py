@@ -7,7 +7,7 @@ import pytest
 from agent.config.diff import InService, Plan, plan
 from agent.config.model import Config
 from agent.core.ids import NodeId, Tag
-from tests.config.test_good_files import parsed
+from tests.config.parsing import parsed
 
 NODE = NodeId("db-01")
 RESTART = "restart the agent: systemctl restart kagemusha; applications keep running"

@@ -10,27 +10,13 @@ from pathlib import Path
 import pytest
 
 from agent.config.load import load, parse
-from agent.config.model import AwsSetup, Config, SelfFence
+from agent.config.model import AwsSetup, SelfFence
 from agent.config.schema.arbiter import DynamoDbParameters
 from agent.core.enums import Fencing, OnAuthorityLost, Quorum, Switchback
 from agent.core.ids import HierarchyId, NodeId, PathId, Tag
 from agent.core.model import Heartbeat, Hierarchy, Limits, Resource, Thing
 from tests.config.fakes import GOOD, KITS, SOURCE, AddressParameters, ScriptParameters
-
-DB1, DB2 = NodeId("db-01"), NodeId("db-02")
-
-
-def parsed(*changes: tuple[str, str], append: str = "") -> Config:
-    """good.toml with some of its text replaced."""
-    text = GOOD
-    for old, new in changes:
-        assert old in text, old
-        text = text.replace(old, new)
-    return parse(text + append, SOURCE, KITS)
-
-
-def resource(config: Config, tag: str) -> Resource:
-    return next(one for each in config.cluster.hierarchies for one in each.resources if one.tag == tag)
+from tests.config.parsing import DB1, DB2, parsed, resource
 
 
 def test_the_smallest_file_has_sensible_defaults() -> None:

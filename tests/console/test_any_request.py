@@ -19,10 +19,10 @@ from agent.core.messages import AskKit, TakeOutOfService, TrustReplica
 from tests.api.example_reports import hierarchy, status
 from tests.api.fake_agent import FakeAgent, served
 from tests.api.requests import Asked, requests
-from tests.api.routes.test_openapi import ask as ask_socket
-from tests.api.routes.test_openapi import fits
+from tests.api.routes.schema_checks import ask as ask_socket
+from tests.api.routes.schema_checks import fits
 from tests.console.conftest import RIGHTS, SECRET, Node
-from tests.console.test_server import ask, session
+from tests.console.http_requests import ask, session
 
 pytestmark = pytest.mark.exhaustive
 

@@ -15,7 +15,7 @@ from tests.api.example_reports import event, hierarchy, status
 from tests.api.mirrored import IN_SYNC, mirrored, source, target, told
 from tests.api.pooled import FIRST, balanced, run_pool, seen
 from tests.api.verdict_cases import CASES
-from tests.api.views.test_drills import drilled
+from tests.api.views.drill_reports import drilled
 from tests.console.conftest import Node
 from tests.console.windows import ALL, LANGUAGES, LOOKS, WIDTHS, Page, faults
 from tests.support.messages import english

@@ -7,7 +7,6 @@ import http.client
 import json
 import time
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -20,38 +19,11 @@ from agent.core.messages import BringInService, TakeOutOfService
 from tests.api.example_reports import hierarchy, resources, status
 from tests.api.mirrored import mirrored
 from tests.console.conftest import RIGHTS, SECRET, Node
+from tests.console.http_requests import ask, session
 
 STATIC = Path(server.__file__).with_name("static")
 LOADED = time.time()
 MOVE = "/v1/hierarchies/groupware/in-service"
-
-
-class Answer:
-    """What the console said."""
-
-    def __init__(self, response: http.client.HTTPResponse) -> None:
-        self.status, self.headers, self.body = response.status, response.headers, response.read()
-
-    @property
-    def json(self) -> Any:
-        return json.loads(self.body)
-
-
-def ask(
-    node: Node, method: str, target: str, token: str = "", body: bytes | None = None, **headers: str
-) -> Answer:
-    connection = http.client.HTTPConnection(ports.HOST, node.port, timeout=20)
-    if token:
-        headers["Authorization"] = f"Bearer {token}"
-    try:
-        connection.request(method, target, body, headers)
-        return Answer(connection.getresponse())
-    finally:
-        connection.close()
-
-
-def session(role: tokens.Role) -> str:
-    return tokens.write(tokens.make("session", "m.sato", role), SECRET)
 
 
 @pytest.mark.parametrize(

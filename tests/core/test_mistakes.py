@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from agent.core.effects import Kind, Severity
-from agent.core.enums import Action, Fault, Phase, Quorum, ResourceState
+from agent.core.enums import Action, Fault, Quorum
 from agent.core.events import ConfigLoaded
 from agent.core.ids import HierarchyId, Instant, Tag
 from agent.core.messages import (
@@ -16,7 +16,6 @@ from agent.core.messages import (
     Recover,
     Register,
     Report,
-    ResourceReport,
     TakeOutOfService,
 )
 from agent.core.model import Resource, Thing
@@ -24,24 +23,12 @@ from agent.core.phrases import say
 from agent.core.policy.eligibility import why_not_fit
 from agent.i18n import in_english
 from tests.core.host import ADDRESS, APP, CLUSTER, DB, DISK, ME, PEER, SPEC, Host, with_resources
+from tests.core.peer_reports import standby
 from tests.support.messages import fields
 
 NEW = Tag("new")
 WITH_NEW = with_resources(*SPEC.resources, Resource(tag=NEW, kit="k", depends_on=(APP,)))
 EVERY_REMOVE = (Action.REMOVE, Action.FORCE_REMOVE)
-
-
-def standby(*, fit: bool = True, name: str = "db", touches: tuple[str, ...] = ()) -> Report:
-    """What the peer says while it runs nothing."""
-    hierarchy = HierarchyReport(
-        register=Register(hierarchy=HierarchyId(name)),
-        phase=Phase.STOPPED,
-        probed=True,
-        eligible=fit,
-        resources=(ResourceReport(tag=APP, state=ResourceState.OSU),),
-        touches=touches,
-    )
-    return Report(revision=1, hierarchies=(hierarchy,))
 
 
 def mistyped(host: Host) -> None:

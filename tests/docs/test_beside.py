@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.bench.figures import Figure
 from tests.docs.beside import draw, table
-from tests.docs.test_picture import words
+from tests.docs.picture_text import words
 
 FIGURES = (
     Figure("Kagemusha, fast: CPU when idle", "% of a core", (2.04, 1.1)),

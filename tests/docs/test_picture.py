@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from xml.etree import ElementTree as ET
 
 import pytest
 
 from tests.docs.picture import PICTURE, draw
+from tests.docs.picture_text import words
 
 ROOT = Path(__file__).parents[2]
 FIGURES = {
@@ -26,10 +26,6 @@ FIGURES = {
         ],
     },
 }
-
-
-def words(picture: str) -> list[str]:
-    return [each.text or "" for each in ET.fromstring(picture).iter("{http://www.w3.org/2000/svg}text")]
 
 
 def test_a_picture_says_the_runs_figures() -> None:

@@ -13,6 +13,7 @@ from agent.config.model import Config
 from agent.doctor.cloud import Cloud, Instance, PathInterface, SecurityGroup, SecurityGroupRule, SubnetsTable
 from agent.doctor.contract import DoctorOutcome, DoctorVerdict
 from recovery_kits.registry import kits
+from tests.support.small_cluster import cluster_tables
 
 ROUTE = """\
 kit = "route"
@@ -20,17 +21,7 @@ destination = "10.1.0.10/32"
 route_tables = ["rtb-0000000000000000a", "rtb-0000000000000000c"]
 """
 MIRROR = 'kit = "mirror"\ndisk = "/dev/nvme1n1"\n'
-TEXT = """\
-[cluster]
-name = "lab"
-key_file = "/etc/kagemusha/cluster.key"
-{settings}
-
-[comm_path.eni-0]
-priority = 1
-db-01 = "10.0.3.4"
-db-02 = "10.0.6.4"
-
+TEXT = """
 [hierarchy.app]
 nodes = ["db-01", "db-02"]
 
@@ -45,7 +36,7 @@ ALL = SecurityGroupRule(
 
 def config(resource: str = ROUTE, settings: str = 'quorum = "none"', tables: str = "") -> Config:
     """The configuration with one resource."""
-    text = TEXT.format(resource=resource, settings=settings, tables=tables)
+    text = cluster_tables(settings=settings) + TEXT.format(resource=resource, tables=tables)
     return parse(text, Path("cluster.toml"), kits())
 
 

@@ -11,20 +11,11 @@ from typing import Any
 from tests.aws_server import REGION, AwsServer, World
 from tests.aws_server.world import IMAGE
 from tests.kits.transit_gateway_route.harness import Gateway
+from tests.support.small_cluster import cluster_tables
 
-CLUSTER = """\
-[cluster]
-name = "lab"
-key_file = "/etc/kagemusha/cluster.key"
-{settings}
-
+TABLES = """
 [aws]
 region = "{region}"
-
-[comm_path.eni-0]
-priority = 1
-db-01 = "10.0.3.4"
-db-02 = "10.0.3.5"
 
 {tables}
 """
@@ -67,7 +58,9 @@ class Machine:
 
 def cluster(tables: str, settings: str = 'quorum = "none"') -> str:
     """A configuration file."""
-    return CLUSTER.format(settings=settings, region=REGION, tables=tables)
+    return cluster_tables(settings=settings, addresses=("10.0.3.4", "10.0.3.5")) + TABLES.format(
+        region=REGION, tables=tables
+    )
 
 
 def resource(kit: str, parameters: str) -> str:

@@ -18,21 +18,14 @@ from agent.doctor.checks import ACCOUNT, CHECKS, examine
 from agent.doctor.contract import DoctorOutcome
 from recovery_kits.registry import kits
 from tests.aws_server import REGION, AwsServer, Rule, World, throttle
+from tests.support.small_cluster import cluster_tables
 
-TEXT = """\
-[cluster]
-name = "lab"
-key_file = "/etc/kagemusha/cluster.key"
-quorum = "none"
-
+TEXT = (
+    cluster_tables()
+    + """
 [aws]
 region = "{region}"
 read_timeout = "{read_timeout}"
-
-[comm_path.eni-0]
-priority = 1
-db-01 = "10.0.3.4"
-db-02 = "10.0.6.4"
 
 [comm_path.eni-1]
 priority = 2
@@ -46,6 +39,7 @@ nodes = ["db-01", "db-02"]
 kit = "{kit}"
 {parameters}
 """
+)
 DB_01 = NodeId("db-01")
 SCRIPT = 'id = "app"\nrestore = "/bin/true"\nremove = "/bin/true"\n'
 Said = dict[str, list[tuple[DoctorOutcome, str]]]

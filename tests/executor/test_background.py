@@ -10,7 +10,7 @@ import pytest
 from agent.core.messages import BringInService, TakeOutOfService
 from agent.daemon import build_reloader
 from recovery_kits.generic import GenericKit
-from tests.reconfig.test_reload import WEB
+from tests.reconfig.config_edits import WEB
 from tests.support.inside import ME, NAME, make_agent, read_config, running, told, write_config
 from tests.support.ports import free_port
 from tests.support.waiting import on_loop, until

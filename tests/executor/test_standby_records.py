@@ -10,7 +10,7 @@ import pytest
 from agent.core.messages import TakeOutOfService
 from agent.runtime.agent import Agent
 from recovery_kits.generic import GenericKit
-from tests.reconfig.test_reload import WEB
+from tests.reconfig.config_edits import WEB
 from tests.support.inside import NAME, make_agent, read_config, running, told, write_config
 from tests.support.waiting import on_loop, until
 

@@ -11,8 +11,7 @@ import re
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -24,6 +23,7 @@ from agent.fencing import guardian_ipc
 from agent.fencing.guardian_supervisor import Guard, GuardFailed
 from agent.system.clock import boottime_ms
 from tests.fencing.guarded import Node
+from tests.support.waiting import wait_until
 
 WITHIN_S = 20.0
 SHORT_MS = 200  # an authority that is meant to end
@@ -84,14 +84,6 @@ def agent(node: Node, request: pytest.FixtureRequest) -> Iterator[subprocess.Pop
             process.kill()
 
 
-def until(condition: Callable[[], bool]) -> None:
-    """Wait for it, within a bound."""
-    end = time.monotonic() + WITHIN_S
-    while not condition():
-        assert time.monotonic() < end, "out of time"
-        time.sleep(0.01)
-
-
 def in_ms(ms: int) -> Instant:
     return later(boottime_ms(), ms)
 
@@ -110,7 +102,7 @@ def test_an_agent_that_is_stopped_or_killed_is_made_harmless(
 ) -> None:
     assert not node.has_fired()
     agent.send_signal(how)
-    until(node.has_fired)
+    wait_until(node.has_fired)
 
 
 def test_it_does_nothing_while_it_is_renewed_and_acts_when_it_is_not(
@@ -122,9 +114,9 @@ def test_it_does_nothing_while_it_is_renewed_and_acts_when_it_is_not(
     assert not node.has_fired()
     last = in_ms(SHORT_MS)
     guard.set(last)  # an earlier one than it sleeps until
-    until(node.has_fired)
+    wait_until(node.has_fired)
     assert boottime_ms() >= last
-    until(lambda: len(node.told()) >= 1)
+    wait_until(lambda: len(node.told()) >= 1)
     assert node.told()[0].startswith(
         "<2>kagemusha: fencing this node by command: the agent hasn't renewed its permission for "
     )
@@ -137,7 +129,7 @@ def test_from_nothing_in_service_to_something_is_noticed(node: Node, runner: asy
         guard.set(in_ms(LONG_MS))
         guard.set(nothing)
     guard.set(in_ms(SHORT_MS))
-    until(node.has_fired)
+    wait_until(node.has_fired)
 
 
 @pytest.mark.parametrize("nothing", [None, FOREVER])
@@ -148,7 +140,7 @@ def test_with_nothing_in_service_it_does_not_act(
     runner.run(guard.start())
     guard.set(over := in_ms(LONG_MS))
     guard.set(nothing)
-    until(lambda: boottime_ms() > over + SHORT_MS)
+    wait_until(lambda: boottime_ms() > over + SHORT_MS)
     assert not node.has_fired()
     assert guard.alive
 
@@ -166,7 +158,7 @@ def test_an_agent_that_starts_again_goes_on_with_the_living_guardian(
     runner.run(renew(again))
     assert not node.has_fired()
     again.set(in_ms(SHORT_MS))
-    until(node.has_fired)
+    wait_until(node.has_fired)
 
 
 @pytest.mark.parametrize("agent", [FAR_MS], indirect=True)
@@ -200,7 +192,7 @@ def test_a_guardian_that_is_killed_is_noticed_and_the_next_is_as_strict(
     guard.set(in_ms(SHORT_MS))  # kept for the next
     runner.run(guard.start())
     assert node.process() != killed
-    until(node.has_fired)
+    wait_until(node.has_fired)
 
 
 def test_other_means_replace_it_without_a_gap(node: Node, runner: asyncio.Runner) -> None:
@@ -213,10 +205,10 @@ def test_other_means_replace_it_without_a_gap(node: Node, runner: asyncio.Runner
     assert runner.run(other.start()).startswith("a new guardian")
     assert other._link is not None
     assert other._link.read() == told  # the new one knows what the former was told
-    until(lambda: not node.lives(number))
+    wait_until(lambda: not node.lives(number))
     other.set(in_ms(SHORT_MS))
-    until(node.has_fired)
-    until(lambda: set(node.fired.read_text().split()) == {"other"})
+    wait_until(node.has_fired)
+    wait_until(lambda: set(node.fired.read_text().split()) == {"other"})
 
 
 @pytest.mark.parametrize("asked", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
@@ -228,7 +220,7 @@ def test_left_behind_it_goes_on_whoever_asks_it_to_end(
     guard.set(in_ms(SHORT_MS))
     os.kill(node.process(), asked)
     runner.run(guard.close(disarm=False))
-    until(node.has_fired)
+    wait_until(node.has_fired)
 
 
 @pytest.mark.parametrize("disarm", [True, False])
@@ -240,7 +232,7 @@ def test_no_process_is_left_behind_with_nothing_in_service(
     guard.set(None)
     number = node.process()
     runner.run(guard.close(disarm=disarm))
-    until(lambda: not node.lives(number))
+    wait_until(lambda: not node.lives(number))
 
 
 def test_disarmed_in_maintenance_it_ends_with_something_in_service(
@@ -264,7 +256,7 @@ def test_its_files_may_be_deleted(node: Node, runner: asyncio.Runner) -> None:
     runner.run(renew(guard))
     assert not node.has_fired()
     guard.set(in_ms(SHORT_MS))
-    until(node.has_fired)
+    wait_until(node.has_fired)
 
 
 @pytest.mark.parametrize("garbage", [b"\xff" * 7 + b"\x7f", b"", b"\xff\xff\xff"])
@@ -275,11 +267,11 @@ def test_garbage_in_its_file_does_not_keep_it_from_acting(
     runner.run(guard.start())
     files, (memory,) = Path(f"/proc/{node.process()}/fdinfo"), node.directory.glob("*.guardian")
     guard.set(in_ms(LONG_MS))
-    until(  # it has read that
+    wait_until(  # it has read that
         lambda: node.has_fired() or any(TIMER_RUNS.search(each.read_text()) for each in files.iterdir())
     )
     memory.write_bytes(garbage)
-    until(node.has_fired)
+    wait_until(node.has_fired)
 
 
 def test_an_agent_that_renews_mends_what_was_garbage(node: Node, runner: asyncio.Runner) -> None:
@@ -309,7 +301,7 @@ def test_a_command_that_does_not_work_is_told_and_repeated(
     runner.run(guard.start())
     node.process()
     guard.set(in_ms(1))
-    until(lambda: node.kernel_log.read_text().count(told) >= 2)
+    wait_until(lambda: node.kernel_log.read_text().count(told) >= 2)
 
 
 def test_the_means_are_tried_in_their_order(node: Node, runner: asyncio.Runner) -> None:
@@ -317,8 +309,8 @@ def test_the_means_are_tried_in_their_order(node: Node, runner: asyncio.Runner) 
     runner.run(guard.start())
     node.process()
     guard.set(in_ms(1))
-    until(lambda: node.sysrq.read_text().startswith("ob"))
-    until(lambda: len(node.told()) >= 2)  # a line may come later than what it tells
+    wait_until(lambda: node.sysrq.read_text().startswith("ob"))
+    wait_until(lambda: len(node.told()) >= 2)  # a line may come later than what it tells
     assert [line.split()[5] for line in node.told()[:2]] == ["poweroff:", "reboot:"]
 
 

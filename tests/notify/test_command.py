@@ -10,8 +10,8 @@ import pytest
 
 from agent.cli.main import main
 from agent.notify.validation import findings
+from tests.notify.destinations import HOOK, script
 from tests.notify.servers import web_server
-from tests.notify.test_notifier import HOOK, script
 from tests.support.inside import read_config, write_config
 
 

@@ -21,34 +21,13 @@ from agent.notify.notifier import Notifier
 from agent.runtime.agent import Agent
 from agent.runtime.gauges import figures
 from agent.storage.notice_log import NoticeLog
+from tests.notify.destinations import HOOK, script
 from tests.notify.messages import ME, notice
 from tests.notify.servers import odd_server, web_server
 from tests.support.inside import make_agent, read_config, running, told, write_config
 from tests.support.messages import english
 from tests.support.ports import free_port
 from tests.support.waiting import on_loop, until
-
-SCRIPT = """
-[notify.{name}]
-kind = "script"
-severity = "info"
-command = ["{home}/{name}"]
-limit = "{limit}"
-"""
-HOOK = """
-[notify.{name}]
-kind = "webhook"
-url = "http://127.0.0.1:{port}/"
-limit = "{limit}"
-"""
-
-
-def script(home: Path, name: str, text: str = "", *, limit: str = "10s") -> str:
-    """The table of a script that appends what it is given to NAME.got, or does something else."""
-    path = home / name
-    path.write_text(f"#!/bin/sh\n{text or f'cat >> {home}/{name}.got'}\n")
-    path.chmod(0o755)
-    return SCRIPT.format(name=name, home=home, limit=limit)
 
 
 def got(home: Path, name: str) -> list[str]:

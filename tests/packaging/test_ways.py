@@ -19,8 +19,8 @@ from packages.tree import HOME
 from packages.wheel import build_sdist, source_date_epoch, version_of
 from tests.packaging.conftest import Built
 from tests.packaging.scratch import ScratchRoot
-from tests.packaging.test_wheel import git, version_in
 from tests.packaging.trying import works
+from tests.packaging.wheel_versions import git, version_in
 
 LIMIT_S = 240.0
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import sys
 import zipfile
 from itertools import pairwise
 from pathlib import Path
@@ -15,21 +14,7 @@ import pytest
 from packages.target import ROOT, native_version
 from packages.wheel import build_sdist, build_wheel, source_date_epoch
 from tests.packaging.conftest import Built
-
-LIMIT_S = 240
-
-
-def git(*argv: str | Path, cwd: Path = ROOT) -> str:
-    identity = (
-        "-c",
-        "user.name=Tester",
-        "-c",
-        "user.email=tester@localhost",
-        "-c",
-        "advice.detachedHead=false",
-    )
-    argv = ("git", *identity, *(str(word) for word in argv))
-    return subprocess.run(argv, cwd=cwd, check=True, capture_output=True, text=True, timeout=LIMIT_S).stdout
+from tests.packaging.wheel_versions import LIMIT_S, git, version_in
 
 
 def clone(to: Path, *options: str) -> Path:
@@ -44,14 +29,6 @@ def unpacked(archive: Path, to: Path) -> Path:
     to.mkdir()
     subprocess.run(["tar", "--extract", "--file", archive, "--directory", to], check=True, timeout=LIMIT_S)
     return to
-
-
-def version_in(tree: Path) -> str:
-    """What hatchling calls the source tree."""
-    argv = [sys.executable, "-m", "hatchling", "version"]
-    return subprocess.run(
-        argv, cwd=tree, check=True, capture_output=True, text=True, timeout=LIMIT_S
-    ).stdout.strip()
 
 
 def test_two_clones_in_different_folders_build_the_same_bytes(tmp_path: Path) -> None:

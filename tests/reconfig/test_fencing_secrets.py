@@ -14,7 +14,7 @@ from agent.core.messages import Register
 from agent.daemon import build_reloader
 from agent.reconfig.active import keep
 from agent.reconfig.startup import begin_with
-from tests.reconfig.test_startup import VERSION, remember
+from tests.reconfig.saved_config import VERSION, remember
 from tests.support.inside import PEER, make_agent, read_config, running, told, write_config
 from tests.support.waiting import on_loop, until
 

@@ -20,10 +20,10 @@ from agent.reconfig import validation
 from agent.reconfig.impact import moved_by, stranded_by, works
 from agent.reconfig.reload import Reloader
 from tests.core.host import APP, CLUSTER, DB, ME, PEER, SPEC, Host
+from tests.core.peer_reports import standby
 from tests.core.reference import A, B, C
 from tests.core.replicated import begun, replicated
-from tests.core.test_mistakes import standby
-from tests.reconfig.test_reload import WEB, rewrite
+from tests.reconfig.config_edits import WEB, rewrite
 from tests.support.inside import make_agent, read_config, running, told, write_config
 from tests.support.messages import english
 from tests.support.waiting import on_loop, until

@@ -25,18 +25,10 @@ from agent.reconfig.startup import StartupConfig
 from agent.runtime.result import Result, Status
 from agent.system.clock import boottime_ms
 from recovery_kits.registry import kits
+from tests.reconfig.config_edits import WEB, rewrite
 from tests.support.inside import ME, NAME, make_agent, read_config, running, told, write_config
 from tests.support.messages import english, fields
 from tests.support.waiting import on_loop, until
-
-WEB = """
-[hierarchy.app.resource.web]
-kit = "generic"
-id = "y"
-depends_on = ["db"]
-restore = "/bin/true"
-remove = "/bin/true"
-"""
 
 
 @on_loop
@@ -81,16 +73,6 @@ async def test_a_wrong_file_is_refused_with_all_problems_and_the_old_one_stays(t
         assert agent.config is before
         write_config(tmp_path, port=port)
         assert fields(await reloader.reload(), "changed-nothing")
-
-
-def rewrite(home: Path, *changes: tuple[str, str]) -> None:
-    """Change what the file says."""
-    path = home / "cluster.toml"
-    text = path.read_text()
-    for old, new in changes:
-        assert old in text, old
-        text = text.replace(old, new)
-    path.write_text(text)
 
 
 def is_refused(reloader: Reloader, why: str = "") -> bool:

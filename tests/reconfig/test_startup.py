@@ -21,39 +21,23 @@ from agent.comm.wire import Sealer, node_hash, path_hash
 from agent.config.errors import ConfigError
 from agent.config.model import Config
 from agent.config.resolve import comm_paths
-from agent.core.effects import Durable
 from agent.core.ids import HierarchyId
 from agent.core.messages import Register
 from agent.daemon import build_reloader
 from agent.reconfig import startup
 from agent.reconfig.active import KEYS, NAME, keep, read_kept
 from agent.reconfig.startup import Contradiction, begin_with, begin_with_keys
-from agent.storage.state import Store
-from tests.reconfig.test_reload import WEB, rewrite
+from tests.reconfig.config_edits import WEB, rewrite
+from tests.reconfig.saved_config import VERSION, remember
 from tests.support.inside import KEY, ME, PEER, make_agent, read_config, running, told, write_config
 from tests.support.ports import free_port
 from tests.support.waiting import on_loop, until
-
-VERSION = "0.1.0"
 
 
 @pytest.fixture(autouse=True)
 def loopback_stands_for_the_network(monkeypatch: pytest.MonkeyPatch) -> None:
     """These files have this node on loopback and the other one elsewhere, which a user's may not."""
     monkeypatch.setattr(comm_paths, "loopbacks", lambda _drafts: ())
-
-
-def remember(state: Path, *registers: Register) -> None:
-    """What an earlier life of the agent left."""
-
-    async def save() -> None:
-        store = Store(state / "state.db", VERSION)
-        await store.load()
-        await store.save(Durable(registers=registers), "a boot")
-        await store.close()
-
-    state.mkdir(exist_ok=True)
-    asyncio.run(save())
 
 
 def accepted(home: Path, more: str = "") -> Path:

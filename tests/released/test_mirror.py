@@ -22,8 +22,8 @@ from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.leg_server import Server
 from recovery_kits.mirror.server.processes import LISTENER
 from tests.kits.mirror.nbd_servers import IMAGE_BYTES, Place
-from tests.kits.mirror.relay.test_relay import NODE, opened
-from tests.kits.mirror.server.test_leg_server import client, known, processes
+from tests.kits.mirror.relay.helpers import NODE, opened
+from tests.kits.mirror.server.helpers import client, known, processes
 from tests.released.checkout import RELEASED, ROOT, checkout, on_path
 
 LEG = UUID("5f3d2c1b-0a09-4807-8605-040302010000")

@@ -1,4 +1,4 @@
-"""The guardian and the watchdog of a running agent."""
+"""The guardian and the watchdog of a running agent, and its record of what it leaves running."""
 
 from __future__ import annotations
 
@@ -11,13 +11,16 @@ import pytest
 from agent.core.effects import Kind, Severity
 from agent.core.enums import Quorum
 from agent.core.ids import FOREVER, Instant, later
+from agent.core.messages import Register
 from agent.fencing import reset_scope
 from agent.fencing.reset_scope import ResetScope
-from agent.runtime.self_fencing import SelfFenceTimers
+from agent.runtime.self_fencing import LeftRunning, SelfFenceTimers
 from agent.system.clock import boottime_ms
 from tests.simulation.directed import CLUSTER, GRANT_MS, OWNER, SERVICE, Scene
-from tests.support.inside import read_config, write_config
+from tests.support.inside import ME, NAME, read_config, write_config
 from tests.support.waiting import on_loop
+
+LEFT = (Register(hierarchy=NAME, term=3, owner=ME, unattended=True),)
 
 
 @on_loop
@@ -113,3 +116,25 @@ def test_an_agent_whose_state_is_lost_calls_off_no_guardian(tmp_path: Path) -> N
     assert told.said == []
     lifeline.set(FOREVER)
     assert told.said == [None]
+
+
+def test_left_running_record_is_read_by_the_next_run(tmp_path: Path) -> None:
+    found = []
+    for registers in (LEFT, LEFT, (), ()):
+        note = LeftRunning(tmp_path / "note")
+        found.append(note.read())
+        note.note(registers)
+    assert found == [(), LEFT, LEFT, ()]
+
+
+@pytest.mark.parametrize("content", [b"", b'[{"hierarchy": "app", "ow', b'[{"hierarchy": "\xff"}]', b"[1]"])
+def test_damaged_left_running_record_reads_as_empty(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / "note").write_bytes(content)
+    assert LeftRunning(tmp_path / "note").read() == ()
+
+
+def test_unwritable_left_running_record_logs_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    LeftRunning(tmp_path / "missing" / "note").note(LEFT)
+    assert "the next agent can't be told" in caplog.text

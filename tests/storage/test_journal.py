@@ -24,7 +24,7 @@ from agent.runtime import agent as agent_module
 from agent.storage import journal as module
 from agent.storage.journal import KEPT, Journal
 from agent.storage.replay import NOT_COMPARABLE, ReplayError, replay
-from tests.storage.test_journal_codec import AT, CLUSTER, A
+from tests.storage.journal_samples import AT, CLUSTER, A
 from tests.support.inside import NAME, make_agent, running, told
 from tests.support.loopback import loopback
 from tests.support.messages import english

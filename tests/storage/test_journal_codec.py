@@ -30,7 +30,6 @@ from agent.core.enums import (
     Quorum,
     Reason,
     ResourceState,
-    Switchback,
 )
 from agent.core.events import (
     ActionFinished,
@@ -61,7 +60,7 @@ from agent.core.events import (
     Suspected,
     Tick,
 )
-from agent.core.ids import ActionId, HierarchyId, Instant, NodeId, PathId, RequestId, Tag
+from agent.core.ids import ActionId, Instant, RequestId, Tag
 from agent.core.messages import (
     ArbiterRecord,
     AskKit,
@@ -87,7 +86,6 @@ from agent.core.messages import (
     VoteReply,
     VoteRequest,
 )
-from agent.core.model import Cluster, CommPath, Hierarchy, Limits, Resource
 from agent.core.node import Node
 from agent.storage import journal_codec
 from agent.storage.journal_codec import (
@@ -100,9 +98,8 @@ from agent.storage.journal_codec import (
     encode_header,
 )
 from tests.released.samples import samples
+from tests.storage.journal_samples import AT, CLUSTER, ENI, NAME, TAG, A, B
 
-A, B, ENI = NodeId("db-01"), NodeId("db-02"), PathId("eni-0")
-NAME, TAG, AT = HierarchyId("garoon"), Tag("ip-vip"), Instant(2**41)
 REQUEST = RequestId("db-01-ffff-1")
 VOTE = VoteRecord(hierarchy=NAME, term=3, candidate=A)
 REPORT = Report(
@@ -120,22 +117,6 @@ REPORT = Report(
             why_not='quotes ", a newline \n, umlauts ä and 影武者',
             resources=(
                 ResourceReport(tag=TAG, state=ResourceState.ISU, action=Action.FORCE_REMOVE, why="?"),
-            ),
-        ),
-    ),
-)
-CLUSTER = Cluster(
-    name="garoon",
-    nodes=(A, B),
-    paths=(CommPath(name=ENI, priority=1),),
-    hierarchies=(
-        Hierarchy(
-            name=NAME,
-            nodes=(A, B),
-            switchback=Switchback.AUTOMATIC,
-            resources=(
-                Resource(tag=Tag("fs"), kit="filesystem", limits=Limits(remove_ms=5), local_recovery=False),
-                Resource(tag=TAG, kit="ip", depends_on=(Tag("fs"),)),
             ),
         ),
     ),

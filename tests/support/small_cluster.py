@@ -1,4 +1,4 @@
-"""A small cluster.toml: two nodes and one hierarchy, `app`, with one resource."""
+"""Builds the text of a small cluster.toml with two nodes."""
 
 from __future__ import annotations
 
@@ -7,23 +7,32 @@ from pathlib import Path
 SCRIPT = 'kit = "generic"\nid = "app"\nrestore = "/bin/true"\nremove = "/bin/true"\n'
 ALONE = 'quorum = "none"'
 KEY = Path("/etc/kagemusha/cluster.key")
+ADDRESSES = ("10.0.3.4", "10.0.6.4")
 
 
-def cluster_toml(
-    resource: str = SCRIPT, *, tag: str = "script", key: Path = KEY, settings: str = ALONE
+def cluster_tables(
+    *, name: str = "lab", key: Path = KEY, settings: str = ALONE, addresses: tuple[str, str] = ADDRESSES
 ) -> str:
-    """Its text; `settings` are lines of [cluster], and other tables can be added below."""
+    """Return the [cluster] table, which includes the lines of `settings`, and one comm path."""
     return f"""\
 [cluster]
-name = "lab"
+name = "{name}"
 {settings}
 key_file = "{key}"
 
 [comm_path.eni-0]
 priority = 1
-db-01 = "127.0.3.4"
-db-02 = "127.0.6.4"
+db-01 = "{addresses[0]}"
+db-02 = "{addresses[1]}"
+"""
 
+
+def cluster_toml(
+    resource: str = SCRIPT, *, tag: str = "script", key: Path = KEY, settings: str = ALONE
+) -> str:
+    """Return a configuration with one hierarchy, `app`, and one resource. More tables can be appended."""
+    return f"""\
+{cluster_tables(key=key, settings=settings, addresses=("127.0.3.4", "127.0.6.4"))}
 [hierarchy.app]
 nodes = ["db-01", "db-02"]
 

@@ -9,7 +9,7 @@ import pytest
 from agent.api.client import AgentClient
 from tests.machines.machine import wait_until
 from tests.systemd.box import WITHIN_S, Box
-from tests.systemd.test_units import Cluster, cluster
+from tests.systemd.unit_cluster import Cluster, cluster
 
 __all__ = ["cluster"]  # the fixture
 TIMER, SERVICE = "kagemusha-drill@shop.timer", "kagemusha-drill@shop.service"

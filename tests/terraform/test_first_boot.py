@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import base64
 import hashlib
-import importlib.util
 import os
 import re
-import subprocess
 import urllib.error
 import urllib.request
 from pathlib import Path
-from typing import Any
 
 import pytest
 from botocore.auth import S3SigV4Auth
@@ -19,14 +15,8 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from agent.doctor import host
-from tests.machines.machine import PROJECT
+from tests.terraform.first_boot import PACKAGE, PROGRAM, SSM, FirstBoot
 
-PROGRAM = PROJECT / "terraform/modules/node/files/kagemusha_first_boot.py"
-PACKAGE = {
-    "source": "https://packages.example.com/kagemusha.deb",
-    "sha256": hashlib.sha256(b"it").hexdigest(),
-}
-SSM = "https://s3.eu-west-1.amazonaws.com/amazon-ssm-eu-west-1/3.3.5390.0/debian_amd64/amazon-ssm-agent.deb"
 RELEASES = {  # the lines of /etc/os-release that count -> what it installs
     'ID=debian\nVERSION_ID="12"': ".deb",
     'ID=debian\nVERSION_ID="13"': ".deb",
@@ -38,67 +28,6 @@ RELEASES = {  # the lines of /etc/os-release that count -> what it installs
     'ID=ubuntu\nID_LIKE=debian\nVERSION_ID="12.04"\nPRETTY_NAME=Ubuntu': "Ubuntu isn't supported",
     'ID="rhel"\nVERSION_ID="8.10"\nPRETTY_NAME="RHEL 8"': "RHEL 8 isn't supported",
 }
-
-
-class FirstBoot:
-    """The program on a machine where these packages are installed and these sources can be reached."""
-
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, place: Path, *installed: str) -> None:
-        spec = importlib.util.spec_from_file_location("first_boot", PROGRAM)
-        assert spec
-        assert spec.loader
-        self.program: Any = importlib.util.module_from_spec(spec)
-        spec.loader.exec_module(self.program)
-        self.installed = set(installed)
-        self.reached = {
-            SSM: b"signed",
-            f"{SSM}.sig": base64.b64decode(SIGNATURE),
-            PACKAGE["source"]: b"it",
-        }
-        key = place / "key.gpg"
-        key.write_bytes(base64.b64decode(KEY))
-        monkeypatch.setattr(self.program, "SSM_KEY", str(key))
-        self.asked: list[str] = []
-        self.suggests = "mdadm, fence-agents"  # the agent's package
-        self.fails = ""  # a command that begins so
-        self.program.FOLDER, self.program.ACCEPTED = place, place / "accepted.json"
-        self.program.Apt.mdadm, self.program.CHECKS = place / "mdadm.conf", place / "mdadm"
-        self.program.CHECKS.write_text("AUTOCHECK=true\nAUTOSCAN=true\n")
-        for name in ("run", "told", "fetch"):
-            monkeypatch.setattr(self.program, name, getattr(self, name))
-        monkeypatch.setattr("platform.machine", lambda: "x86_64")
-        monkeypatch.setattr("shutil.which", {"gpgv": "/usr/bin/gpgv"}.get)
-
-    def run(self, *command: str) -> None:
-        words = " ".join(each for each in command if not each.startswith("-"))
-        self.asked.append(re.sub("/tmp/.*/package", "package", words))
-        if self.fails and words.startswith(self.fails):
-            raise self.program.Missing(f"`{words}` failed")
-        if command[0] == "gpgv" and subprocess.run(command, capture_output=True, check=False).returncode:
-            raise self.program.Missing("it isn't signed")
-        if command[:2] == ("apt-get", "install"):
-            self.installed |= {each for each in command if each in (*self.program.MIRROR, "nbdkit")}
-
-    def told(self, *command: str) -> str:
-        if command[:-1] == self.program.Apt.suggestions:
-            return self.suggests
-        return "installed" if command[-1].removesuffix(".service") in self.installed else ""
-
-    def fetch(self, source: str, region: str, domain: str) -> bytes:
-        self.asked.append(f"fetch {source}")
-        if source not in self.reached:
-            raise TimeoutError("no answer")
-        return self.reached[source]
-
-    def boot(self, **settings: object) -> str:
-        """What it asked for until it ended; then what was missing, if something was."""
-        self.asked.clear()
-        wanted = {"region": "eu-west-1", "domain": "amazonaws.com", "package": PACKAGE, "ssm_agent": None}
-        try:
-            self.program.first_boot(self.program.Apt(), wanted | settings)
-        except self.program.Missing as missing:
-            self.asked.append(str(missing))
-        return "\n".join(self.asked)
 
 
 def test_mount_points_are_there_before_anything_can_fail(
@@ -297,15 +226,3 @@ def test_nothing_is_read_without_tls(monkeypatch: pytest.MonkeyPatch, tmp_path: 
     program = FirstBoot(monkeypatch, tmp_path).program
     with pytest.raises(urllib.error.URLError, match="unknown url type: http"):
         program.read(urllib.request.Request("http://127.0.0.1:9/kagemusha.deb"))
-
-
-# What a key that nobody has said of the six letters "signed".
-KEY = (
-    "mDMEXgvhABYJKwYBBAHaRw8BAQdAC0VUFMSzOEvJQzRhYAhjewg1ducrrFvbNVd/L+TAJhK0B2V4YW1wbGWIkAQTFggAOBYhBFo6"
-    "4Jbf+EoHlttZo2fx021VpyqtBQJeC+EAAhsDBQsJCAcCBhUKCQgLAgQWAgMBAh4BAheAAAoJEGfx021VpyqtZw4A/RVV8FOAJkI9"
-    "s+Eqkp+3GV++YUiszsgjykCHdEAvMJngAQDkawl3qfd3nvBlcWuKYmIyvfvBSCzhv55wYdmuYtVRDw=="
-)
-SIGNATURE = (
-    "iHUEABYIAB0WIQRaOuCW3/hKB5bbWaNn8dNtVacqrQUCXgvhAAAKCRBn8dNtVacqrVNIAP9Q40cC8eaElo5nilyA2nF6TZxZi8pC"
-    "jfEl2KZXPQV2kgEA0irMJO5QxeZy6xXUFyIPm5ET8S+0ykyYHqV/C6FSxwQ="
-)

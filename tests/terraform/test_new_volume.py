@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.terraform.test_first_boot import FirstBoot
+from tests.terraform.first_boot import FirstBoot
 
 MIB = 1 << 20
 NOISE = random.Random(1).randbytes(4 * MIB)

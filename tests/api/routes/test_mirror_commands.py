@@ -13,6 +13,7 @@ from agent.api.routes import kit_queries
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit, TrustReplica
 from tests.api.fake_agent import FakeAgent
+from tests.api.http_requests import ask
 from tests.api.mirrored import (
     ALONE,
     BOTH,
@@ -25,7 +26,6 @@ from tests.api.mirrored import (
     target,
     told,
 )
-from tests.api.test_server import ask
 
 GROUPWARE = HierarchyId("groupware")
 

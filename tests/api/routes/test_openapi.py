@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import http.client
-import json
 import re
-import socket
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -16,50 +12,9 @@ from agent.api.server import serve_console
 from agent.api.transport import tokens
 from tests.api.example_reports import event
 from tests.api.fake_agent import FakeAgent, running, until_it_listens
+from tests.api.routes.schema_checks import ask, fits
 
 DOCS = Path(__file__).parents[3] / "docs/api.md"
-
-
-def ask(path: Path, method: str, target: str, body: bytes | None = None, right: str = "") -> tuple[int, Any]:
-    connection = http.client.HTTPConnection("agent", timeout=10)
-    connection.sock = socket.socket(socket.AF_UNIX)
-    connection.sock.settimeout(10)
-    connection.sock.connect(str(path))
-    try:
-        connection.request(method, target, body, {"Authorization": f"Bearer {right}"} if right else {})
-        response = connection.getresponse()
-        return response.status, json.loads(response.read())
-    finally:
-        connection.close()
-
-
-def fits(value: Any, schema: Any, document: Any) -> bool:
-    """Whether a JSON value has that schema, as far as the document uses JSON Schema."""
-    if "$ref" in schema:
-        return fits(value, document["components"]["schemas"][schema["$ref"].rpartition("/")[2]], document)
-    if "anyOf" in schema:
-        return any(fits(value, each, document) for each in schema["anyOf"])
-    match schema.get("type"):
-        case "object":
-            known, other = schema.get("properties", {}), schema.get("additionalProperties", {})
-            return (
-                isinstance(value, dict)
-                and set(schema.get("required", ())) <= set(value)
-                and all(fits(each, known.get(key, other), document) for key, each in value.items())
-            )
-        case "array":
-            return isinstance(value, list) and all(fits(each, schema["items"], document) for each in value)
-        case "string":
-            return isinstance(value, str)
-        case "integer":
-            return isinstance(value, int)
-        case "number":
-            return isinstance(value, int | float)
-        case "boolean":
-            return isinstance(value, bool)
-        case "null":
-            return value is None
-    raise AssertionError(schema)
 
 
 def test_every_report_is_what_the_document_says(agent: FakeAgent, socket_path: Path) -> None:

@@ -7,33 +7,12 @@ from xml.etree import ElementTree as ET
 import msgspec
 from hypothesis import given, settings
 
-from agent.api.reports import DrilledHierarchy, DrillReport, PlanWanted
+from agent.api.reports import DrillReport
 from agent.api.views.drills import drill_picture
-from tests.api.example_reports import moved, timeline
 from tests.api.requests import values
+from tests.api.views.drill_reports import drilled
 
 _, SCHEMAS = msgspec.json.schema_components([DrillReport], ref_template="#/components/schemas/{name}")
-
-
-def drilled() -> DrillReport:
-    """A move to db-02 that took longer than was planned."""
-    (planned,) = moved(PlanWanted(event="in-service", name="groupware")).hierarchies
-    one = DrilledHierarchy(
-        planned=planned,
-        reached=True,
-        text="groupware is in service on db-02",
-        out_ms=590,
-        timeline=timeline("switchover", ("remove ip-vip", 80), ("restore ip-vip", 510)),
-    )
-    return DrillReport(
-        event="in-service",
-        name="groupware",
-        start_time=1_795_000_000.0,
-        hierarchies=[one],
-        client_out_ms=630,
-        node="db-01",
-        user="m.sato",
-    )
 
 
 def words(picture: str) -> list[str]:

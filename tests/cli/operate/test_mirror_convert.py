@@ -14,7 +14,7 @@ from agent.core.messages import AskKit
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirrored import DISK, HELD, TAG, copy, lost, mirrored, told
 from tests.cli.conftest import Kage
-from tests.cli.operate.test_mirror_destructive import ALONE, BEGIN, UNBORN
+from tests.cli.operate.mirror_reports import ALONE, BEGIN, UNBORN
 
 
 class Nodes:

@@ -16,7 +16,7 @@ from agent.core.messages import AskKit, BringInService
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirrored import TAG, copy, told
 from tests.cli.conftest import Kage
-from tests.cli.operate.test_mirror_destructive import ALONE, BEGIN, FORCE, UNBORN, seen, with_second
+from tests.cli.operate.mirror_reports import ALONE, BEGIN, FORCE, UNBORN, seen, with_second
 
 CREATING = told(job={"verb": "create", "state": "running", "percent": 12.0})
 FAILED = told(job={"verb": "create", "state": "failed", "text": "mkfs.xfs exited with 1"})

@@ -2,34 +2,22 @@
 
 from __future__ import annotations
 
-import dataclasses
 import io
 import shlex
 import time
 
 import pytest
-from msgspec import structs
 
-from agent.api.reports import CopyView, StatusReport
+from agent.api.reports import StatusReport
 from agent.core.ids import HierarchyId, NodeId, Tag
-from agent.core.messages import AskKit, TrustReplica
+from agent.core.messages import AskKit
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirrored import TAG, copy, lost, mirrored, target
 from tests.cli.conftest import Kage
+from tests.cli.operate.mirror_reports import ALONE, FORCE, UNBORN, Typed, seen, with_second
 
-ALONE = mirrored("db-01")
-UNBORN = mirrored(owner=None, phases=("stopped", "stopped"))
 BEHIND = mirrored("db-02", owner="db-02", phases=("stopped", "unknown"), other=lost())
-BEGIN = TrustReplica(hierarchy=HierarchyId("groupware"), node=NodeId("db-01"), first=True, lose_writes_of=())
-FORCE = dataclasses.replace(BEGIN, first=False, lose_writes_of=(NodeId("db-02"),))
 WIPE = AskKit(hierarchy=HierarchyId("groupware"), tag=Tag(TAG), node=NodeId("db-02"), verb="wipe")
-
-
-class Typed(io.StringIO):
-    """A terminal at which somebody types."""
-
-    def isatty(self) -> bool:
-        return True
 
 
 GRAVE = [
@@ -129,13 +117,6 @@ def test_what_makes_no_sense_is_refused_before_anybody_is_asked_to_type(
     assert not agent.commands
 
 
-def seen(*in_sync: str, away: bool = False, **holds: CopyView) -> StatusReport:
-    """Not in service; what kits have told of their disks."""
-    told_by = {name.replace("_", "-"): each for name, each in holds.items()}
-    other = lost() if away else None
-    return mirrored(*in_sync, owner=None, phases=("stopped", "stopped"), other=other, holds=told_by)
-
-
 def test_force_names_the_date_that_the_copy_goes_back_to(
     agent: FakeAgent, kage: Kage, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -202,18 +183,6 @@ def test_where_nobody_can_tell_what_a_disk_holds_the_typed_word_says_so(
     agent.then = [seen("db-02", away=True)]
     assert kage("mirror", "wipe", TAG, "db-01") == 2
     assert "what it holds is unknown: it may be the last complete copy" in capsys.readouterr().err
-
-
-def with_second(status: StatusReport, **holds: CopyView) -> StatusReport:
-    """The same with another mirror in its hierarchy, mirror-dir2."""
-    (view,) = status.hierarchies
-    second = structs.replace(next(each for each in view.resources if each.tag == TAG), tag="mirror-dir2")
-    nodes = {
-        name: structs.replace(on, copies={**on.copies, "mirror-dir2": holds[name.replace("-", "_")]})
-        for name, on in view.nodes.items()
-    }
-    view = structs.replace(view, resources=[*view.resources, second], nodes=nodes)
-    return structs.replace(status, hierarchies=[view])
 
 
 def test_force_names_the_other_mirrors_that_go_back(

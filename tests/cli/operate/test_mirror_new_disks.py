@@ -12,7 +12,7 @@ from agent.core.messages import AskKit
 from tests.api.fake_agent import FakeAgent
 from tests.api.mirrored import DISK, TAG, target, told
 from tests.cli.conftest import Kage
-from tests.cli.operate.test_mirror_destructive import ALONE, BEGIN, UNBORN, Typed
+from tests.cli.operate.mirror_reports import ALONE, BEGIN, UNBORN, Typed
 
 BOTH_ERASED = [("wipe", "db-01"), ("wipe", "db-02"), ("create", "db-01")]
 

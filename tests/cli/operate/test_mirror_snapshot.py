@@ -17,28 +17,10 @@ from tests.api.mirrored import IN_SYNC, TAG, copy, lost, mirrored, source, targe
 from tests.aws_server import REGION, AwsServer, Rule
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback
 from tests.cli.conftest import Kage
+from tests.cli.operate.snapshot_config import CONFIG, LINK
 
 __all__ = ["aws_process", "aws_server", "only_loopback"]
 
-LINK = "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_"
-CONFIG = """
-[cluster]
-name = "garoon"
-quorum = "none"
-key_file = "/etc/kagemusha/cluster.key"
-[aws]
-region = "{region}"
-[comm_path.eni-0]
-priority = 1
-db-01 = "10.0.3.4"
-db-02 = "10.0.6.4"
-[hierarchy.groupware]
-nodes = ["db-01", "db-02"]
-[hierarchy.groupware.resource.mirror-dir1]
-kit = "mirror"
-node.db-01.disk = "{first}"
-node.db-02.disk = "{second}"
-"""
 BOTH, ALONE = mirrored("db-01", "db-02"), mirrored("db-01")
 
 

@@ -17,7 +17,7 @@ from agent.cli.main import main
 from agent.cli.operate.snapshot_volumes import Ec2Snapshots
 from tests.aws_server import REGION, AwsServer
 from tests.aws_server.fixtures import aws_process, aws_server, only_loopback
-from tests.cli.operate.test_mirror_snapshot import CONFIG, LINK
+from tests.cli.operate.snapshot_config import CONFIG, LINK
 
 __all__ = ["aws_process", "aws_server", "only_loopback"]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.reconfig.test_adding import FIRST, SECOND, THIRD, Three
+from tests.cluster.reconfig.three_nodes import FIRST, SECOND, THIRD, Three
 from tests.machines.machine import wait_until
 from tests.machines.plain import ENVIRONMENT, START_S
 from tests.machines.reference import CONFIG, agent_argv, answered

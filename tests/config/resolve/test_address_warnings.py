@@ -7,16 +7,11 @@ import pytest
 from agent.config.load import parse
 from recovery_kits.registry import kits
 from tests.config.fakes import SOURCE
+from tests.support.small_cluster import cluster_tables
 
-FILE = """
-[cluster]
-name = "c"
-key_file = "/key"
-quorum = "none"
-[comm_path.one]
-priority = 1
-db-01 = "10.0.3.4"
-db-02 = "10.0.6.4"
+FILE = (
+    cluster_tables(name="c")
+    + """
 [hierarchy.app]
 nodes = ["db-01", "db-02"]
 [hierarchy.app.resource.vip]
@@ -26,6 +21,7 @@ device = "eth0"
 depends_on = ["way"]
 [hierarchy.app.resource.way]
 """
+)
 ROUTE = 'kit = "route"\nroute_tables = ["rtb-0123456789abcdef0"]\ndestination = '
 
 

@@ -8,7 +8,7 @@ from agent.config.errors import ConfigError
 from agent.config.load import parse
 from recovery_kits.registry import kits
 from tests.config.fakes import GOOD, KITS, SOURCE
-from tests.config.test_good_files import parsed
+from tests.config.parsing import parsed
 
 OTHER = """
 [hierarchy.other]

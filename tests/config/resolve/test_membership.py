@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agent.config.resolve.membership import why_not_one_by_one
-from tests.config.test_diff import parsed
+from tests.config.parsing import parsed
 
 
 @pytest.mark.parametrize(

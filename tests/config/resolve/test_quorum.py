@@ -14,7 +14,7 @@ from agent.config.toml.host_port import HostPort, parse_host_port
 from agent.core.enums import Fencing, OnAuthorityLost, Quorum
 from agent.core.ids import NodeId
 from agent.core.model import Confirmation
-from tests.config.test_good_files import DB1, DB2, parsed, resource
+from tests.config.parsing import DB1, DB2, parsed, resource
 
 ARBITER = '\n[arbiter]\nkind = "dynamodb"\ntable = "kagemusha"\n'
 WATCHDOG = "\n[watchdog]\n"

@@ -7,7 +7,7 @@ from agent.core.events import ConfigLoaded, Retiring
 from agent.core.ids import Instant, Tag
 from agent.i18n import in_english
 from tests.core.host import ADDRESS, APP, CLUSTER, DB, DISK, SPEC, Host, with_resources
-from tests.core.test_mistakes import standby
+from tests.core.peer_reports import standby
 from tests.support.messages import fields
 
 

@@ -14,8 +14,8 @@ from tests.kits.filesystem.place import (
     refused,
     scenario,
     sh,
-    wait_for,
 )
+from tests.support.waiting import until
 
 WITHIN_MS = 30_000  # a busy machine may take its time to end what was asked to
 
@@ -66,7 +66,7 @@ async def a_zombie_does_not_hide_a_holder(place: Place) -> None:
     kit = place.tmpfs()
     await kit.restore()
     with place.holder("exit") as zombie, place.holder(DEAF) as deaf:
-        await wait_for(lambda: psutil.Process(zombie.pid).status() == psutil.STATUS_ZOMBIE)
+        await until(lambda: psutil.Process(zombie.pid).status() == psutil.STATUS_ZOMBIE)
         assert zombie.pid < deaf.pid
         await kit.remove()
         assert deaf.wait(10) == -9
@@ -89,7 +89,7 @@ async def whoever_has_a_file_open_or_mapped_is_a_holder(place: Place) -> None:
         sh("cp", "/bin/sleep", str(place.point / "sleep"))
         sh("cp", a_library(), str(place.point / "library.so"))
         with place.holder(script) as process:
-            await wait_for(partial(_sleeps, psutil.Process(process.pid)))
+            await until(partial(_sleeps, psutil.Process(process.pid)))
             await kit.remove()
             assert process.wait(10) == -15, how
         assert place.lines[-1] == f"SIGTERM to {process.pid} sleep {how}, which keeps {place.point} busy"

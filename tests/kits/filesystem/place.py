@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import subprocess
-import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -98,14 +96,6 @@ def a_library() -> str:
     """The path of a library that any program can be made to load."""
     words = Path("/proc/self/maps").read_text().split()
     return next(word for word in words if "/libc.so" in word or "/libc-" in word)
-
-
-async def wait_for(condition: Callable[[], bool], within_s: float = 10) -> None:
-    """Wait until it holds; fail after that long."""
-    until = time.monotonic() + within_s
-    while not condition():
-        assert time.monotonic() < until, "waited in vain"
-        await asyncio.sleep(0.01)
 
 
 async def refused(action: Awaitable[None]) -> str:

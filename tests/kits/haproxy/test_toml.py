@@ -18,16 +18,11 @@ from agent.core.ids import HierarchyId, NodeId, Tag
 from recovery_kits.haproxy import HaproxyKit, HaproxyParameters
 from recovery_kits.haproxy.configuration import ProxyPlace, write
 from recovery_kits.registry import kits
+from tests.support.small_cluster import cluster_tables
 
-WEB = """
-[cluster]
-name = "example"
-quorum = "none"
-key_file = "/etc/kagemusha/cluster.key"
-[comm_path.eni-0]
-priority = 1
-db-01 = "10.0.3.4"
-db-02 = "10.0.6.4"
+WEB = (
+    cluster_tables(name="example")
+    + """
 [hierarchy.web]
 nodes = ["db-01", "db-02"]
 [hierarchy.web.resource.lb-web]
@@ -39,6 +34,7 @@ members = ["10.0.3.21:8080"]
 [pool.shop-2]
 members = ["10.0.6.21:8080"]
 """
+)
 
 
 def read(text: str) -> Config:

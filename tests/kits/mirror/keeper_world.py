@@ -25,8 +25,8 @@ from recovery_kits.mirror.replication.leg_controller import Hands, LegController
 from recovery_kits.mirror.replication.leg_policy import Usable
 from recovery_kits.mirror.replication.resync_queue import CopyQueue
 from recovery_kits.mirror.spec import MirrorSpec
+from tests.kits.mirror.kit_world import RUNNING, member
 from tests.kits.mirror.legs import DEVICES, DiskLeg, Image
-from tests.kits.mirror.test_kit import RUNNING, member
 from tests.kits.mirror.voters import Voters, telling
 
 PLACE = MirrorSpec(

@@ -25,9 +25,9 @@ from recovery_kits.testing import tools
 from tests.kits.mirror.keeper_world import PLACE
 from tests.kits.mirror.legs import DiskLeg, Image
 from tests.kits.mirror.nbd_servers import Place
-from tests.kits.mirror.relay.test_relay import NODE, OURS
-from tests.kits.mirror.server.test_leg_server import LIMIT_S, known, processes, until
-from tests.support.waiting import on_loop
+from tests.kits.mirror.relay.helpers import NODE, OURS
+from tests.kits.mirror.server.helpers import LIMIT_S, known, processes
+from tests.support.waiting import on_loop, until
 
 SOURCE, THIRD = "127.0.0.1", "127.0.0.3"
 

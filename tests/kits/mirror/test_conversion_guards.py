@@ -18,7 +18,7 @@ from recovery_kits.mirror.disk import DiskContent, FoundDisk
 from recovery_kits.mirror.validation import assembly_findings
 from tests.kits.mirror.converted import filesystem_image, layout_of
 from tests.kits.mirror.keeper_world import PLACE
-from tests.kits.mirror.test_kit import PROMOTED, RUNNING, World
+from tests.kits.mirror.kit_world import PROMOTED, RUNNING, World
 from tests.support.waiting import on_loop
 
 CONVERTED = FoundDisk(DiskContent.LEG, layout=layout_of("ext4"))

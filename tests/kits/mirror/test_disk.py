@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from pathlib import Path
 from uuid import UUID
 
@@ -10,25 +9,12 @@ import pytest
 
 from agent.core.enums import Holds
 from recovery_kits.contract import KitError
-from recovery_kits.mirror.disk import DiskContent, FoundDisk, inspect_disk
-from tests.kits.fakes import Table, failed
-from tests.kits.mirror.legs import ARRAY, MIB, DiskLeg, Image
-from tests.kits.mirror.test_kit import World
+from recovery_kits.mirror.disk import DiskContent, FoundDisk
+from tests.kits.fakes import failed
+from tests.kits.mirror.disk_images import RANDOM, XFS_AND_DOS, inspect, without_superblock
+from tests.kits.mirror.kit_world import World
+from tests.kits.mirror.legs import MIB, DiskLeg
 from tests.support.waiting import on_loop, until
-
-RANDOM = random.Random(1).randbytes(2 * MIB)
-XFS_AND_DOS = '{"signatures": [{"type": "xfs"}, {"type": "dos"}]}'
-
-
-async def inspect(content: bytes, wipefs: str | Exception = "") -> FoundDisk:
-    run = Table()
-    run.answer("wipefs", by=wipefs)
-    return await inspect_disk("/dev/sdx", ARRAY, Image(content), run)
-
-
-def without_superblock(leg: DiskLeg) -> bytes:
-    image = leg.image()
-    return image[:4096] + bytes(4096) + image[8192:]
 
 
 @pytest.mark.parametrize(

@@ -23,8 +23,8 @@ from recovery_kits.mirror.server.acceptor import Acceptor
 from recovery_kits.mirror.server.export import Export
 from tests.kits.mirror.keeper_world import PLACE
 from tests.kits.mirror.nbd_servers import GREETING, IMAGE_BYTES, Place, saying
-from tests.kits.mirror.relay.test_relay import LIMIT_S, NODE, OURS, SECRET, opened
-from tests.kits.mirror.server.test_leg_server import processes
+from tests.kits.mirror.relay.helpers import LIMIT_S, NODE, OURS, SECRET, opened
+from tests.kits.mirror.server.helpers import processes
 from tests.support.waiting import on_loop
 
 SOURCE, THIRD, NOBODY = "127.0.0.1", "127.0.0.3", 65_534

@@ -25,7 +25,7 @@ from recovery_kits.mirror.operator_settings import OperatorSettings, Settings, u
 from recovery_kits.mirror.replication.leg_policy import Member
 from tests.kits.fakes import Table, failed
 from tests.kits.mirror.keeper_world import PLACE
-from tests.kits.mirror.test_kit import RUNNING, World
+from tests.kits.mirror.kit_world import RUNNING, World
 from tests.support.waiting import on_loop, until
 
 

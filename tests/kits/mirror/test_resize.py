@@ -20,9 +20,9 @@ from recovery_kits.mirror.md.leg import read_leg
 from recovery_kits.mirror.md.sysfs import ArrayState
 from recovery_kits.mirror.resize import Growth
 from tests.kits.fakes import Table
+from tests.kits.mirror.kit_world import RUNNING
+from tests.kits.mirror.kit_world import World as KitWorld
 from tests.kits.mirror.legs import DiskLeg, Image
-from tests.kits.mirror.test_kit import RUNNING
-from tests.kits.mirror.test_kit import World as KitWorld
 from tests.support.waiting import on_loop, until
 
 MIB = 1 << 20

@@ -20,7 +20,7 @@ from recovery_kits.mirror.source import Source
 from recovery_kits.testing import NoAws
 from tests.kits.fakes import Table
 from tests.kits.mirror.keeper_world import PLACE, FakeUnsent
-from tests.kits.mirror.test_kit import RUNNING, member
+from tests.kits.mirror.kit_world import RUNNING, member
 from tests.kits.mirror.voters import Voters
 from tests.support.waiting import on_loop, until
 

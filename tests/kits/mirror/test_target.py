@@ -25,8 +25,8 @@ from recovery_kits.mirror.target import Target
 from recovery_kits.testing import tools
 from tests.kits.fakes import Table
 from tests.kits.mirror.keeper_world import PLACE
+from tests.kits.mirror.kit_world import RUNNING
 from tests.kits.mirror.legs import DiskLeg, Image
-from tests.kits.mirror.test_kit import RUNNING
 from tests.support.waiting import on_loop, until
 
 

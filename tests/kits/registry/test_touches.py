@@ -14,18 +14,10 @@ from agent.config.load import parse
 from agent.core.model import Thing
 from recovery_kits.contract import Kit
 from recovery_kits.registry import BUILT_IN, kits
+from tests.support.small_cluster import cluster_tables
 
 ROOT = Path(__file__).parents[3]
-CLUSTER = """
-[cluster]
-name = "c"
-key_file = "/key"
-quorum = "none"
-[comm_path.one]
-priority = 1
-db-01 = "10.0.3.4"
-db-02 = "10.0.6.4"
-"""
+CLUSTER = cluster_tables(name="c")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -15,15 +15,8 @@ from recovery_kits.contract import KitError, Unanswered
 from recovery_kits.target_group import TargetGroupKit, TargetGroupParameters
 from tests.aws_server import AwsServer, World
 from tests.aws_server.world import IMAGE
-from tests.kits.target_group.harness import ELB, PORT, Node, register, registered
-
-REGISTER, DEREGISTER = f"{ELB}:RegisterTargets", f"{ELB}:DeregisterTargets"
-DESCRIBE = f"{ELB}:DescribeTargetHealth"
-NO_GROUP = "arn:aws:elasticloadbalancing:ap-northeast-1:123456789012:targetgroup/none/0123456789abcdef"
-
-
-def operations(server: AwsServer) -> list[str]:
-    return [call.operation for call in server.control.journal()]
+from tests.kits.target_group.harness import PORT, Node, register, registered
+from tests.kits.target_group.operations import DEREGISTER, DESCRIBE, NO_GROUP, REGISTER, operations
 
 
 def test_restore_registers_this_node_and_again_is_success(db_01: Node, aws_server: AwsServer) -> None:

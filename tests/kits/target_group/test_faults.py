@@ -9,7 +9,7 @@ from recovery_kits.contract import KitError, Unanswered, WorksInPart
 from recovery_kits.target_group import kit
 from tests.aws_server import AwsServer, Rule
 from tests.kits.target_group.harness import Node, registered
-from tests.kits.target_group.test_actions import DEREGISTER, DESCRIBE, REGISTER
+from tests.kits.target_group.operations import DEREGISTER, DESCRIBE, REGISTER
 from tests.kits.troubles import name_of
 
 

@@ -12,7 +12,7 @@ from recovery_kits.contract import Unanswered
 from tests.aws_server import AwsServer, Rule, World
 from tests.kits.acting import CALL, Agent, Brief
 from tests.kits.target_group.harness import Node, registered
-from tests.kits.target_group.test_actions import DEREGISTER, REGISTER, operations
+from tests.kits.target_group.operations import DEREGISTER, REGISTER, operations
 from tests.support.waiting import wait_until
 
 

@@ -13,7 +13,7 @@ from recovery_kits.contract import Check, KitError, Tools
 from recovery_kits.target_group import TargetGroupKit, TargetGroupParameters
 from recovery_kits.target_group.health import read_targets
 from tests.kits.acting import no_command
-from tests.kits.target_group.test_actions import NO_GROUP
+from tests.kits.target_group.operations import NO_GROUP
 
 OWN, OTHER = "i-0123456789abcdef1", "i-0123456789abcdef2"
 PORT = 443

@@ -11,7 +11,7 @@ from typing import Any
 from recovery_kits.target_group.validation import GroupAdvice
 from tests.aws_server import AwsServer, Rule, World
 from tests.kits.target_group.harness import ELB, PORT, Node
-from tests.kits.target_group.test_actions import NO_GROUP
+from tests.kits.target_group.operations import NO_GROUP
 
 
 def make_group(server: AwsServer, vpc: str, kind: str = "instance") -> str:

@@ -25,9 +25,9 @@ from tests.kits.mirror.converted import (
     first_leg,
     layout_of,
 )
+from tests.kits.mirror.disk_images import RANDOM, inspect
 from tests.kits.mirror.keeper_world import PLACE
 from tests.kits.mirror.legs import SPARE
-from tests.kits.mirror.test_disk import RANDOM, inspect
 from tests.support.waiting import on_loop
 
 KINDS = pytest.mark.parametrize("kind", ["ext4", "xfs"])

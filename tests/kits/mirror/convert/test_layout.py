@@ -23,8 +23,8 @@ from tests.kits.mirror.converted import (
     first_leg,
     layout_of,
 )
+from tests.kits.mirror.disk_images import RANDOM, XFS_AND_DOS, inspect, without_superblock
 from tests.kits.mirror.legs import DEVICES, DiskLeg
-from tests.kits.mirror.test_disk import RANDOM, XFS_AND_DOS, inspect, without_superblock
 from tests.support.waiting import on_loop
 
 LAYOUTS = st.builds(

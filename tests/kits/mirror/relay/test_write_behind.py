@@ -21,7 +21,7 @@ from recovery_kits.mirror.nbd.negotiation import Session
 from recovery_kits.mirror.relay.backlog import Backlog, Bound, LagReport, WriteRecord, is_kept, recorded
 from recovery_kits.mirror.relay.launcher import Relays
 from tests.kits.mirror.nbd_servers import ACK, GREETING, INFO, Place, answer, export
-from tests.kits.mirror.relay.test_relay import NODE, relays_of
+from tests.kits.mirror.relay.helpers import NODE, relays_of
 from tests.support.waiting import on_loop, until, wait_until
 
 LIMIT_S = 20.0

@@ -16,8 +16,8 @@ import pytest
 from recovery_kits.mirror.nbd import protocol
 from recovery_kits.mirror.nbd.protocol import REPLY, REQUEST, WRITE, NbdError
 from tests.kits.mirror.nbd_servers import Place
-from tests.kits.mirror.relay.test_relay import NODE, opened
-from tests.kits.mirror.server.test_leg_server import LIMIT_S, client
+from tests.kits.mirror.relay.helpers import NODE, opened
+from tests.kits.mirror.server.helpers import LIMIT_S, client
 from tests.support.waiting import on_loop
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a tmpfs and use loop devices")

@@ -8,7 +8,8 @@ import os
 from recovery_kits.mirror.server import expiry
 from recovery_kits.mirror.server.export import PEERS
 from tests.kits.mirror.nbd_servers import Place
-from tests.kits.mirror.server.test_leg_server import LIMIT_S, client, known, processes, until
+from tests.kits.mirror.server.helpers import LIMIT_S, client, known, processes
+from tests.support.waiting import until
 
 
 def test_server_expires_only_without_agent_and_client(place: Place) -> None:

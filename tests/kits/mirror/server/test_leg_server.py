@@ -7,47 +7,22 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from recovery_kits.mirror.nbd.negotiation import Session, negotiate
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.leg_server import Server
-from recovery_kits.mirror.server.processes import Serving, kill, serving
+from recovery_kits.mirror.server.processes import kill
 from tests.kits.mirror.nbd_servers import IMAGE_BYTES, Place
+from tests.kits.mirror.server.helpers import LIMIT_S, client, known, processes
+from tests.support.waiting import until
 
-LIMIT_S = 20.0
 BIGGER_BYTES = 5 << 20
-
-
-async def client(leg: Export, local: str = "127.0.0.1") -> Session:
-    return await negotiate("127.0.0.1", leg.port, leg.name, limit_s=LIMIT_S, local=local)
-
-
-async def known(place: Place, leg: Export) -> list[Serving]:
-    """Its processes, without what is ending and tells nothing any more: that may be another test's."""
-    return [each for each in await serving(place.runtime / leg.name) if each.directory is not None]
-
-
-async def processes(place: Place, leg: Export, *, children: int = 0) -> list[Serving]:
-    """The listener and this many servers of clients."""
-    end = time.monotonic() + LIMIT_S
-    while len(found := await known(place, leg)) != 1 + children:
-        assert time.monotonic() < end, found
-    return sorted(found, key=lambda each: not each.listens)
-
-
-async def until(happened: Callable[[], bool]) -> None:
-    end = time.monotonic() + LIMIT_S
-    while not happened():
-        assert time.monotonic() < end
-        await asyncio.sleep(0.01)
 
 
 def test_a_started_server_serves_and_a_stopped_one_leaves_nothing(place: Place) -> None:

@@ -1,0 +1,24 @@
+"""Raw HTTP requests to the API socket."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import socket
+from pathlib import Path
+from typing import Any
+
+
+def ask(path: Path, method: str, target: str, body: bytes | None = None) -> tuple[int, Any]:
+    """One request over a real socket: the status and the decoded JSON."""
+    connection = http.client.HTTPConnection("localhost", timeout=10)
+    connection.sock = socket.socket(socket.AF_UNIX)
+    connection.sock.settimeout(10)
+    connection.sock.connect(str(path))
+    try:
+        connection.request(method, target, body)
+        response = connection.getresponse()
+        assert response.headers["content-type"] == "application/json"
+        return response.status, json.loads(response.read())
+    finally:
+        connection.close()

@@ -1,0 +1,44 @@
+"""Reports and terminal input for the tests of the mirror commands."""
+
+from __future__ import annotations
+
+import dataclasses
+import io
+
+from msgspec import structs
+
+from agent.api.reports import CopyView, StatusReport
+from agent.core.ids import HierarchyId, NodeId
+from agent.core.messages import TrustReplica
+from tests.api.mirrored import TAG, lost, mirrored
+
+ALONE = mirrored("db-01")
+UNBORN = mirrored(owner=None, phases=("stopped", "stopped"))
+BEGIN = TrustReplica(hierarchy=HierarchyId("groupware"), node=NodeId("db-01"), first=True, lose_writes_of=())
+FORCE = dataclasses.replace(BEGIN, first=False, lose_writes_of=(NodeId("db-02"),))
+
+
+class Typed(io.StringIO):
+    """A terminal at which somebody types."""
+
+    def isatty(self) -> bool:
+        return True
+
+
+def seen(*in_sync: str, away: bool = False, **holds: CopyView) -> StatusReport:
+    """Not in service; what kits have told of their disks."""
+    told_by = {name.replace("_", "-"): each for name, each in holds.items()}
+    other = lost() if away else None
+    return mirrored(*in_sync, owner=None, phases=("stopped", "stopped"), other=other, holds=told_by)
+
+
+def with_second(status: StatusReport, **holds: CopyView) -> StatusReport:
+    """The same with another mirror in its hierarchy, mirror-dir2."""
+    (view,) = status.hierarchies
+    second = structs.replace(next(each for each in view.resources if each.tag == TAG), tag="mirror-dir2")
+    nodes = {
+        name: structs.replace(on, copies={**on.copies, "mirror-dir2": holds[name.replace("-", "_")]})
+        for name, on in view.nodes.items()
+    }
+    view = structs.replace(view, resources=[*view.resources, second], nodes=nodes)
+    return structs.replace(status, hierarchies=[view])

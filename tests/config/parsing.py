@@ -1,0 +1,24 @@
+"""Helpers that parse a configuration and look up its resources."""
+
+from __future__ import annotations
+
+from agent.config.load import parse
+from agent.config.model import Config
+from agent.core.ids import NodeId
+from agent.core.model import Resource
+from tests.config.fakes import GOOD, KITS, SOURCE
+
+DB1, DB2 = NodeId("db-01"), NodeId("db-02")
+
+
+def parsed(*changes: tuple[str, str], append: str = "") -> Config:
+    """good.toml with some of its text replaced."""
+    text = GOOD
+    for old, new in changes:
+        assert old in text, old
+        text = text.replace(old, new)
+    return parse(text + append, SOURCE, KITS)
+
+
+def resource(config: Config, tag: str) -> Resource:
+    return next(one for each in config.cluster.hierarchies for one in each.resources if one.tag == tag)

@@ -1,0 +1,39 @@
+"""HTTP requests and sessions for the console tests."""
+
+from __future__ import annotations
+
+import http.client
+import json
+from typing import Any
+
+from agent.api.transport import tokens
+from agent.console import ports
+from tests.console.conftest import SECRET, Node
+
+
+class Answer:
+    """What the console said."""
+
+    def __init__(self, response: http.client.HTTPResponse) -> None:
+        self.status, self.headers, self.body = response.status, response.headers, response.read()
+
+    @property
+    def json(self) -> Any:
+        return json.loads(self.body)
+
+
+def ask(
+    node: Node, method: str, target: str, token: str = "", body: bytes | None = None, **headers: str
+) -> Answer:
+    connection = http.client.HTTPConnection(ports.HOST, node.port, timeout=20)
+    if token:
+        headers["Authorization"] = f"Bearer {token}"
+    try:
+        connection.request(method, target, body, headers)
+        return Answer(connection.getresponse())
+    finally:
+        connection.close()
+
+
+def session(role: tokens.Role) -> str:
+    return tokens.write(tokens.make("session", "m.sato", role), SECRET)

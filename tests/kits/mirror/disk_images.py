@@ -1,0 +1,23 @@
+"""Disk contents for the mirror tests, and a helper that inspects them."""
+
+from __future__ import annotations
+
+import random
+
+from recovery_kits.mirror.disk import FoundDisk, inspect_disk
+from tests.kits.fakes import Table
+from tests.kits.mirror.legs import ARRAY, MIB, DiskLeg, Image
+
+RANDOM = random.Random(1).randbytes(2 * MIB)
+XFS_AND_DOS = '{"signatures": [{"type": "xfs"}, {"type": "dos"}]}'
+
+
+async def inspect(content: bytes, wipefs: str | Exception = "") -> FoundDisk:
+    run = Table()
+    run.answer("wipefs", by=wipefs)
+    return await inspect_disk("/dev/sdx", ARRAY, Image(content), run)
+
+
+def without_superblock(leg: DiskLeg) -> bytes:
+    image = leg.image()
+    return image[:4096] + bytes(4096) + image[8192:]

@@ -1,0 +1,133 @@
+"""The environment and array states for the tests of the mirror kit."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from agent.core import enums
+from recovery_kits.contract import Site, Tools
+from recovery_kits.mirror import MirrorKit, kit
+from recovery_kits.mirror.disk import DiskContent, FoundDisk
+from recovery_kits.mirror.md.sysfs import ArrayState, InFlight, MemberState
+from recovery_kits.mirror.parameters import MirrorParameters
+from recovery_kits.mirror.replication.link import Link
+from recovery_kits.testing import NoAws
+from tests.kits.fakes import Table
+
+IDLE = InFlight(0, 0)
+NODES = {"db-01": ("10.0.3.4",), "db-02": ("10.0.6.4",)}
+
+
+def member(name: str, **different: Any) -> MemberState:
+    healthy: dict[str, Any] = {
+        "slot": 0,
+        "in_sync": True,
+        "faulty": False,
+        "write_mostly": False,
+        "errors": 0,
+        "bad_blocks": False,
+        "in_flight": IDLE,
+    }
+    return MemberState(name=name, **{**healthy, **different})
+
+
+RUNNING = ArrayState(
+    name="md127",
+    uuid=UUID(int=1),
+    state="clean",
+    raid_disks=2,
+    degraded=1,
+    sync_action="idle",
+    sync_done_bytes=None,
+    sync_total_bytes=None,
+    sync_bytes_per_s=None,
+    mismatch_bytes=0,
+    last_sync_action="idle",
+    size_bytes=1 << 30,
+    in_flight=IDLE,
+    members=(member("sdx"),),
+)
+
+
+class World:
+    """A kit, and what happens to its array, its server, its links and the voters, in `done`."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, folder: Path) -> None:
+        self.done: list[str] = []
+        self.running: ArrayState | None = None
+        self.users: list[str] = []
+        self.in_sync: tuple[str, ...] = ("db-01", "db-02")
+        self.found = FoundDisk(DiskContent.LEG)
+        self.fails: dict[str, Exception] = {}
+        self.hangs_until = asyncio.Event()
+        self.hangs_until.set()
+        run = Table()
+        run.answer("modprobe")
+        site = Site(cluster="lab", nodes=NODES, state_dir=folder, runtime_dir=folder)
+        tools = Tools(tag="m", node="db-01", run=run, aws=NoAws(), replicas=Voice(self), site=site)  # type: ignore[arg-type]
+        self.kit = MirrorKit(MirrorParameters(disk=Path("/dev/sdx")), tools)
+        monkeypatch.setattr(self.kit, "_array", self)
+        monkeypatch.setattr(self.kit, "_look", self._look)
+        monkeypatch.setattr(self.kit._target, "end", self._step("server ended"))
+        monkeypatch.setattr(kit, "users", lambda _name: self.users)
+        monkeypatch.setattr(Link, "disconnect", lambda _link: self._disconnect())
+
+    async def state(self) -> ArrayState | None:
+        return self.running
+
+    async def assemble(self, *, read_only: bool) -> None:
+        self.do("assembled read-only" if read_only else "assembled")
+        self.running = replace(RUNNING, state="readonly")
+
+    async def read_write(self) -> None:
+        self.do("writable")
+        self.running = RUNNING
+
+    async def stop(self) -> None:
+        await self.hangs_until.wait()
+        self.do("stopped")
+        self.running = None
+
+    async def _disconnect(self) -> None:
+        self.do("disconnected")
+        self.hangs_until.set()
+
+    async def _look(self) -> FoundDisk:
+        return self.found
+
+    def _step(self, what: str) -> Callable[[], Awaitable[None]]:
+        async def step() -> None:
+            self.do(what)
+
+        return step
+
+    def do(self, what: str) -> None:
+        if what in self.fails:
+            raise self.fails[what]
+        self.done.append(what)
+
+
+class Voice:
+    """What the kit says to voters, and to its own agent."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+
+    def in_sync(self) -> tuple[str, ...]:
+        return self._world.in_sync
+
+    async def agree(self, nodes: Collection[str]) -> None:
+        self._world.do(f"agreed on {', '.join(sorted(nodes))}")
+
+    def found(self, holds: enums.Holds, as_of_s: int = 0) -> None:
+        pass
+
+
+PROMOTED = ["server ended", "disconnected", "assembled read-only", "agreed on db-01", "writable"]

@@ -1,0 +1,24 @@
+"""Edits of the configuration file of a test agent."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+WEB = """
+[hierarchy.app.resource.web]
+kit = "generic"
+id = "y"
+depends_on = ["db"]
+restore = "/bin/true"
+remove = "/bin/true"
+"""
+
+
+def rewrite(home: Path, *changes: tuple[str, str]) -> None:
+    """Change what the file says."""
+    path = home / "cluster.toml"
+    text = path.read_text()
+    for old, new in changes:
+        assert old in text, old
+        text = text.replace(old, new)
+    path.write_text(text)

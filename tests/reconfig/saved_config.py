@@ -1,0 +1,25 @@
+"""A helper that saves a configuration as a previous run would."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from agent.core.effects import Durable
+from agent.core.messages import Register
+from agent.storage.state import Store
+
+VERSION = "0.1.0"
+
+
+def remember(state: Path, *registers: Register) -> None:
+    """What an earlier life of the agent left."""
+
+    async def save() -> None:
+        store = Store(state / "state.db", VERSION)
+        await store.load()
+        await store.save(Durable(registers=registers), "a boot")
+        await store.close()
+
+    state.mkdir(exist_ok=True)
+    asyncio.run(save())

@@ -1,0 +1,186 @@
+"""A cluster whose agents run under systemd, and its fixture."""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+from collections.abc import Iterator
+from ipaddress import IPv4Interface
+from pathlib import Path
+
+import pytest
+
+from agent.api.client import AgentClient
+from agent.api.errors import ApiError
+from tests.machines.machine import PROJECT, Machine, wait_until
+from tests.machines.network import Device, Network
+from tests.machines.reference import KAGE
+from tests.support.reset_guard import PROGRAM
+from tests.systemd import box
+from tests.systemd.box import WITHIN_S, Box
+
+NODES = ("db-01", "db-02")
+CONFIG = """
+[cluster]
+name = "units"
+quorum = "none"
+dead_after = "20s" # on a busy machine an agent takes seconds to start again
+key_file = "/etc/kagemusha/cluster.key"
+
+[comm_path.eni-0]
+priority = 1
+db-01 = "10.0.1.4"
+db-02 = "10.0.2.4"
+
+[self_fence]
+command = ["/bin/false"]
+
+[hierarchy.shop]
+nodes = ["db-01", "db-02"]
+
+[hierarchy.shop.resource.till]
+kit = "generic"
+id = "till"
+restore = "/usr/local/lib/till"
+remove = "/usr/local/lib/till"
+quick_check = "/usr/local/lib/till"
+check_interval = "1s"
+
+[hierarchy.shop.resource.jobs]
+kit = "systemd"
+depends_on = ["till"]
+unit = "kagemusha-active@shop.target"
+"""
+JOB = {  # as docs/operating.md has it
+    "report.timer": """[Unit]
+PartOf=kagemusha-active@shop.target
+[Timer]
+OnActiveSec=0
+[Install]
+WantedBy=kagemusha-active@shop.target
+""",
+    "report.service": """[Unit]
+PartOf=kagemusha-active@shop.target
+After=kagemusha-active@shop.target
+[Service]
+Type=oneshot
+ExecStart=sleep infinity
+ExecStopPost=sh -c "echo job-ended >>/mnt/disk/done"
+""",
+}
+TILL = """#!/bin/sh
+runs() { [ -e /run/till.pid ] && kill -0 "$(cat /run/till.pid)" 2>/dev/null; }
+case $KAGE_ACTION in
+restore) runs || { setsid sleep infinity & echo $! >/run/till.pid; } ;;
+remove) ! runs || kill "$(cat /run/till.pid)"; rm -f /run/till.pid ;;
+*) runs; exit ;;
+esac
+echo "$KAGE_ACTION" >>/mnt/disk/done
+"""
+
+
+class Cluster:
+    """Two boxes with the units installed as packages install them."""
+
+    def __init__(self, folder: Path) -> None:
+        self.vpc = Machine("vpc", folder / "logs")
+        self.key = secrets.token_hex(32) + "\n"
+        self.boxes: dict[str, Box] = {}
+        self.folder = folder
+        self.network: Network
+
+    def begin(self) -> None:
+        """Boot both, and start their agents."""
+        self.vpc.boot()
+        self.network = Network(self.vpc, ())
+        for number, name in enumerate(NODES, start=1):
+            address = IPv4Interface(f"10.0.{number}.4/24")
+            self.network.add(name, (Device("eth0", address, f"02:00:00:00:00:{number:02x}"),))
+            machine = Machine(name, self.folder / "logs", inside=self.vpc, disk=self.folder / name)
+            self.boxes[name] = Box(machine, self._tree(name))
+            machine.boot()
+            self.network.plug_in(machine)
+            self.boxes[name].boot()
+            self.boxes[name].run(*PROGRAM, "/etc/kagemusha/cluster.toml")
+            self.boxes[name].run("systemctl", "enable", "report.timer")
+            self.boxes[name].run("systemctl", "enable", "--now", "kagemusha")
+
+    def end(self) -> None:
+        """Whatever happened."""
+        for each in self.boxes.values():
+            each.machine.power_off()
+        self.vpc.power_off()
+        for each in self.boxes.values():
+            each.close()
+
+    def runs_on(self, seen_by: str) -> str | None:
+        """Where the service is, as that node's agent says; None: it isn't, or nobody says."""
+        socket = self.boxes[seen_by].path("/run/kagemusha/agent.sock")
+        try:
+            (shop,) = AgentClient(socket, 5.0).status().hierarchies
+        except ApiError:
+            return None
+        return shop.owner if shop.owner and shop.nodes[shop.owner].phase == "running" else None
+
+    def wait_runs_on(self, node: str, seen_by: str) -> None:
+        """Return once it does."""
+        wait_until(lambda: self.runs_on(seen_by) == node, WITHIN_S, f"it runs on {node}", 0.1)
+
+    def wait_agreed(self) -> str:
+        """Where the service is, once both nodes say the same."""
+        agreed = list[str]()
+
+        def agree() -> list[str]:
+            here, there = map(self.runs_on, NODES)
+            if here is not None and here == there:
+                agreed.append(here)
+            return agreed
+
+        wait_until(agree, WITHIN_S, "both agree", 0.1)
+        return agreed[0]
+
+    def till(self, node: str) -> int:
+        """The application's process, as the node numbers it."""
+        return int(self.boxes[node].run("cat", "/run/till.pid"))
+
+    def job(self, node: str) -> int:
+        """The process of a job that runs on the active node only, once it has begun."""
+        wait_until(
+            lambda: self.boxes[node].shown("report.service", "MainPID") != "0", WITHIN_S, "a job runs", 0.1
+        )
+        return int(self.boxes[node].shown("report.service", "MainPID"))
+
+    def done(self, node: str) -> list[str]:
+        """What the application's script was asked to change there."""
+        return (self.folder / node / "done").read_text().split()
+
+    def _tree(self, name: str) -> Path:
+        tree = self.folder / f"{name}.tree"
+        units = tree / "usr/lib/systemd/system"
+        for each in (units, tree / "usr/bin", tree / "usr/local/lib", tree / "etc/kagemusha"):
+            each.mkdir(parents=True)
+        for unit in (PROJECT / "systemd").glob("kagemusha*"):
+            shutil.copy(unit, units)
+        for unit, text in JOB.items():
+            (units / unit).write_text(text)
+        (tree / "usr/bin/kage").symlink_to(KAGE)
+        (tree / "usr/local/lib/till").write_text(TILL)
+        (tree / "etc/hostname").write_text(name)
+        (tree / "usr/local/lib/till").chmod(0o755)
+        (tree / "etc/kagemusha/cluster.toml").write_text(CONFIG)
+        (tree / "etc/kagemusha/cluster.key").write_text(self.key)
+        (tree / "etc/kagemusha/cluster.key").chmod(0o400)
+        return tree
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    if why := box.why_not():
+        pytest.skip(why)
+    made = Cluster(tmp_path)
+    try:
+        made.begin()
+        made.wait_runs_on("db-01", "db-01")
+        yield made
+    finally:
+        made.end()
