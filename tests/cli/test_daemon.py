@@ -265,7 +265,7 @@ def test_systemd_hears_when_it_is_ready_alive_and_ending(cluster: Loopback) -> N
 @on_loop
 async def test_it_is_ready_once_it_can_do_without_its_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     said, running, warm = list[str](), asyncio.Event(), asyncio.Event()
-    monkeypatch.setattr(daemon.systemd, "notify", said.append)
+    monkeypatch.setattr(daemon.sd_notify, "notify", said.append)
     agent = SimpleNamespace(running=running, outside=SimpleNamespace(warm=warm), works=True)
     telling = asyncio.create_task(daemon._tell_systemd(cast("Agent", agent)))
     running.set()

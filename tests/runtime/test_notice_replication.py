@@ -223,7 +223,7 @@ async def test_a_question_that_cannot_be_read_is_refused_and_ends_nothing(tmp_pa
             (module.EVENTS.topic, b'{"after": 5}'),
             ("weather", b""),
         ):
-            with pytest.raises(module.Silent, match="another version"):
+            with pytest.raises(module.PeerUnavailableError, match="another version"):
                 await b.colleagues._exchange(A, topic, body, 5.0)
         a.tell("still here")
         await until(lambda: b.knows(A) == ["still here"])

@@ -30,7 +30,7 @@ def test_only_dry_runs_go_out_by_an_authority_that_never_ends() -> None:
     found = {
         (path.name, line): dry
         for path in SOURCES
-        if path.name != "sdk/tools.py"  # which has it, and gives it to kits where no agent runs
+        if path.name != "tools.py"  # which has it, and gives it to kits where no agent runs
         for line, dry in uses(path.read_text())
     }
     assert found
