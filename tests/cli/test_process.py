@@ -127,7 +127,7 @@ def test_waiting_shows_what_is_in_progress_and_wipes_it(agent: FakeAgent, socket
     finally:
         terminal.close()
     last = terminal.text.rpartition("\x1b[K")[2]
-    assert last.startswith("groupware is in service on db-02, after ")
+    assert last.startswith(f"groupware is {english('headline.in-service', node='db-02')}, after ")
 
 
 def test_ctrl_c_while_waiting_is_130_and_says_that_the_agents_go_on(

@@ -229,7 +229,7 @@ def test_the_page_goes_on_with_the_next_node_when_its_own_dies(
         window.wait_for("live from db-02")
         second.end_agent()
         window.wait_for(english("page.silent"))
-        window.wait_for("ago: groupware is in service on db-01")
+        window.wait_for(f"ago: groupware is {english('headline.in-service', node='db-01')}")
         window.page.close()
         assert window.complaints == []
     finally:

@@ -23,6 +23,7 @@ from tests.lab.lab import VmLab
 from tests.machines.machine import PROJECT, TimedOut, wait_until
 from tests.packaging import made
 from tests.support.logs import LOGS, tails
+from tests.support.messages import english
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.start_first, pytest.mark.cluster, pytest.mark.timeout(900)]
 
@@ -160,7 +161,7 @@ def test_the_quick_start_leads_from_two_bare_machines_to_a_failover(lab: VmLab) 
     reader.type(start)
     reader.wait_in_service("db-01", seen_by="db-01")
     (said,) = reader.type(look)
-    assert "hello  in service on db-01" in said
+    assert f"hello  {english('headline.in-service', node='db-01')}" in said
     assert said.split()[-1] == "db-01"
 
     reader.type(cut)

@@ -22,6 +22,7 @@ from tests.api.exposition import read
 from tests.api.fake_agent import until_it_listens
 from tests.support.inside import PEER, make_agent, make_backend, read_config, running, told, write_config
 from tests.support.members import DEAD_AFTER
+from tests.support.messages import english
 from tests.support.waiting import on_loop, until
 
 LABELS = {"hierarchy": "app", "resource": "db"}
@@ -137,7 +138,7 @@ async def test_from_the_first_copy_to_a_forced_one(
             "create has begun",
             "the copy of a is the valid one from now on; bringing app in service on a",
         ]
-        assert out[2].startswith("app is in service on a, after ")
+        assert out[2].startswith(f"app is {english('headline.in-service', node='a')}, after ")
         mirror = await kage.mirror()
         assert (mirror.owner, mirror.in_service, mirror.in_sync) == ("a", True, ["a"])
         assert await kage("mirror", "create", "db", "b") == 1

@@ -217,7 +217,10 @@ def test_a_worker_doesnt_say_what_can_take_over_from_its_instance(
 ) -> None:
     agent.then = [structs.replace(status(), pools=["groupware"])]
     assert kage("status") == 0
-    assert capsys.readouterr().out.splitlines()[0] == "groupware is in service on db-01"
+    assert (
+        capsys.readouterr().out.splitlines()[0]
+        == f"groupware is {english('headline.in-service', node='db-01')}"
+    )
 
 
 def test_a_worker_leaves_its_instance_to_whoever_plans(

@@ -12,6 +12,7 @@ from agent.cli.operate import leave
 from tests.api.example_reports import hierarchy, resources, status
 from tests.api.fake_agent import FakeAgent
 from tests.cli.conftest import Kage
+from tests.support.messages import english
 
 HERE = hierarchy("db-01")
 STOPPING = hierarchy("db-01", ("stopping", "stopped"))
@@ -38,7 +39,7 @@ def test_it_waits_until_another_node_runs_what_ran_here(
     shows(agent, HERE, STOPPING, STARTING, THERE)
     assert kage("leave") == 0
     assert agent.departed
-    assert "groupware is in service on db-02, after" in capsys.readouterr().out
+    assert f"groupware is {english('headline.in-service', node='db-02')}, after" in capsys.readouterr().out
 
 
 def test_what_stays_with_this_node_is_waited_for_until_it_is_stopped(agent: FakeAgent, kage: Kage) -> None:
@@ -52,7 +53,7 @@ def test_what_nobody_takes_is_left_stopped(
 ) -> None:
     shows(agent, HERE, STOPPING, FREE)
     assert kage("leave") == 0
-    assert "not in service" in capsys.readouterr().out
+    assert english("headline.not-in-service") in capsys.readouterr().out
 
 
 def test_what_nobody_takes_for_its_maintenance_is_told_with_the_way_out(

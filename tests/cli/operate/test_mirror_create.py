@@ -17,6 +17,7 @@ from tests.api.fake_agent import FakeAgent
 from tests.api.mirrored import TAG, copy, told
 from tests.cli.conftest import Kage
 from tests.cli.operate.mirror_reports import ALONE, BEGIN, FORCE, UNBORN, seen, with_second
+from tests.support.messages import english
 
 CREATING = told(job={"verb": "create", "state": "running", "percent": 12.0})
 FAILED = told(job={"verb": "create", "state": "failed", "text": "mkfs.xfs exited with 1"})
@@ -66,7 +67,7 @@ def test_create_waits_for_the_kit_has_the_copy_trusted_and_watches_it_start(
     assert agent.commands == asked
     *begun, last = capsys.readouterr().out.splitlines()
     assert begun == ["begun"] * len(asked)
-    assert last.startswith("groupware is in service on db-01, after ")
+    assert last.startswith(f"groupware is {english('headline.in-service', node='db-01')}, after ")
 
 
 def test_create_hands_its_options_on_and_tells_one_report(

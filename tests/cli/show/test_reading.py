@@ -111,7 +111,7 @@ def test_piped_status_has_neither_colour_nor_boxes(
 ) -> None:
     assert kage("status") == 0
     text = capsys.readouterr().out
-    assert "groupware  in service on db-01" in text
+    assert f"groupware  {english('headline.in-service', node='db-01')}" in text
     assert text.isascii()
     assert "\x1b" not in text
 

@@ -240,7 +240,8 @@ def test_what_was_written_and_isnt_in_force_comes_first() -> None:
     page = drawn(page_of(report, terminal=False), terminal=False).splitlines()
     assert page[0].startswith("/etc/kagemusha/cluster.toml isn't in force, since 1970-01-01 00:00:00; ")
     assert page[1:3] == [f"  {line}" for line in why.splitlines()]
-    assert page[3] == "groupware is in service on db-01; db-02 can take over"
+    headline = english("headline.in-service", node="db-01")
+    assert page[3] == f"groupware is {headline}; {english('why.standby', nodes='db-02')}"
     keys = RefusedView(source="/etc/kagemusha/cluster.key", since_time=0, why="holds 0 keys")
     page = drawn(
         page_of(structs.replace(report, keys_refused=keys), terminal=False), terminal=False

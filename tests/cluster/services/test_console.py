@@ -20,6 +20,7 @@ from tests.cluster.cluster import GRANT_MS, WITHIN_S, Cluster
 from tests.console.windows import launched, opened
 from tests.machines.lab import HIERARCHY, NODES
 from tests.machines.reference import RUNTIME
+from tests.support.messages import english
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.cluster
@@ -115,4 +116,4 @@ def test_an_administrator_tries_out_the_loss_of_a_node(
     assert "</svg>" in cluster.machines["db-02"].path(drill["picture"]).read_text()
     events = cluster.api("db-02").history(Wanted(since=drill["start_time"], here=True)).events
     (told,) = [each.text for each in events if each.kind == "drill"]
-    assert told.startswith("node-lost db-01, asked for by m.sato: ")
+    assert told.startswith(f"{english('asked-by', what='node-lost db-01', user='m.sato')}: ")

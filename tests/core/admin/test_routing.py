@@ -8,6 +8,7 @@ from agent.core.ids import HierarchyId, NodeId, RequestId, Tag
 from agent.core.messages import AskKit, BringInService, Reply, TakeOutOfService
 from tests.core.reference import FS, GROUPWARE, A, B, C, bring, groupware, recover, running, take_out
 from tests.core.seen import of_kind
+from tests.support.messages import english
 
 FOREIGN = Tag("ip-other")
 LIMIT_MS = 5_000 + 500  # and two intervals until somebody looks at the clock
@@ -28,7 +29,7 @@ def test_the_events_name_who_gave_a_command_wherever_it_is_carried_out() -> None
         world.command(node, command, user="m.sato")
         world.run(1_000)
     told = [each.text.partition(": ")[0] for each in of_kind(world, Kind.COMMAND)]
-    assert told == ["kit, asked for by m.sato", "kit, asked for by m.sato", "in-service, asked for by m.sato"]
+    assert told == [english("asked-by", what=what, user="m.sato") for what in ("kit", "kit", "in-service")]
 
 
 def test_a_third_node_hands_on_as_well() -> None:

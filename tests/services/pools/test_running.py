@@ -92,7 +92,8 @@ def test_an_operator_is_asked_about_a_supervised_pool_and_is_obeyed(tmp_path: Pa
         assert made.agents["b"].api.order_pool("shop", "stop").accepted
         made.wait_up()
         said = [each.text for each in made.agents["a"].events("command")]  # on the node that plans, too
-        assert any(each.startswith(f"pool stop, asked for by {user_here()}: ") for each in said), said
+        command = english("asked-by", what="pool stop", user=user_here())
+        assert any(each.startswith(f"{command}: ") for each in said), said
 
 
 def test_workers_take_up_a_changed_configuration_one_after_the_other(tmp_path: Path) -> None:
