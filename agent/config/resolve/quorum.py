@@ -119,9 +119,7 @@ def _check_stop(table: Table, quorum: Quorum | None, problems: Problems) -> None
 
 
 def _watchdog_notes(cluster: Cluster, watchdog: WatchdogSetup | None) -> Iterator[str]:
-    uncovered = (
-        "a machine whose kernel hangs, or stops every process of the agent, isn't reset"  # see guardian_supervisor.py
-    )
+    uncovered = "a machine whose kernel hangs, or stops every process of the agent, isn't reset"
     if timeouts_for(cluster) is None:
         enough = format_duration(least_dead_after_ms(cluster))
         yield (
