@@ -102,6 +102,10 @@ class Cloud(Control):
         """The ids of the instances that run."""
         return set(self._ask("running"))
 
+    def arbiter_records(self) -> list[dict[str, Any]]:
+        """Return the records in the arbiter's table."""
+        return [json.loads(document).get("record", {}) for document in self._ask("arbiter")]
+
     def _ask(self, name: str, body: Sequence[Any] | dict[str, Any] | None = None) -> Any:
         connection = http.client.HTTPConnection("localhost", timeout=ANSWER_LIMIT_S)
         connection.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -133,6 +137,11 @@ def _make_arbiters_table(server: AwsServer) -> None:
         BillingMode="PAY_PER_REQUEST",
     )
     client.close()
+
+
+def _arbiter_documents(server: AwsServer) -> list[str]:
+    with closing(server.dynamodb()) as client:
+        return [item["document"]["S"] for item in client.scan(TableName=ARBITERS_TABLE)["Items"]]
 
 
 def _follow(app: AwsApp, router: Router) -> None:
@@ -209,6 +218,7 @@ def main() -> None:
         app._controls["/_test/router"] = lambda _body: _follow(app, router)
         app._controls["/_test/routes"] = lambda _body: targets(furniture.world)
         app._controls["/_test/running"] = lambda _body: running(REGION)
+        app._controls["/_test/arbiter"] = lambda _body: _arbiter_documents(server)
         local = make_server(f"unix://{path}", 0, app, threaded=True, request_handler=_Quiet)
         threading.Thread(target=local.serve_forever, daemon=True).start()
         signal.sigwait(stop)

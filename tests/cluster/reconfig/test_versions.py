@@ -68,7 +68,12 @@ def cut_power(cluster: Cluster, node: str, other: str) -> None:
     cluster.start(node)
     cluster.wait_connected()
     cluster.wait_eligible(node)
-    cluster.wait_arbiter_rests()  # the owner was alone, and must first give back the arbiter's extended lease
+    # An owner that is alone holds the arbiter's vote for `arbiter_silence`. A takeover would wait for that.
+    cluster.wait_until(
+        lambda: not any(record.get("long") for record in cluster.cloud.arbiter_records()),
+        WITHIN_S,
+        "the owner has given back the extended lease",
+    )
 
 
 def check_peer_rpc(cluster: Cluster, node: str) -> None:

@@ -146,7 +146,8 @@ max_connections = 8
     def recovering(self) -> int:
         """Of several."""
         found = [each for _, each in self.kit().server._found()]
-        return next((each.pid for each in found if "recovering" in each.argv[0]), 0)
+        # A process that is exiting has no arguments.
+        return next((each.pid for each in found if "recovering" in "".join(each.argv[:1])), 0)
 
 
 class Mariadb(Database):
