@@ -84,5 +84,6 @@ def test_every_finding_is_explained_and_every_explanation_needed(checkov: str, t
     explained = exceptions(root)
     assert all(len(reason) > 20 for reason in explained.values())
     for file in root.rglob("*.tf"):
-        file.write_text(EXCEPTION.sub("", file.read_text()))
+        # checkov can take this count for 0, and would then skip the node's role and its policies.
+        file.write_text(EXCEPTION.sub("", file.read_text()).replace("  count = local.own_role\n", ""))
     assert failed(checkov, root) == set(explained)
