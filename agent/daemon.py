@@ -67,7 +67,8 @@ def run(config_path: Path, node: str | None, state_dir: Path, runtime_dir: Path)
     give_back_large_blocks()
     try:
         with only_agent((state_dir, runtime_dir)):
-            beginning = begin_with(config_path, state_dir, version(), partial(_seen_here, node=node))
+            installed = version()
+            beginning = begin_with(config_path, state_dir, installed, partial(_seen_here, node=node))
             config = beginning.config
             me = _who_am_i(config, node)
             keyring = begin_with_keys(config, state_dir)
@@ -78,7 +79,7 @@ def run(config_path: Path, node: str | None, state_dir: Path, runtime_dir: Path)
                 keyring,
                 state_dir=state_dir,
                 runtime_dir=runtime_dir,
-                version=version(),
+                version=installed,
             )
             return _run_to_the_end(open_agent, beginning, runtime_dir / "agent.sock")
     except (
