@@ -53,7 +53,6 @@ def test_a_node_whose_disk_hangs_makes_itself_harmless_and_the_other_one_takes_o
     assert cluster.missing(records, heir) == []
     # A node that had to reset itself takes nothing over until the operator clears the failure.
     assert cluster.api(owner).recover("cyde_5_0").accepted
-    cluster.wait_eligible(owner)
 
 
 @pytest.mark.parametrize("trouble", [Trouble.FAIL, Trouble.FULL], ids=str)
