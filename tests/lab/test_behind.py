@@ -6,10 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
+from recovery_kits.mirror.server.identity import CONNECTION_NAME
 from tests.lab.disk import Trouble, nothing
 from tests.lab.guest import Guest, look_until
 from tests.lab.lab import NODES, QUICK, VmLab
-from tests.lab.mirror_lab import MirrorLab, differences, shut_down
+from tests.lab.mirror_lab import MirrorLab, differences, live_pids, shut_down
 from tests.lab.writes import LIMIT_S, MOUNT
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster]
@@ -53,6 +54,8 @@ def test_a_lost_source_costs_its_last_writes_within_the_bound_and_a_full_copy(mi
         look_until(lambda: mirror.leg(source.name)["stalled_ms"] > 1_000, LIMIT_S, "writes wait at the bound")
         lag_bytes = mirror.leg(source.name)["lag_bytes"]
         mirror.power_cut(source.name, nothing)
+    # The backlog fits in the target's socket buffer. A live server might write all of it, and lose nothing.
+    target.run("kill", "-KILL", *live_pids(target, CONNECTION_NAME))
     target.data.trouble(Trouble.NONE)
     mirror.promote(target.name, in_sync=NODES)
     target.run("mount", DEVICE, MOUNT)
