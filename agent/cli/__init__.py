@@ -1,1 +1,1 @@
-"""`kage`: a client of the API."""
+"""The `kage` command-line tool, a client of the agent's HTTP API."""

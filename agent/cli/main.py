@@ -1,4 +1,4 @@
-"""`kage`: reads the command line, runs one verb, and turns every way it can end into an exit code."""
+"""Entry point of `kage`: parses the command line, runs a subcommand and maps errors to exit codes."""
 
 from __future__ import annotations
 
@@ -16,10 +16,14 @@ from agent.cli.parser import build_parser
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one verb; returns its exit code. A wrong command line raises SystemExit(2)."""
+    """Run the subcommand given in `argv` and return its exit code.
+
+    An invalid command line raises `SystemExit(2)`.
+    """
     options = build_parser().parse_args(argv)
     if isinstance(sys.stdout, TextIOWrapper):
-        sys.stdout.reconfigure(errors="replace")  # an icon that the terminal lacks is no reason to fail
+        # Do not fail on an icon that the terminal's encoding cannot represent.
+        sys.stdout.reconfigure(errors="replace")
     try:
         code = _verb(options.run)(options)
         sys.stdout.flush()
@@ -28,7 +32,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     except BrokenPipeError:
         _let_go_of_stdout()
         return exits.BROKEN_PIPE
-    except OSError as exc:  # a full disk behind stdout, no space for a temporary directory, …
+    # For example, the disk is full when writing stdout or creating a temporary directory.
+    except OSError as exc:
         _let_go_of_stdout()
         text = ": ".join(str(part) for part in (exc.filename, exc.strerror) if part)
         hint = "use sudo" if isinstance(exc, PermissionError) and os.geteuid() != 0 else ""
@@ -40,20 +45,26 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _complain(text: str, hint: str, code: int) -> int:
-    from agent.cli.ui.terminal import complain  # noqa: PLC0415 (main starts fast)
+    from agent.cli.ui.terminal import complain  # noqa: PLC0415 (a lazy import keeps startup fast)
 
     complain(text, hint)
     return code
 
 
 def _let_go_of_stdout() -> None:
-    """What is still buffered can't be written; Python would try again at exit, and fail again."""
+    """Redirect stdout to /dev/null after an I/O error, discarding any buffered output.
+
+    Otherwise Python would flush the buffer at exit and fail a second time.
+    """
     with suppress(OSError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def _verb(run: str) -> Callable[[Namespace], int]:
-    """What runs a verb; its module is imported only now, so that each verb starts fast."""
+    """Import and return the subcommand handler named by a "module:function" string.
+
+    Importing only the selected handler's module keeps startup fast.
+    """
     module, _, name = run.partition(":")
     function: Callable[[Namespace], int] = getattr(import_module(f"agent.cli.{module}"), name)
     return function

@@ -1,7 +1,7 @@
-"""What may be typed where a verb wants a name: `names.py SOCKET KIND` prints what the agent knows.
+"""Shell completion helper that prints the cluster's node, resource, mirror or hierarchy names.
 
-A shell runs this file alone while somebody waits, and ends it soon (agent.cli.tools.completion): so it
-imports next to nothing. Where no agent answers it prints nothing.
+The completion script (`agent.cli.tools.completion`) runs this file directly, as `names.py SOCKET KIND`, with
+a short timeout. It therefore imports as little as possible. If the agent does not respond, it prints nothing.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import json
 import socket
 import sys
 
-TYPE_CHECKING = False  # importing it takes longer than the answer
+TYPE_CHECKING = False  # Importing `typing` would take longer than querying the agent.
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from typing import Any
@@ -19,29 +19,31 @@ MOST_BYTES = 1 << 24
 
 
 def _resources(status: dict[str, Any]) -> list[Any]:
-    return [each for hierarchy in status["hierarchies"] for each in hierarchy["resources"]]
+    return [resource for hierarchy in status["hierarchies"] for resource in hierarchy["resources"]]
 
 
 KINDS: dict[str, Callable[[dict[str, Any]], Iterable[str]]] = {
-    "nodes": lambda status: [each["name"] for each in status["nodes"]],
-    "resources": lambda status: [each["tag"] for each in _resources(status)],
-    "mirrors": lambda status: [each["tag"] for each in _resources(status) if each.get("replicated")],
-    "hierarchies": lambda status: [  # a resource stands for its own
-        *(each["name"] for each in status["hierarchies"]),
-        *(each["tag"] for each in _resources(status)),
+    "nodes": lambda status: [node["name"] for node in status["nodes"]],
+    "resources": lambda status: [resource["tag"] for resource in _resources(status)],
+    "mirrors": lambda status: [
+        resource["tag"] for resource in _resources(status) if resource.get("replicated")
+    ],
+    "hierarchies": lambda status: [  # A resource tag is accepted in place of its hierarchy's name.
+        *(hierarchy["name"] for hierarchy in status["hierarchies"]),
+        *(resource["tag"] for resource in _resources(status)),
     ],
 }
 
 
 def ask(path: str) -> bytes:
-    """The status report of the agent that listens there, as JSON; raises OSError."""
+    """Return the JSON status report of the agent that listens on the Unix socket `path`. Raises OSError."""
     with socket.socket(socket.AF_UNIX) as agent:
         agent.connect(path)
         agent.sendall(b"GET /v1/status HTTP/1.0\r\nHost: localhost\r\n\r\n")
-        answer = b""
-        while len(answer) < MOST_BYTES and (more := agent.recv(1 << 16)):
-            answer += more
-    return answer.partition(b"\r\n\r\n")[2]
+        response = b""
+        while len(response) < MOST_BYTES and (chunk := agent.recv(1 << 16)):
+            response += chunk
+    return response.partition(b"\r\n\r\n")[2]
 
 
 if __name__ == "__main__":

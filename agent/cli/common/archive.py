@@ -1,4 +1,4 @@
-"""The .tar.gz files that `kage` makes: a few texts, which `tar` reads as well."""
+"""Reads and writes the .tar.gz archives of `kage`, such as configuration backups and support bundles."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from pathlib import Path
 
 
 class BadArchive(Exception):
-    """The file isn't one of these; says why."""
+    """The file is damaged or is not the expected kind of archive. The message gives the reason."""
 
 
 def pack(contents: Mapping[str, bytes]) -> bytes:
-    """An archive of these files, readable by their owner alone."""
+    """Return a .tar.gz archive of `contents` (data by file name), with mode 0600 on every file."""
     packed = BytesIO()
     with tarfile.open(fileobj=packed, mode="w:gz", compresslevel=6) as archive:
         for name, content in sorted(contents.items()):
@@ -28,18 +28,23 @@ def pack(contents: Mapping[str, bytes]) -> bytes:
 def unpack(
     path: Path, names: Collection[str], most: int, *, optional: Collection[str] = ()
 ) -> dict[str, bytes]:
-    """The files of these names, each of at most `most` bytes; raises BadArchive and OSError."""
-    found, known = dict[str, bytes](), {*names, *optional}
+    """Read the required files `names` and any `optional` files from a .tar.gz archive.
+
+    Reading stops at the first member that is unexpected, is not a regular file or exceeds `max_bytes`. Raises
+    `BadArchiveError` if the archive is damaged or a required file was not read, and OSError on I/O errors.
+    """
+    contents, expected = dict[str, bytes](), {*names, *optional}
     try:
         with tarfile.open(path, "r:gz") as archive:
-            for _ in known:  # an archive of ours has no others: nothing large is read for nothing
+            # A valid archive has no other members, so a large unrelated archive is never read in full.
+            for _ in expected:
                 member = archive.next()
-                if member is None or member.name not in known or not member.isreg() or member.size > most:
+                if member is None or member.name not in expected or not member.isreg() or member.size > most:
                     break
                 content = archive.extractfile(member)
-                found[member.name] = content.read() if content is not None else b""
+                contents[member.name] = content.read() if content is not None else b""
     except (tarfile.TarError, EOFError, zlib.error) as error:
         raise BadArchive(f"{path} is not an archive, or is damaged: {error}") from error
-    if missing := sorted(set(names) - found.keys()):
-        raise BadArchive(f"{path} is another archive: {', '.join(missing)} isn't in it")
-    return found
+    if missing := sorted(set(names) - contents.keys()):
+        raise BadArchive(f"{path} is not the expected archive: it does not contain {', '.join(missing)}")
+    return contents

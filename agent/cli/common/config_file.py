@@ -1,4 +1,4 @@
-"""Reading the configuration file for a command: what is in force already is judged as the agent judges it."""
+"""Loads the configuration file for a subcommand, accepting any file that the local agent is running with."""
 
 from __future__ import annotations
 
@@ -16,7 +16,11 @@ ASK_S = 2.0
 
 
 def unread(source: Path, otherwise: str) -> str:
-    """What helps where a file can't be used: `otherwise` names another one."""
+    """Return the hint to print when the configuration file `source` cannot be loaded.
+
+    The hint is "use sudo" if permission is denied, and `kage check` if the file is readable but invalid. For
+    any other error it is `fallback_hint`, which should show how to specify a different file.
+    """
     try:
         os.close(os.open(source, os.O_RDONLY | os.O_NONBLOCK))
     except PermissionError:
@@ -27,18 +31,19 @@ def unread(source: Path, otherwise: str) -> str:
 
 
 def load_file(path: Path, socket: Path) -> Config:
-    """As `agent.config.load`; raises ConfigError.
+    """Load and validate a configuration file like `agent.config.load`. Raises ConfigError.
 
-    What is refused in a new file only is a note where the agent at `socket` runs with this very file.
+    If the file is identical to the active configuration of the agent at `socket`, violations that are
+    rejected only in new configurations are grandfathered: they become notes instead of errors.
     """
     try:
         return load(path, kits())
     except ConfigError:
         text = read_text(path)
         try:
-            in_force = AgentClient(socket, ASK_S).config().text
+            active_text = AgentClient(socket, ASK_S).config().text
         except ApiError:
-            in_force = None
-        if text != in_force:
+            active_text = None
+        if text != active_text:
             raise
         return parse(text, path, kits(), None)

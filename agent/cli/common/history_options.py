@@ -1,4 +1,4 @@
-"""What `kage events` and `kage timeline` share: what is asked for, and what the answer may lack."""
+"""Helpers for subcommands that query the event history: the filter options and warnings about gaps."""
 
 from __future__ import annotations
 
@@ -14,35 +14,39 @@ from agent.cli.ui.times import span
 
 
 def wanted(options: Namespace, count: int) -> Wanted:
-    """As the options say; where they name a time and no count, all of it."""
+    """Build the event filter from the command-line options.
+
+    If `--since` or `--until` is given and `count` is still the parser's default, the maximum limit is used so
+    that the whole time range is shown.
+    """
     since, until = span(options.since, options.until)
-    named = options.since is not None or options.until is not None
+    has_range = options.since is not None or options.until is not None
     return Wanted(
         since=since,
         until=until,
         severity=getattr(options, "severity", "info"),
         of=options.of,
-        limit=LARGEST_LIMIT if named and isinstance(count, Default) else int(count),
+        limit=LARGEST_LIMIT if has_range and isinstance(count, Default) else int(count),
         here=options.here,
     )
 
 
 def tell_gaps(nodes: Sequence[SourceView]) -> None:
-    """Say on stderr what the events don't show."""
-    for each in nodes:
-        if each.trouble:
-            complain(f"{each.node}: {each.trouble}; {_known(each)}")
-        if abs(ahead_ms := each.clock_ahead_ms or 0) > CLOCKS_DIFFER_S * 1_000:
-            way = "ahead of" if ahead_ms > 0 else "behind"
+    """Warn on stderr about nodes whose events could not be fetched or whose clocks are skewed."""
+    for source in nodes:
+        if source.trouble:
+            complain(f"{source.node}: {source.trouble}; {_known(source)}")
+        if abs(ahead_ms := source.clock_ahead_ms or 0) > CLOCKS_DIFFER_S * 1_000:
+            direction = "ahead of" if ahead_ms > 0 else "behind"
             complain(
-                f"the clock of {each.node} is {abs(ahead_ms) / 1_000:.1f} s {way} this node's: "
-                "its events are shown at the times of its own clock",
-                "kage doctor, on both nodes, says whether the clock is synchronised",
+                f"the clock of {source.node} is {abs(ahead_ms) / 1_000:.1f} s {direction} this node's clock, "
+                "so the timestamps of its events are offset by that amount",
+                "run `kage doctor` on both nodes to check clock synchronization",
             )
 
 
 def _known(source: SourceView) -> str:
     if source.until_time is None:
-        return "none of its events is known here"
+        return "none of its events are available on this node"
     until = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(source.until_time))
-    return f"its events are known until {until}"
+    return f"its events are available only up to {until}"

@@ -1,6 +1,7 @@
-"""What this node would stumble over: each part is looked at, side by side and bounded in time.
+"""Checks that the local host can run a configuration, for `kage check` and `kage doctor`.
 
-Nothing is changed, but for a record of its own in which the arbiter is tried.
+The checks run concurrently, each with a timeout. They change nothing, except that the arbiter check writes a
+test record of its own.
 """
 
 from __future__ import annotations
@@ -35,16 +36,17 @@ from agent.runtime.external import PROBE_LIMIT_S, reaches
 from recovery_kits.contract import EVERY_PART, Finding, Kit, KitError, Unanswered
 from recovery_kits.linux.sockets import strangers
 
-WITHIN_S = 20.0  # each part
+WITHIN_S = 20.0  # Applies to each check separately.
 
-Look = tuple[str, Callable[[], Awaitable[list[Finding]]]]  # whose findings they are, and how they are found
+# The label for a check's findings, and the function that runs the check.
+Look = tuple[str, Callable[[], Awaitable[list[Finding]]]]
 
 
 async def look(config: Config, node: NodeId) -> tuple[list[FindingView], list[str]]:
-    """Everything that would go wrong on `node`, which is this machine; then what is only worth knowing."""
-    found, notes = list(_start(config, node)), list[str]()
+    """Run all checks on the local host, which acts as `node`, and return (problems, informational notes)."""
+    problems, notes = list(_start(config, node)), list[str]()
     with ExitStack() as stack:
-        looks = [
+        checks = [
             *_kits(config, node, stack),
             *_arbiter(config, stack),
             *_fences(config, node, stack),
@@ -52,23 +54,24 @@ async def look(config: Config, node: NodeId) -> tuple[list[FindingView], list[st
             *_outside(config),
             *_notices(config),
         ]
-        for (tag, _), findings in zip(looks, await asyncio.gather(*map(_bounded, looks)), strict=True):
-            found += [_shown(tag, each) for each in findings if not each.note]
-            notes += [f"{tag}: {each.problem}: {each.remedy}" for each in findings if each.note]
-    return found, notes
+        for (tag, _), findings in zip(checks, await asyncio.gather(*map(_bounded, checks)), strict=True):
+            problems += [_shown(tag, finding) for finding in findings if not finding.note]
+            notes += [f"{tag}: {finding.problem}: {finding.remedy}" for finding in findings if finding.note]
+    return problems, notes
 
 
 async def _bounded(look: Look) -> list[Finding]:
+    """Run one host check, and convert a kit error or a timeout into a finding."""
     _, find = look
     try:
         async with asyncio.timeout(WITHIN_S):
             return await find()
     except KitError as exc:
         certain = not isinstance(exc, Unanswered)
-        return [Finding(exc.reason, "fix that, then check again", certain=certain)]
+        return [Finding(exc.reason, "fix this error, then run the check again", certain=certain)]
     except TimeoutError:
-        problem = f"could not be checked within {WITHIN_S:g} s"
-        return [Finding(problem, "find out what hangs, then check again", certain=False)]
+        problem = f"the check timed out after {WITHIN_S:g} s"
+        return [Finding(problem, "find out what is not responding, then run the check again", certain=False)]
 
 
 def _shown(tag: str, finding: Finding) -> FindingView:
@@ -76,67 +79,82 @@ def _shown(tag: str, finding: Finding) -> FindingView:
 
 
 def _start(config: Config, node: NodeId) -> Iterator[FindingView]:
-    """What would keep the agent itself from starting, or from being heard, here."""
+    """Yield the problems that would prevent the agent from starting on this host or from reaching its peers.
+
+    This covers the key file, the addresses and ports of the comm paths, and the console's port.
+    """
     try:
         keys.load(config.key_file)
     except keys.KeyFileError as exc:
-        # Never `kage keygen` alone: a cluster that runs would get a node with a key that no other has.
-        remedy = "all nodes need the same file, owned by root, mode 0400; run this check as root"
+        # Do not suggest `kage keygen`: in a running cluster, it would give this node a key that no peer has.
+        remedy = "install the same key file on every node (owner root, mode 0400), and run this check as root"
         yield FindingView(tag="cluster.key_file", problem=str(exc), remedy=remedy)
     for path in config.paths:
         address = path.addresses[node]
         if not is_local(address):
             yield FindingView(
                 tag=f"comm_path.{path.name}.{node}",
-                problem=f"this machine doesn't have the address {address}",
-                remedy=f"correct the address, or add it to a device; is this machine {node}?",
+                problem=f"the address {address} is not assigned to this host",
+                remedy=f"verify that this host is {node}; then correct the address or add it to an interface",
             )
-        for each in strangers(str(address), path.port):
+        for holder in strangers(str(address), path.port):
             yield FindingView(
                 tag=f"comm_path.{path.name}.{node}",
-                problem=f"{address} port {path.port} belongs to {each}, so no agent can start here",
-                remedy="end that program; a cluster.port below 1024 can be taken by root alone",
+                problem=f"port {path.port} on {address} is in use by {holder}, so the agent cannot start",
+                remedy="stop that program, or set cluster.port below 1024 so that only root can bind it",
             )
     yield from _console(config, node)
 
 
 def _console(config: Config, node: NodeId) -> Iterator[FindingView]:
-    """Whoever has its port is given what people sign in with."""
+    """Yield a finding if another user's process holds the web console's port.
+
+    That process would receive the credentials of everyone who signs in.
+    """
     port = port_of(config.cluster.nodes, node)
     if config.console is not None:
         port = config.console.table.port
-    for each in strangers(HOST, port, (CONSOLE_USER,)):
+    for holder in strangers(HOST, port, (CONSOLE_USER,)):
         yield FindingView(
             tag="console",
-            problem=f"port {port}, where people sign in, belongs to {each}",
-            remedy="end that program, then: systemctl restart kagemusha-console",
+            problem=f"the console's sign-in port {port} is in use by {holder}",
+            remedy="stop that program, then run: systemctl restart kagemusha-console",
         )
 
 
 def _kits(config: Config, node: NodeId, stack: ExitStack) -> list[Look]:
     directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="kage-check-"))
-    box = stack.enter_context(closing(KitFactory(node, config, Path(directory))))
-    made = box.make(config)
+    factory = stack.enter_context(closing(KitFactory(node, config, Path(directory))))
+    kits = factory.make(config)
 
-    async def find_doubles() -> list[Finding]:
-        return [replace(each, problem=f"{tag}: {each.problem}") for tag, each in await doubles(made, made)]
+    async def find_duplicates() -> list[Finding]:
+        return [
+            replace(finding, problem=f"{tag}: {finding.problem}")
+            for tag, finding in await doubles(kits, kits)
+        ]
 
-    looks = [(tag, partial(_of_kit, config, made, tag)) for tag in made]
-    return [*looks, ("resources", find_doubles)]
+    checks = [(tag, partial(_of_kit, config, kits, tag)) for tag in kits]
+    return [*checks, ("resources", find_duplicates)]
 
 
 async def _of_kit(config: Config, kits: Mapping[Tag, Kit[Any]], tag: Tag) -> list[Finding]:
-    """What comes with a resource below it may be missing yet: a disk that a mirror makes, say."""
-    comes = {
-        part: each
-        for each in below(config.cluster, tag)
-        if kits[each].brings != EVERY_PART
-        for part in kits[each].brings
+    """Run a resource's kit validation and return its findings.
+
+    A finding is downgraded to a note if it concerns something that a dependency provides once it is in
+    service, such as the block device that a mirror creates.
+    """
+    providers = {
+        part: dependency
+        for dependency in below(config.cluster, tag)
+        if kits[dependency].brings != EVERY_PART
+        for part in kits[dependency].brings
     }
-    found = await kits[tag].validate()
+    findings = await kits[tag].validate()
     return [
-        replace(each, note=True, remedy=f"{comes[each.of]} brings it") if each.of in comes else each
-        for each in found
+        replace(finding, note=True, remedy=f"{providers[finding.of]} provides it once it is in service")
+        if finding.of in providers
+        else finding
+        for finding in findings
     ]
 
 
@@ -158,15 +176,17 @@ def _arbiter(config: Config, stack: ExitStack) -> list[Look]:
 
 
 async def _namesake(config: Config, arbiter: Arbiter) -> list[Finding]:
+    """Return a finding if the arbiter knows a different cluster with the same name."""
     try:
-        mine = mark_of(config, keys.load(config.key_file).ids)
-        marks, _ = await arbiter.marks()
+        own_fingerprint = mark_of(config, keys.load(config.key_file).ids)
+        fingerprints, _ = await arbiter.marks()
     except (keys.KeyFileError, ArbiterUnanswered, ArbiterRefused):
-        return []  # the first is a finding by itself; the others answered a moment ago
-    found = namesake(config.cluster.name, mine, marks)
-    if found is None:
+        # A key file error is reported separately, and the arbiter passed its validation a moment ago.
         return []
-    return [Finding(in_english(found.problem), in_english(found.remedy), certain=found.runs)]
+    collision = namesake(config.cluster.name, own_fingerprint, fingerprints)
+    if collision is None:
+        return []
+    return [Finding(in_english(collision.problem), in_english(collision.remedy), certain=collision.runs)]
 
 
 def _fences(config: Config, node: NodeId, stack: ExitStack) -> list[Look]:
@@ -196,9 +216,11 @@ def _watchdog(config: Config) -> list[Look]:
 
 def _outside(config: Config) -> list[Look]:
     async def find() -> list[Finding]:
-        answers = await asyncio.gather(*map(reaches, config.isolation_check))
+        results = await asyncio.gather(*map(reaches, config.isolation_check))
         return [
-            _unreached(each) for each, yes in zip(config.isolation_check, answers, strict=True) if not yes
+            _unreached(target)
+            for target, reachable in zip(config.isolation_check, results, strict=True)
+            if not reachable
         ]
 
     return [("isolation_check", find)]
@@ -210,7 +232,7 @@ def _notices(config: Config) -> list[Look]:
 
 def _unreached(target: HostPort) -> Finding:
     return Finding(
-        f"can't connect to {target} within {PROBE_LIMIT_S:g} s",
-        "correct the address, or allow the connection: a node that reaches fewer than half takes nothing "
-        "over",
+        f"cannot connect to {target} within {PROBE_LIMIT_S:g} s",
+        "correct the address or allow the connection; a node that reaches fewer than half of the "
+        "isolation_check addresses does not take over any hierarchy",
     )

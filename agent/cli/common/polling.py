@@ -1,4 +1,7 @@
-"""Waits until a hierarchy is where an operator wants it. Judges by reports alone and changes nothing."""
+"""Polls the agent's status until a hierarchy reaches a goal state, such as in service on a given node.
+
+The module only reads status reports; it sends no commands.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +17,20 @@ from agent.api.reports import HierarchyView
 from agent.cli.ui.status import DOING, doing, failure, goes_on
 
 POLL_S = 0.1
-IDLE_S = 60.0  # where nobody says how long to wait: without an action, each of which the agent ends in time
-HOPELESS_AFTER_S = 2.0  # out of reach for so long is failed: reports of other nodes come in late
+# Without an explicit timeout, waiting ends once no resource action has run for this long. A running action
+# cannot extend the wait forever, because the agent enforces the action's own timeout.
+IDLE_S = 60.0
+# A goal must stay blocked for this long to count as failed, because reports from other nodes arrive late.
+HOPELESS_AFTER_S = 2.0
 
 
 @dataclass(frozen=True)
 class Observation:
-    """One look at a hierarchy: there, or out of reach for a reason, or on its way."""
+    """The result of evaluating a goal against one status report: reached, blocked, or still in progress."""
 
     reached: bool = False
-    hopeless: str = ""
-    text: str = ""  # what was reached, where that isn't the hierarchy's state
+    hopeless: str = ""  # Why the goal currently cannot be reached; empty if it still can.
+    text: str = ""  # Describes the observed state if the hierarchy's own summary does not.
 
 
 Goal = Callable[[HierarchyView], Observation]
@@ -32,7 +38,7 @@ Goal = Callable[[HierarchyView], Observation]
 
 @dataclass(frozen=True)
 class Waited:
-    """How waiting ended; `timed_out` tells giving up from failing."""
+    """The outcome of waiting for a goal. `timed_out` distinguishes a timeout from a definite failure."""
 
     reached: bool
     text: str
@@ -41,112 +47,125 @@ class Waited:
 
 
 def in_service_on(node: str | None) -> Goal:
-    """In service on that node (None: on any)."""
+    """Return the goal that a hierarchy is in service on `node`, or on any node if `node` is None."""
 
-    def look(hierarchy: HierarchyView) -> Observation:
+    def evaluate(hierarchy: HierarchyView) -> Observation:
         owner = hierarchy.owner
-        broken = failure(hierarchy)
+        failure_text = failure(hierarchy)
         if (
             owner is not None
             and node in {None, owner}
             and _phase(hierarchy, owner) == "running"
-            and not broken
+            and not failure_text
         ):
             return Observation(reached=True)
-        return Observation(hopeless=_stuck(hierarchy) or broken or _unfit(hierarchy, node))
+        return Observation(hopeless=_stuck(hierarchy) or failure_text or _unfit(hierarchy, node))
 
-    return look
+    return evaluate
 
 
 def out_of_service(hierarchy: HierarchyView) -> Observation:
-    """Held, and stopped on every node that is heard."""
-    phases = {on.phase for on in hierarchy.nodes.values()}
+    """Evaluate the goal that a hierarchy is held out of service and stopped on every reachable node."""
+    phases = {state.phase for state in hierarchy.nodes.values()}
     if hierarchy.held and hierarchy.owner is None and phases <= {"stopped", "unknown"}:
         return Observation(reached=True)
     return Observation(hopeless=_stuck(hierarchy))
 
 
 def recovered(tag: str) -> Goal:
-    """The resource is in service with its hierarchy; one held out of service only has failures to forget."""
+    """Return the goal that the resource `tag` is in service and its hierarchy is running.
 
-    def look(hierarchy: HierarchyView) -> Observation:
+    A hierarchy that an operator holds out of service meets the goal at once, because recovering it only
+    clears the recorded failures.
+    """
+
+    def evaluate(hierarchy: HierarchyView) -> Observation:
         owner = hierarchy.owner
         if owner is None:
             return Observation(reached=hierarchy.held, hopeless=_unfit(hierarchy, None))
-        on = next((each.nodes.get(owner) for each in hierarchy.resources if each.tag == tag), None)
-        calm = on is not None and on.state in {"ISP", "ISU"} and on.action not in DOING
-        if calm and _phase(hierarchy, owner) == "running":
+        state = next(
+            (resource.nodes.get(owner) for resource in hierarchy.resources if resource.tag == tag), None
+        )
+        is_stable = state is not None and state.state in {"ISP", "ISU"} and state.action not in DOING
+        if is_stable and _phase(hierarchy, owner) == "running":
             return Observation(reached=True)
         return Observation(hopeless=_stuck(hierarchy) or failure(hierarchy))
 
-    return look
+    return evaluate
 
 
 def stopped_alone(tag: str) -> Goal:
-    """Out of service, while its hierarchy runs."""
+    """Return the goal that the resource `tag` is out of service on the node that still runs its hierarchy."""
 
-    def look(hierarchy: HierarchyView) -> Observation:
-        resource = next(each for each in hierarchy.resources if each.tag == tag)
-        on = resource.nodes.get(hierarchy.owner or "")
-        if on is None or on.action in DOING:
+    def evaluate(hierarchy: HierarchyView) -> Observation:
+        resource = next(view for view in hierarchy.resources if view.tag == tag)
+        state = resource.nodes.get(hierarchy.owner or "")
+        if state is None or state.action in DOING:
             return Observation()
         return (
             Observation(reached=True, text=f"{tag} is out of service on {hierarchy.owner}")
-            if on.state == "OSU"
-            else Observation(hopeless=f"{tag} can't be stopped, and keeps running")
+            if state.state == "OSU"
+            else Observation(hopeless=f"{tag} cannot be stopped and is still running")
         )
 
-    return look
+    return evaluate
 
 
 def wait(
     client: AgentClient, name: str, goal: Goal, *, limit_s: float | None, tell: Callable[[str], None]
 ) -> Waited:
-    """Look again and again until `goal` is reached, out of reach, or `limit_s` has passed.
+    """Poll the status of the hierarchy `name` until `goal` is reached, stays blocked, or times out.
 
-    `limit_s` None: until no action has run for `IDLE_S`, as a database may take minutes to recover. `tell`
-    gets what is in progress. An agent that doesn't answer is waited for as long, then Unreachable is raised.
+    If `timeout_s` is None, the wait times out once no resource action has run for `IDLE_TIMEOUT_S`, because a
+    database may need minutes to recover. `on_progress` receives a description of the current activity after
+    each poll. If the agent does not respond, polling continues until the timeout and then raises
+    `Unreachable`.
     """
-    began = busy_at = time.monotonic()
-    hopeless_since: float | None = None
+    started_at = last_activity_at = time.monotonic()
+    blocked_since: float | None = None
     while True:
         try:
             status = client.status()
         except Unreachable as exc:
-            if is_over(limit_s, began, busy_at):
+            if is_over(limit_s, started_at, last_activity_at):
                 raise
             tell(exc.text)
             time.sleep(POLL_S)
             continue
         now, hierarchy = time.monotonic(), find_hierarchy(status, name)
-        took_s = now - began
+        elapsed_s = now - started_at
         if hierarchy is None:
-            return Waited(reached=False, text=f"{name} is no longer configured", took_s=took_s)
-        look = goal(hierarchy)
-        if look.reached:
-            text = look.text or f"{hierarchy.name} is {whereabouts(hierarchy)}"
-            return Waited(reached=True, text=text, took_s=took_s)
-        hopeless_since = (hopeless_since or now) if look.hopeless else None
-        if hopeless_since is not None and now - hopeless_since >= HOPELESS_AFTER_S:
-            return Waited(reached=False, text=look.hopeless, took_s=took_s)
+            return Waited(reached=False, text=f"{name} is no longer configured", took_s=elapsed_s)
+        observation = goal(hierarchy)
+        if observation.reached:
+            text = observation.text or f"{hierarchy.name} is {whereabouts(hierarchy)}"
+            return Waited(reached=True, text=text, took_s=elapsed_s)
+        blocked_since = (blocked_since or now) if observation.hopeless else None
+        if blocked_since is not None and now - blocked_since >= HOPELESS_AFTER_S:
+            return Waited(reached=False, text=observation.hopeless, took_s=elapsed_s)
         if goes_on(hierarchy):
-            busy_at = time.monotonic()
+            last_activity_at = time.monotonic()
         progress = doing(hierarchy) or _held_up(hierarchy, status.node)
-        if is_over(limit_s, began, busy_at):
-            text = f"not reached in time: {progress}"
-            return Waited(reached=False, text=text, took_s=time.monotonic() - began, timed_out=True)
+        if is_over(limit_s, started_at, last_activity_at):
+            text = f"timed out; current state: {progress}"
+            return Waited(reached=False, text=text, took_s=time.monotonic() - started_at, timed_out=True)
         tell(progress)
         time.sleep(POLL_S)
 
 
 def is_over(limit_s: float | None, began: float, busy_at: float) -> bool:
-    """Is it time to give up? `busy_at`: when an action was seen last."""
+    """Return whether a wait has timed out.
+
+    The limit is `timeout_s` after `started_at` or, if `timeout_s` is None, `IDLE_TIMEOUT_S` after
+    `last_activity_at` (when a resource action was last seen running). Both times come from the monotonic
+    clock.
+    """
     now = time.monotonic()
     return now - busy_at >= IDLE_S if limit_s is None else now - began >= limit_s
 
 
 def _held_up(hierarchy: HierarchyView, seen_from: str) -> str:
-    """Where it is, what it waits for, and what an operator can do about it."""
+    """Describe a hierarchy's state, what it is waiting for, and the steps that an operator can take."""
     return ". ".join([sentence(hierarchy), *steps(hierarchy, seen_from)])
 
 
@@ -155,13 +174,15 @@ def _phase(hierarchy: HierarchyView, node: str) -> str:
 
 
 def _stuck(hierarchy: HierarchyView) -> str:
-    stuck = [name for name, on in hierarchy.nodes.items() if on.phase == "stuck"]
-    return f"a resource can't be stopped on {', '.join(stuck)}" if stuck else ""
+    stuck = [name for name, state in hierarchy.nodes.items() if state.phase == "stuck"]
+    return f"a resource cannot be stopped on {', '.join(stuck)}" if stuck else ""
 
 
 def _unfit(hierarchy: HierarchyView, node: str | None) -> str:
-    """Why nothing will start where it is wanted; empty as long as something may."""
-    wanted = {name: on for name, on in hierarchy.nodes.items() if node in {None, name}}
-    if any(on.eligible or on.phase not in {"stopped", "unknown"} for on in wanted.values()):
+    """Return why the hierarchy cannot start on `node` (None: on any node), or "" if it still may."""
+    candidates = {name: state for name, state in hierarchy.nodes.items() if node in {None, name}}
+    if any(state.eligible or state.phase not in {"stopped", "unknown"} for state in candidates.values()):
         return ""
-    return "; ".join(reason("unfit", node=name, why=on.why_not or "?") for name, on in wanted.items())
+    return "; ".join(
+        reason("unfit", node=name, why=state.why_not or "?") for name, state in candidates.items()
+    )

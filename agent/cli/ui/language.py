@@ -1,4 +1,7 @@
-"""The language of events and verdicts on the screen. LANG doesn't choose it: scripts may read the English."""
+"""Selects the language in which `kage` prints events and hierarchy summaries.
+
+Only KAGE_LANG is used. LANG is ignored because scripts may parse the English output.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +13,15 @@ from agent.i18n import LANGUAGES
 
 
 def language() -> str:
-    """By KAGE_LANG, which may be the name of a locale; else English."""
+    """Return the language code from KAGE_LANG, which may be a locale name such as ja_JP. The default is
+    "en".
+    """
     return _known(os.environ.get("KAGE_LANG") or "en")
 
 
-@functools.cache  # it complains once
+@functools.cache  # Caching ensures that the warning is printed only once.
 def _known(wanted: str) -> str:
     if (name := wanted.partition("_")[0]) in LANGUAGES:
         return name
-    complain(f"KAGE_LANG is {wanted!r}: English is shown", f"set it to {' or '.join(LANGUAGES)}")
+    complain(f"unsupported KAGE_LANG {wanted!r}; using English", f"set it to {' or '.join(LANGUAGES)}")
     return "en"

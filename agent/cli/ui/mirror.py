@@ -1,4 +1,4 @@
-"""`kage mirror status` as a page."""
+"""Renders the output of `kage mirror status`."""
 
 from __future__ import annotations
 
@@ -11,51 +11,51 @@ from agent.cli.ui.status import UNSURE
 from agent.cli.ui.units import progress, show_bytes, show_seconds
 
 STATE_STYLES = {"in-sync": "green", "ok": "green", "copying": "cyan", "": "dim"}
-INSTEAD = {  # of a copy: what its disk holds
-    "partial": "partly filled",
+INSTEAD = {  # Labels for a disk that does not hold a complete replica, by its content.
+    "partial": "partially synced",
     "blank": "blank",
-    "foreign": "something else",
+    "foreign": "foreign data",
     "unreadable": "unreadable",
 }
 LONG_STALL_MS = 1_000
 
 
 def mirrors_page(mirrors: Sequence[MirrorReport]) -> Page:
-    """Each mirror: where it is, a line for each node, what goes on, what isn't fine."""
+    """Render each mirror as a headline, a table of its replicas, the operations in progress, and warnings."""
     page: list[Grid | Row] = []
     for mirror in mirrors:
         page += [Row(), _headline(mirror), _copies(mirror)]
         page += [Row((cell,), indent=2) for cell in _going_on(mirror)]
         page += [Row((Cell(text, "yellow"),), indent=2) for text in mirror.remarks]
-    return page[1:] or [Row((Cell("no replicated resources are configured", "dim"),))]
+    return page[1:] or [Row((Cell("No replicated resources are configured.", "dim"),))]
 
 
 def _headline(mirror: MirrorReport) -> Row:
     if mirror.in_service:
-        where = Cell(f"  in service on {mirror.owner}", "green")
+        location = Cell(f"  in service on {mirror.owner}", "green")
     else:
-        where = Cell(f"  owned by {mirror.owner}" if mirror.owner else "  not in service", "yellow")
-    facts = [f"of {mirror.hierarchy}"]
+        location = Cell(f"  owned by {mirror.owner}" if mirror.owner else "  not in service", "yellow")
+    facts = [f"hierarchy {mirror.hierarchy}"]
     source = mirror.nodes.get(mirror.owner or "")
-    if source is not None and (told := source.details) is not None:
-        facts += [show_bytes(told.size_bytes)] if told.size_bytes is not None else []
-        facts += [told.mode] if told.mode else []
-        limit = told.resync_limit_bytes_per_s
-        facts += [f"at most {show_bytes(limit)}/s are copied"] if limit else []
-    return Row((Cell(mirror.tag, "bold"), where, Cell(f"  {', '.join(facts)}", "dim")))
+    if source is not None and (details := source.details) is not None:
+        facts += [show_bytes(details.size_bytes)] if details.size_bytes is not None else []
+        facts += [details.mode] if details.mode else []
+        limit = details.resync_limit_bytes_per_s
+        facts += [f"resync limit {show_bytes(limit)}/s"] if limit else []
+    return Row((Cell(mirror.tag, "bold"), location, Cell(f"  {', '.join(facts)}", "dim")))
 
 
 def _copies(mirror: MirrorReport) -> Grid:
     rows = [[Cell(title, "dim") for title in ("NODE", "ROLE", "IN SYNC", "STATE", "LAG", "VIA")]]
-    for node, on in mirror.nodes.items():
+    for node, replica in mirror.nodes.items():
         leg = mirror.leg(node)
-        role = on.details.role if on.details is not None else "-"
+        role = replica.details.role if replica.details is not None else "-"
         rows.append(
             [
                 Cell(node),
                 Cell(role),
-                _in_sync(on),
-                _state(on, leg),
+                _in_sync(replica),
+                _state(replica, leg),
                 Cell(_lag(leg)),
                 Cell((leg.address if leg else "") or "-"),
             ]
@@ -71,7 +71,7 @@ def _in_sync(on: MirrorOnNode) -> Cell:
 
 def _state(on: MirrorOnNode, leg: LegDetails | None) -> Cell:
     if leg is not None:
-        stall = f", writes wait {leg.stalled_ms / 1_000:.1f} s" if leg.stalled_ms >= LONG_STALL_MS else ""
+        stall = f", writes stalled {leg.stalled_ms / 1_000:.1f} s" if leg.stalled_ms >= LONG_STALL_MS else ""
         return Cell(leg.state + stall, "bold red" if stall else STATE_STYLES.get(leg.state, "yellow"))
     if on.details is None:
         return Cell(on.trouble, UNSURE)
@@ -84,7 +84,7 @@ def _state(on: MirrorOnNode, leg: LegDetails | None) -> Cell:
         percent = f", {disk.percent:.0f} %" if disk.percent is not None else ""
         return Cell(INSTEAD[on.holds] + percent, "yellow")
     if on.holds == "whole" and not on.in_sync and on.as_of_time is not None:
-        return Cell(time.strftime("older: %Y-%m-%d %H:%M", time.localtime(on.as_of_time)), "yellow")
+        return Cell(time.strftime("stale, as of %Y-%m-%d %H:%M", time.localtime(on.as_of_time)), "yellow")
     return Cell(f"disk {disk.state}" if disk.state else "-", STATE_STYLES.get(disk.state, "yellow"))
 
 
@@ -97,18 +97,19 @@ def _lag(leg: LegDetails | None) -> str:
 
 
 def _going_on(mirror: MirrorReport) -> Iterator[Cell]:
-    for node, on in mirror.nodes.items():
+    """Yield status lines for a mirror's running resyncs, last completed resyncs and maintenance jobs."""
+    for node, replica in mirror.nodes.items():
         if (leg := mirror.leg(node)) is not None:
             if text := progress(leg):
-                alone = f"; until then only {mirror.owner} has everything" if len(mirror.in_sync) == 1 else ""
-                yield Cell(f"{node}: {text}{alone}", "cyan")
+                risk = f"; until then, only {mirror.owner} has all data" if len(mirror.in_sync) == 1 else ""
+                yield Cell(f"{node}: {text}{risk}", "cyan")
             if (last := leg.last_resync) is not None:
-                kind = "the union of changes" if last.kind == "union" else last.kind
+                kind = "changed blocks only" if last.kind == "union" else last.kind
                 kind += ", resumed" if last.resumed else ""
-                took = f"{show_bytes(last.bytes)} in {show_seconds(last.seconds)}"
-                yield Cell(f"{node}: last copied {took} ({kind})", "dim")
-        job = on.details.job if on.details is not None else None
-        if job is not None and job.state != "failed":  # a failure is a remark
+                summary = f"{show_bytes(last.bytes)} in {show_seconds(last.seconds)}"
+                yield Cell(f"{node}: last resync copied {summary} ({kind})", "dim")
+        job = replica.details.job if replica.details is not None else None
+        if job is not None and job.state != "failed":  # A failed job is already shown among the warnings.
             percent = f" {job.percent:.0f} %" if job.percent is not None and job.state == "running" else ""
             text = f": {job.text}" if job.text else ""
             yield Cell(f"{job.verb} on {node}: {job.state}{percent}{text}", "dim")

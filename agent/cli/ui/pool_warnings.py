@@ -1,4 +1,4 @@
-"""What `kage status` says of pools, workers and open questions: nothing where all is well."""
+"""Builds the warnings that `kage status` shows about pools, workers, load balancers and pending approvals."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from agent.api.reports.balancers import BALANCERS
 from agent.cli.ui.screen import Cell, Row
 from agent.pools.reports import PoolShown
 
-NOBODY_PLANS = "no node plans: too few nodes are heard, or they have different pools in their files"
+NOBODY_PLANS = "no coordinator: too few nodes are reachable, or their pool configurations differ"
 
 
 def whole(client: AgentClient, report: StatusReport) -> WholeStatus:
-    """With what other nodes know; as far as they can be asked."""
+    """Extend a status report with the managed pools and pending approvals, as far as they can be fetched."""
     return WholeStatus(
         **{name: getattr(report, name) for name in report.__struct_fields__},
         instances=run_pools(client) if report.pools else [],
@@ -24,7 +24,9 @@ def whole(client: AgentClient, report: StatusReport) -> WholeStatus:
 
 
 def run_pools(client: AgentClient) -> list[PoolShown]:
-    """Nothing from an older agent, or while nobody who plans answers."""
+    """Fetch the managed pools, or return [] if the agent is too old or the pool coordinator does not
+    respond.
+    """
     try:
         return client.run_pools()
     except ApiError:
@@ -39,38 +41,49 @@ def _tasks(client: AgentClient) -> list[TaskView]:
 
 
 def troubles(report: WholeStatus) -> Iterator[Row]:
-    """A line for each."""
+    """Yield a warning line for each pool problem, unreachable worker and pending approval."""
     for pool in report.instances:
         yield from _of_pool(pool)
-    lost = {each.node: None for pool in report.instances for each in pool.instances if each.state == "lost"}
+    lost = {
+        instance.node: None
+        for pool in report.instances
+        for instance in pool.instances
+        if instance.state == "lost"
+    }
     for node in lost:
-        yield Row((Cell(f"{node}, a worker, isn't heard", "yellow"),))
+        yield Row((Cell(f"Worker {node} is unreachable.", "yellow"),))
     for task in report.tasks:
-        if task.confirms is None:  # the hierarchy's own line asks that
-            how = f"kage accept {task.number}, or kage deny {task.number}"
-            yield Row((Cell(f"{task.question} {how}", "yellow"),))
+        if task.confirms is None:  # A failover confirmation is already shown in its hierarchy's summary.
+            hint = f"Run: kage accept {task.number}, or kage deny {task.number}"
+            yield Row((Cell(f"{task.question} {hint}", "yellow"),))
 
 
 def of_balancers(client: AgentClient, report: StatusReport) -> Iterator[Row]:
-    """A line for each pool in service that has members down, or none for new clients."""
-    served = (resource.kit for each in report.hierarchies if each.owner for resource in each.resources)
+    """Yield a warning line for each in-service load balancer pool that has backends down or none up."""
+    active_kits = (
+        resource.kit
+        for hierarchy in report.hierarchies
+        if hierarchy.owner
+        for resource in hierarchy.resources
+    )
     try:
-        found = client.pools() if any(kit in BALANCERS for kit in served) else []
+        pools = client.pools() if any(kit in BALANCERS for kit in active_kits) else []
     except ApiError:
         return
-    for seen in (pool.nodes[pool.owner] for pool in found if pool.owner in pool.nodes):
-        down = [each.name for each in seen.members if each.state == "down"]
-        if seen.members and all(each.state != "up" for each in seen.members):
-            yield Row((Cell(f"{seen.pool}: no member takes new clients (kage pools)", "bold red"),))
+    for view in (pool.nodes[pool.owner] for pool in pools if pool.owner in pool.nodes):
+        down = [backend.name for backend in view.members if backend.state == "down"]
+        if view.members and all(backend.state != "up" for backend in view.members):
+            text = f"{view.pool} is down: 0 of {len(view.members)} backends are healthy. See `kage pools`."
+            yield Row((Cell(text, "bold red"),))
         elif down:
-            text = f"{seen.pool}: {', '.join(down)} {'is' if len(down) == 1 else 'are'} down (kage pools)"
-            yield Row((Cell(text, "yellow"),))
+            names = f"backend {down[0]} is" if len(down) == 1 else f"backends {', '.join(down)} are"
+            yield Row((Cell(f"{view.pool}: {names} down. See `kage pools`.", "yellow"),))
 
 
 def _of_pool(pool: PoolShown) -> Iterator[Row]:
-    up = sum(each.state == "up" for each in pool.instances)
+    up = sum(instance.state == "up" for instance in pool.instances)
     if up < pool.least and not pool.stopped:
-        text = f"{pool.name}: {up} of at least {pool.least} instances {'is' if up == 1 else 'are'} up"
+        text = f"{pool.name} is below its minimum size: {up} of {pool.least} required instances are up."
         yield Row((Cell(text, "yellow" if up else "bold red"),))
     if pool.halted:
         yield Row((Cell(f"{pool.name}: the rolling change {pool.rolling}", "yellow"),))

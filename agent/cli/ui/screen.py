@@ -1,7 +1,8 @@
-"""How reports get onto the screen: one page, drawn for a terminal or as plain text for a pipe.
+"""The page model for the output of `kage`, rendered with Rich on a terminal or as plain text for a pipe.
 
-A page is a list of grids (aligned columns) and lines. Plain text has every word that the colours
-and icons say, is never cut or wrapped, and has no box drawing; a terminal's text fits its width.
+A page is a list of grids (aligned columns) and rows (single lines). Plain text conveys in words everything
+that colours and icons convey, is never truncated or wrapped, and has no box-drawing characters. Terminal
+output is wrapped to the terminal's width.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Cell:
-    """A piece of text and, for terminals, its rich style; what can't be printed is replaced."""
+    """A piece of text with a Rich style for terminals. Unprintable characters in the text are replaced."""
 
     text: str
     style: str = ""
@@ -32,7 +33,7 @@ class Cell:
 
 @dataclass(frozen=True)
 class Grid:
-    """Rows of cells in aligned columns."""
+    """A table of cells that is rendered in aligned columns."""
 
     rows: Sequence[Sequence[Cell]]
     indent: int = 0
@@ -40,7 +41,10 @@ class Grid:
 
 @dataclass(frozen=True)
 class Row:
-    """Cells put together without gaps; a terminal wraps it under its own beginning. Empty: a blank line."""
+    """A line of output made of concatenated cells. A row without cells is a blank line.
+
+    On a terminal, a long row wraps and keeps its indentation.
+    """
 
     cells: Sequence[Cell] = ()
     indent: int = 0
@@ -50,7 +54,7 @@ Page = Sequence[Grid | Row]
 
 
 class Screen:
-    """Standard output, or whatever stands in for it."""
+    """An output stream, normally stdout, on which pages are rendered."""
 
     def __init__(self, out: TextIO, *, terminal: bool, colour: bool, width: int | None = None) -> None:
         self.terminal, self.colour = terminal, colour
@@ -58,19 +62,22 @@ class Screen:
 
     @classmethod
     def of_stdout(cls) -> Screen:
-        """A terminal unless piped; coloured unless NO_COLOR is set (no-color.org)."""
+        """Create a screen for stdout, detecting whether it is a terminal.
+
+        Colour is used on a terminal unless NO_COLOR is set (see no-color.org).
+        """
         terminal = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
         return cls(sys.stdout, terminal=terminal, colour=terminal and not os.environ.get("NO_COLOR"))
 
     @property
     def width(self) -> int:
-        """Columns there are; what is piped has 80."""
+        """Return the output width in columns, which defaults to 80 if the output is not a terminal."""
         if self._width is not None:
             return self._width
         return shutil.get_terminal_size().columns if self.terminal else 80
 
     def show(self, page: Page) -> None:
-        """Draw a page below what is there already."""
+        """Render a page to the output stream and flush it."""
         if self.terminal:
             self.console().print(drawing(page))
         else:
@@ -78,12 +85,12 @@ class Screen:
         self._out.flush()
 
     def console(self) -> Console:
-        """Rich's side of this screen."""
-        from rich.console import Console  # noqa: PLC0415 (costs 30 ms: only where something is drawn)
+        """Create a Rich console that writes to this screen's stream."""
+        from rich.console import Console  # noqa: PLC0415 (takes 30 ms; only terminals need it)
 
         return Console(
             file=self._out,
-            width=self._width,  # None: the terminal's, also after it changed
+            width=self._width,  # With None, Rich follows the terminal's width, even after a resize.
             force_terminal=True,
             color_system="auto" if self.colour else None,
             highlight=False,
@@ -92,7 +99,7 @@ class Screen:
 
 
 def plain(page: Page) -> str:
-    """The page as text, each line ended and without trailing spaces."""
+    """Render a page as plain text, with newline-terminated lines and no trailing spaces."""
     lines: list[str] = []
     for part in page:
         if isinstance(part, Row):
@@ -103,7 +110,7 @@ def plain(page: Page) -> str:
 
 
 def drawing(page: Page) -> RenderableType:
-    """The page for rich to draw."""
+    """Convert a page to a Rich renderable."""
     from rich.console import Group  # noqa: PLC0415
     from rich.padding import Padding  # noqa: PLC0415
 
@@ -127,7 +134,8 @@ def _drawn(part: Grid | Row) -> RenderableType:
 def _aligned(grid: Grid) -> Iterable[str]:
     columns = max(map(len, grid.rows), default=0)
     widths = [
-        max((len(row[at].text) for row in grid.rows if at < len(row)), default=0) for at in range(columns)
+        max((len(row[column].text) for row in grid.rows if column < len(row)), default=0)
+        for column in range(columns)
     ]
     for row in grid.rows:
         cells = (cell.text.ljust(width) for cell, width in zip(row, widths, strict=False))

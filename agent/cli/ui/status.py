@@ -23,7 +23,8 @@ from agent.i18n import texts
 from agent.pools.reports import PoolShown
 
 STATE_STYLES = {"ISP": "green", "ISU": "yellow", "OSU": "dim", "OSF": "bold red"}
-TONES = {"ok": "green", "down": "bold red"}  # of a verdict; others yellow
+# Styles by the tone of a hierarchy's verdict; other tones are yellow.
+TONES = {"ok": "green", "down": "bold red"}
 UNSURE = "magenta"
 ICONS = {"up": ("●", "green"), "warning": ("▲", "yellow"), "dead": ("✖", "red"), "down": ("✖", "red")}
 DOING = {
@@ -31,7 +32,7 @@ DOING = {
     "remove": "removing…",
     "force-remove": "forced removal…",
     "recover": "recovering…",
-}  # quick-check isn't shown: it goes on all the time
+}  # Quick checks are omitted because they run constantly.
 
 
 def status_page(
@@ -41,71 +42,91 @@ def status_page(
     mirrors: Sequence[MirrorReport] = (),
     troubles: Sequence[Row] = (),
 ) -> Page:
-    """The whole of `kage status`; `troubles`: of pools, and open questions."""
+    """Render the output of `kage status`.
+
+    `extra_warnings` are lines about pools and pending approvals, which are shown below the hierarchy
+    summaries.
+    """
     page: list[Grid | Row] = [*_refused(report)]
-    if first := [*map(_verdict, report.hierarchies), *troubles]:
-        page += [*first, Row()]
+    if summary := [*map(_verdict, report.hierarchies), *troubles]:
+        page += [*summary, Row()]
     page += [_header(report), *_warnings(report), Row(), _comm(report, terminal=terminal)]
     for hierarchy in report.hierarchies:
         page += [Row(), _headline(hierarchy), _tree(hierarchy, terminal=terminal)]
         page += [Row((cell,), indent=2) for cell in remarks(hierarchy, mirrors)]
         page += [Row((Cell(step, "yellow"),), indent=2) for step in steps(hierarchy, report.node, language())]
     if not report.hierarchies:
-        page += [Row(), Row((Cell("no hierarchies are configured", "dim"),))]
+        page += [Row(), Row((Cell("No hierarchies are configured.", "dim"),))]
     if report.workers:
-        there = f"pools: {', '.join(report.pools) or 'none'}; workers: {', '.join(report.workers)}"
-        page += [Row(), Row((Cell(f"{there} (kage pools)", "dim"),))]
+        overview = f"Pools: {', '.join(report.pools) or 'none'}; workers: {', '.join(report.workers)}"
+        page += [Row(), Row((Cell(f"{overview} (see `kage pools`)", "dim"),))]
     return page
 
 
 def nodes_page(report: StatusReport, *, terminal: bool, pools: Sequence[PoolShown] = ()) -> Page:
-    """The whole of `kage nodes`: status's table of nodes with all that is known of them and their paths."""
-    nodes = [_title("NODE", "COMM", "STANDING", "VERSION", "CONFIG", "KEYS")]
-    sealing = {node.keys[0] for node in report.nodes if node.keys}
+    """Render the output of `kage nodes`: tables of nodes, roles and comm paths, and the heartbeat
+    counters.
+    """
+    nodes = [_title("NODE", "COMM", "STATUS", "VERSION", "CONFIG", "KEYS")]
+    active_keys = {node.keys[0] for node in report.nodes if node.keys}
     for node in report.nodes:
-        same = node.config_digest in {"", report.config_digest}
+        same_config = node.config_digest in {"", report.config_digest}
         nodes.append(
             (
                 _with_icon(node.name, node.comm, terminal=terminal),
                 Cell(node.comm, ICONS.get(node.comm, ("", UNSURE))[1]),
                 Cell(_standing_word(node) + (", witness" if node.witness else "")),
                 Cell(node.version or "-"),
-                Cell(node.config_digest or "-", "" if same else "yellow"),
-                Cell(", ".join(node.keys) or "-", "yellow" if len(sealing) > 1 else ""),
+                Cell(node.config_digest or "-", "" if same_config else "yellow"),
+                Cell(", ".join(node.keys) or "-", "yellow" if len(active_keys) > 1 else ""),
             )
         )
     paths = [_title("TO", "PATH", "STATE", "RTT", "LOSS", "PRIORITY", "LOCAL", "REMOTE")]
     for node in report.nodes:
         for path in node.paths:
             priority = Cell(str(path.priority))
-            ends = Cell(path.local), Cell(path.remote)
-            paths.append((Cell(node.name), *_path(path, terminal=terminal), priority, *ends))
+            endpoints = Cell(path.local), Cell(path.remote)
+            paths.append((Cell(node.name), *_path(path, terminal=terminal), priority, *endpoints))
     tables = Grid(nodes), Row(), roles(report, pools), Row(), Grid(paths), Row()
     return [*tables, Row((Cell(_counted(report), "dim"),))]
 
 
 def failure(hierarchy: HierarchyView) -> str:
-    """What failed where it should run, with nothing in progress to fix it; empty if nothing did."""
+    """Describe the first resource that has failed on the hierarchy's owner and is not being recovered.
+
+    Return "" if there is no such resource.
+    """
     for tag in failed(hierarchy):
-        on = next(each for each in hierarchy.resources if each.tag == tag).nodes[hierarchy.owner or ""]
-        return f"{reason('failed-there', tags=tag, node=hierarchy.owner or '')}: {on.why or '?'}"
+        state = next(resource for resource in hierarchy.resources if resource.tag == tag).nodes[
+            hierarchy.owner or ""
+        ]
+        return f"{reason('failed-there', tags=tag, node=hierarchy.owner or '')}: {state.why or '?'}"
     return ""
 
 
 def doing(hierarchy: HierarchyView) -> str:
-    """What is in progress, e.g. "db-02: restoring… cyde_5_0"; empty if nothing is."""
+    """Describe the resource actions in progress, such as "db-02: restoring… cyde_5_0", or return "" if
+    idle.
+    """
     return ", ".join(
-        f"{node}: {DOING[on.action]} {resource.tag}{on.progress and f' ({on.progress})'}"
+        f"{node}: {DOING[state.action]} {resource.tag}{state.progress and f' ({state.progress})'}"
         for resource in reversed(hierarchy.resources)
-        for node, on in resource.nodes.items()
-        if on.action in DOING
+        for node, state in resource.nodes.items()
+        if state.action in DOING
     )
 
 
 def goes_on(hierarchy: HierarchyView) -> bool:
-    """Does an action run that isn't the next try of one that failed?"""
-    running = [on for each in hierarchy.resources for on in each.nodes.values() if on.action in DOING]
-    return any(on.progress or not on.why for on in running)
+    """Return whether a resource action is running, ignoring retries of failed actions that report no
+    progress.
+    """
+    running = [
+        state
+        for resource in hierarchy.resources
+        for state in resource.nodes.values()
+        if state.action in DOING
+    ]
+    return any(state.progress or not state.why for state in running)
 
 
 def _header(report: StatusReport) -> Row:
@@ -118,17 +139,19 @@ def _header(report: StatusReport) -> Row:
 
 
 def _refused(report: StatusReport) -> list[Row]:
-    """First of all: what was written isn't what counts."""
+    """Render the notices, shown at the top of the page, that the configuration file or key file was
+    rejected.
+    """
     lines = list[Row]()
-    for refused, in_force in (
-        (report.config_refused, "the previous configuration (kage config show)"),
+    for rejection, still_active in (
+        (report.config_refused, "the previous configuration (see `kage config show`)"),
         (report.keys_refused, "the previous keys"),
     ):
-        if refused is not None:
-            since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(refused.since_time))
-            first = f"{refused.source} isn't in force, since {since}; this node still uses {in_force}. Why:"
-            lines.append(Row((Cell(first, "bold red"),)))
-            lines += [Row((Cell(line, "red"),), indent=2) for line in refused.why.splitlines()]
+        if rejection is not None:
+            since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(rejection.since_time))
+            title = f"{rejection.source} was rejected at {since}; {report.node} still uses {still_active}:"
+            lines.append(Row((Cell(title, "bold red"),)))
+            lines += [Row((Cell(line, "red"),), indent=2) for line in rejection.why.splitlines()]
     return lines
 
 
@@ -139,20 +162,23 @@ def _warnings(report: StatusReport) -> list[Row]:
 def _comm(report: StatusReport, *, terminal: bool) -> Grid:
     rows = [_title("NODE", "COMM", "PATH", "STATE", "RTT", "LOSS")]
     for node in report.nodes:
-        first = (_with_icon(node.name, node.comm, terminal=terminal), _standing(node))
+        node_cells = (_with_icon(node.name, node.comm, terminal=terminal), _standing(node))
         paths = [_path(path, terminal=terminal) for path in node.paths] or [()]
-        rows += [(*first, *path) if not at else (Cell(""), Cell(""), *path) for at, path in enumerate(paths)]
+        rows += [
+            (*node_cells, *path) if not index else (Cell(""), Cell(""), *path)
+            for index, path in enumerate(paths)
+        ]
     return Grid(rows)
 
 
 def _standing(node: NodeView) -> Cell:
-    """The comm state, and the standing where it says more."""
+    """Render a node's COMM cell: its comm state, followed by its peer status unless that is "alive"."""
     style = ICONS.get(node.comm, ("", UNSURE))[1]
-    more = (", witness" if node.witness else "") + (", in maintenance" if node.maintenance else "")
+    flags = (", witness" if node.witness else "") + (", in maintenance" if node.maintenance else "")
     if node.standing == "self" and node.comm == "up":
-        return Cell("this node" + more, "yellow" if node.maintenance else "")
+        return Cell("this node" + flags, "yellow" if node.maintenance else "")
     extra = "" if node.standing == "alive" else f", {_standing_word(node)}"
-    return Cell(node.comm + extra + more, style)
+    return Cell(node.comm + extra + flags, style)
 
 
 def _standing_word(node: NodeView) -> str:
@@ -183,9 +209,9 @@ def _verdict(hierarchy: HierarchyView) -> Row:
 
 
 def _headline(hierarchy: HierarchyView) -> Row:
-    where = Cell(f"  {whereabouts(hierarchy, language())}", _style(hierarchy))
-    rest = f"  switchback {hierarchy.switchback}, term {hierarchy.term}"
-    return Row((Cell(hierarchy.name, "bold"), where, Cell(rest, "dim")))
+    location = Cell(f"  {whereabouts(hierarchy, language())}", _style(hierarchy))
+    details = f"  switchback {hierarchy.switchback}, term {hierarchy.term}"
+    return Row((Cell(hierarchy.name, "bold"), location, Cell(details, "dim")))
 
 
 def _style(hierarchy: HierarchyView) -> str:
@@ -193,9 +219,9 @@ def _style(hierarchy: HierarchyView) -> str:
 
 
 def _tree(hierarchy: HierarchyView, *, terminal: bool) -> Grid:
-    rows = [_title("RESOURCE", *(f"{name} ({on.priority})" for name, on in hierarchy.nodes.items()))]
-    for branch, resource, again in walk(hierarchy, terminal=terminal):
-        if again:
+    rows = [_title("RESOURCE", *(f"{name} ({state.priority})" for name, state in hierarchy.nodes.items()))]
+    for branch, resource, is_repeat in walk(hierarchy, terminal=terminal):
+        if is_repeat:
             rows.append((Cell(f"{branch}{resource.tag} (above)", "dim"),))
             continue
         states = (_state(resource.nodes.get(name)) for name in hierarchy.nodes)
@@ -204,26 +230,28 @@ def _tree(hierarchy: HierarchyView, *, terminal: bool) -> Grid:
 
 
 def walk(hierarchy: HierarchyView, *, terminal: bool) -> Iterator[tuple[str, ResourceView, bool]]:
-    """The tree from the top, parents first: its branch, the resource, and whether it was shown before.
+    """Traverse a hierarchy's dependency tree depth-first, yielding (line prefix, resource, is_repeat).
 
-    A resource that several others depend on is shown with its own children once.
+    A resource comes before its dependencies. A resource that several others depend on is expanded only the
+    first time; after that it is yielded with `is_repeat` true.
     """
     views = {resource.tag: resource for resource in hierarchy.resources}
     children = {tag for view in views.values() for tag in view.depends_on}
     shown: set[str] = set()
-    tops = [tag for tag in views if tag not in children]
-    waiting = [(tag, "", "") for tag in reversed(tops)]  # tag, its own branch, what its children begin with
-    while waiting:
-        tag, branch, below = waiting.pop()
+    roots = [tag for tag in views if tag not in children]
+    # Each entry holds a tag, the prefix of its own line, and the prefix for its children's lines.
+    stack = [(tag, "", "") for tag in reversed(roots)]
+    while stack:
+        tag, branch, child_prefix = stack.pop()
         yield branch, views[tag], tag in shown
         if tag in shown:
             continue
         shown.add(tag)
-        inner = [child for child in views[tag].depends_on if child in views]
-        for at, child in reversed(list(enumerate(inner, 1))):
-            last = at == len(inner)
+        dependencies = [child for child in views[tag].depends_on if child in views]
+        for position, child in reversed(list(enumerate(dependencies, 1))):
+            last = position == len(dependencies)
             elbow, stem = ("└─ " if last else "├─ ", "   " if last else "│  ") if terminal else ("  ", "  ")
-            waiting.append((child, below + elbow, below + stem))
+            stack.append((child, child_prefix + elbow, child_prefix + stem))
 
 
 def _state(on: ResourceOnNode | None) -> Cell:
@@ -236,8 +264,8 @@ def _state(on: ResourceOnNode | None) -> Cell:
 def _counted(report: StatusReport) -> str:
     counters = report.counters
     dropped = ", ".join(f"{count} {reason}" for reason, count in sorted(counters.dropped.items()) if count)
-    sent, heard = counters.heartbeats_sent, counters.heartbeats_heard
-    return f"heartbeats: {sent} sent, {heard} heard; dropped: {dropped or 'none'}"
+    sent, received = counters.heartbeats_sent, counters.heartbeats_heard
+    return f"Heartbeats: {sent} sent, {received} received; dropped: {dropped or 'none'}"
 
 
 def _title(*names: str) -> tuple[Cell, ...]:
@@ -245,19 +273,24 @@ def _title(*names: str) -> tuple[Cell, ...]:
 
 
 def remarks(hierarchy: HierarchyView, mirrors: Sequence[MirrorReport]) -> Iterator[Cell]:
-    """Nothing at all where all is well; `mirrors` tell how far copies are, as far as somebody asked."""
+    """Yield the progress, error and resync lines shown below a hierarchy's resource tree, if there are any.
+
+    `mirrors` supplies the resync progress. It is empty if the caller did not fetch the mirror reports.
+    """
     for resource in hierarchy.resources:
-        for name, on in resource.nodes.items():
-            if on.progress:
-                yield Cell(f"{resource.tag} on {name}: {on.progress}", "cyan")
-            if on.why:
-                yield Cell(f"{resource.tag} on {name}: {on.why}", "red" if on.state == "OSF" else "yellow")
+        for name, state in resource.nodes.items():
+            if state.progress:
+                yield Cell(f"{resource.tag} on {name}: {state.progress}", "cyan")
+            if state.why:
+                yield Cell(
+                    f"{resource.tag} on {name}: {state.why}", "red" if state.state == "OSF" else "yellow"
+                )
     if lacks_copies(hierarchy):
         yield from _copying(hierarchy, mirrors)
 
 
 def lacks_copies(hierarchy: HierarchyView) -> bool:
-    """Does it go on, though some node's copy of its data isn't whole?"""
+    """Return whether a mirrored hierarchy is in service while some node's replica is out of sync."""
     return (
         bool(hierarchy.in_sync)
         and is_in_service(hierarchy)
@@ -266,7 +299,7 @@ def lacks_copies(hierarchy: HierarchyView) -> bool:
 
 
 def _copying(hierarchy: HierarchyView, mirrors: Sequence[MirrorReport]) -> Iterator[Cell]:
-    tags = {each.tag for each in hierarchy.resources if each.replicated}
+    tags = {resource.tag for resource in hierarchy.resources if resource.replicated}
     for mirror in mirrors:
         legs = (mirror.leg(node) for node in hierarchy.nodes if mirror.tag in tags)
         for leg in legs:
@@ -275,12 +308,12 @@ def _copying(hierarchy: HierarchyView, mirrors: Sequence[MirrorReport]) -> Itera
 
 
 def roles(report: StatusReport, pools: Sequence[PoolShown]) -> Grid:
-    """Of nodes that vote, then of workers."""
+    """Render the table of node roles in `kage nodes`, listing the voting nodes first and then the workers."""
     rows = [(Cell("NODE", "dim"), Cell("ROLE", "dim"))]
     for node in report.nodes:
-        told = [*_of_voter(node, report.hierarchies, pools)] or [Cell("votes")]
-        rows += [(Cell("" if at else node.name), each) for at, each in enumerate(told)]
-    for name in dict.fromkeys(each.node for pool in pools for each in pool.instances):
+        cells = [*_of_voter(node, report.hierarchies, pools)] or [Cell("voter")]
+        rows += [(Cell("" if index else node.name), cell) for index, cell in enumerate(cells)]
+    for name in dict.fromkeys(instance.node for pool in pools for instance in pool.instances):
         rows.append((Cell(name), _of_worker(name, pools)))
     return Grid(rows)
 
@@ -288,23 +321,27 @@ def roles(report: StatusReport, pools: Sequence[PoolShown]) -> Grid:
 def _of_voter(
     node: NodeView, hierarchies: Sequence[HierarchyView], pools: Sequence[PoolShown]
 ) -> Iterator[Cell]:
-    for each in hierarchies:
-        on = each.nodes.get(node.name)
-        if node.name == each.owner:
-            yield Cell(f"owns {each.name}", "green")
-        elif on is not None and on.eligible:
-            yield Cell(f"can take {each.name} over")
-        elif on is not None:
-            yield Cell(f"can't take {each.name} over: {on.why_not or 'not now'}", "yellow")
+    for hierarchy in hierarchies:
+        state = hierarchy.nodes.get(node.name)
+        if node.name == hierarchy.owner:
+            yield Cell(f"owner of {hierarchy.name}", "green")
+        elif state is not None and state.eligible:
+            yield Cell(f"standby for {hierarchy.name}")
+        elif state is not None:
+            yield Cell(f"cannot take over {hierarchy.name}: {state.why_not or 'not eligible'}", "yellow")
     if any(pool.planned_by == node.name for pool in pools):
-        yield Cell("plans the pools")
+        yield Cell("pool coordinator")
     if node.witness:
         yield Cell("witness")
 
 
 def _of_worker(name: str, pools: Sequence[PoolShown]) -> Cell:
-    here = {pool.name: each for pool in pools for each in pool.instances if each.node == name}
-    if any(each.state == "lost" for each in here.values()):
-        return Cell("worker, which isn't heard", "bold red")
-    runs = [f"{pool} {each.state}" for pool, each in here.items() if each.belongs or each.state != "down"]
-    return Cell(f"worker: {', '.join(runs) or 'free'}")
+    by_pool = {pool.name: instance for pool in pools for instance in pool.instances if instance.node == name}
+    if any(instance.state == "lost" for instance in by_pool.values()):
+        return Cell("worker: unreachable", "bold red")
+    states = [
+        f"{pool} {instance.state}"
+        for pool, instance in by_pool.items()
+        if instance.belongs or instance.state != "down"
+    ]
+    return Cell(f"worker: {', '.join(states) or 'idle'}")

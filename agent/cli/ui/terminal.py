@@ -18,18 +18,18 @@ SPINNER = "|/-\\"
 
 
 def say(text: str) -> None:
-    """Say on stdout what was answered, in its lines."""
+    """Print `text` and a newline to stdout, with unprintable characters replaced, and flush."""
     sys.stdout.write(plain(text) + "\n")
     sys.stdout.flush()
 
 
 def print_json(report: object) -> None:
-    """One report, indented."""
+    """Print a report to stdout as indented JSON."""
     sys.stdout.write(escaped(msgspec.json.format(msgspec.json.encode(report), indent=2).decode()) + "\n")
 
 
 def print_text(text: str, *, json: bool) -> int:
-    """A text as it is, for a file or a program; with `json` the same as a string. The exit code."""
+    """Print `text` to stdout unchanged, or as `{"text": ...}` if `json` is set. Return the exit code 0."""
     if json:
         print_json({"text": text})
     else:
@@ -38,18 +38,21 @@ def print_text(text: str, *, json: bool) -> int:
 
 
 def print_json_line(report: object) -> None:
-    """One report on one line, at once."""
+    """Print a report to stdout as a single line of JSON, and flush."""
     sys.stdout.write(escaped(msgspec.json.encode(report).decode()) + "\n")
     sys.stdout.flush()
 
 
 def complain(text: str, hint: str = "") -> None:
-    """Say on stderr what went wrong and what to do next."""
+    """Print an error or a warning to stderr, followed by the suggested next step `hint` if there is one."""
     sys.stderr.write(f"kage: {plain(text)}\n" + (f"  hint: {plain(hint)}\n" if hint else ""))
 
 
 def tell_answer(answer: AnswerReport, hint: str, *, json: bool, refused: str = "refused: ") -> int:
-    """Say what was answered, and after a refusal what to do next: the exit code."""
+    """Print the agent's response to a command and return the exit code.
+
+    A refusal is printed to stderr, with `refusal_prefix` before it and `hint` as the next step.
+    """
     if json:
         print_json(answer)
     elif answer.accepted:
@@ -60,10 +63,10 @@ def tell_answer(answer: AnswerReport, hint: str, *, json: bool, refused: str = "
 
 
 class ProgressLine:
-    """One line on a terminal's stderr, written over as things go on; nothing where nobody watches.
+    """A context manager that shows a spinner and a status text on one line of stderr, and clears it on exit.
 
-    Entered, it leaves no trace at its end. `without_us` says how to follow what the agents go on with after
-    Ctrl-C has ended the waiting.
+    Nothing is shown unless `enabled` is true and stderr is a terminal. If Ctrl-C interrupts the wait,
+    `interrupt_hint` is printed to tell the user how to follow the operation, which the agents continue.
     """
 
     def __init__(self, *, wanted: bool, without_us: str = "") -> None:
@@ -72,11 +75,11 @@ class ProgressLine:
         self._turns = 0
 
     def tell(self, text: str) -> None:
-        """Write over the line."""
+        """Replace the status text on the progress line and advance the spinner."""
         if self._shown:
             self._turns += 1
-            took_s = time.monotonic() - self._since
-            line = f"{SPINNER[self._turns % len(SPINNER)]} {took_s:5.1f} s  {one_line(text)}"
+            elapsed_s = time.monotonic() - self._since
+            line = f"{SPINNER[self._turns % len(SPINNER)]} {elapsed_s:5.1f} s  {one_line(text)}"
             sys.stderr.write(f"\r\x1b[K{line[:79]}")
             sys.stderr.flush()
 
@@ -88,11 +91,11 @@ class ProgressLine:
             sys.stderr.write("\r\x1b[K")
             sys.stderr.flush()
         if kind is KeyboardInterrupt and self._without_us:
-            complain("stopped waiting; the agents continue", self._without_us)
+            complain("stopped waiting; the operation continues on the cluster", self._without_us)
 
 
 def is_typed(word: str, warning: str) -> bool:
-    """Say what it means on stderr, and read a line."""
-    sys.stderr.write(f"{plain(warning)}\ntype {word} to continue: ")
+    """Print `warning` to stderr, prompt for confirmation, and return whether the user typed `expected`."""
+    sys.stderr.write(f"{plain(warning)}\nType {word} to continue: ")
     sys.stderr.flush()
     return sys.stdin.readline().strip() == word

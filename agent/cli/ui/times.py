@@ -1,4 +1,7 @@
-"""Moments as people write them: "2h" ago, "14:30", "2026-12-24", "2026-12-24 14:30"; in local time."""
+"""Parses the time arguments of `--since` and `--until`, in local time.
+
+The accepted forms are "2h" (that long ago), "14:30", "2026-12-24" and "2026-12-24 14:30".
+"""
 
 from __future__ import annotations
 
@@ -9,18 +12,21 @@ from typing import NamedTuple
 
 _DAY_S = 86_400
 _TIMES = ("%H:%M", "%H:%M:%S")
-_DATES = ("%Y-%m-%d", *(f"%Y-%m-%d{between}{at}" for between in " T" for at in _TIMES))
+_DATES = ("%Y-%m-%d", *(f"%Y-%m-%d{separator}{time_format}" for separator in " T" for time_format in _TIMES))
 
 
 class Moment(NamedTuple):
-    """A moment, and whether only its time of day was said."""
+    """A point in time parsed from the command line. `time_only` is true if the argument had no date."""
 
-    time: float  # seconds since the epoch
+    time: float  # Seconds since the epoch.
     of_day: bool = False
 
 
 def parse_moment(text: str) -> Moment:
-    """The latest such moment that has passed; raises ArgumentTypeError."""
+    """Parse a time argument such as "2h", "14:30" or "2026-12-24". Raises ArgumentTypeError.
+
+    A time of day without a date means its most recent occurrence.
+    """
     from agent.config.toml.durations import parse_duration  # noqa: PLC0415 (agent.config takes 0.1 s to load)
 
     now = time.time()
@@ -30,23 +36,26 @@ def parse_moment(text: str) -> Moment:
         return Moment(now - parse_duration(text) / 1_000)
     except ValueError:
         pass
-    for shape in (*_TIMES, *_DATES):
+    for time_format in (*_TIMES, *_DATES):
         try:
-            read = time.strptime(text, shape)
+            parsed = time.strptime(text, time_format)
         except ValueError:
             continue
-        if shape in _DATES:
-            return Moment(time.mktime((*read[:8], -1)))
+        if time_format in _DATES:
+            return Moment(time.mktime((*parsed[:8], -1)))
         today = time.localtime(now)
-        at = _on_day(today, read, 0)
-        return Moment(at if at <= now else _on_day(today, read, -1), of_day=True)
+        timestamp = _on_day(today, parsed, 0)
+        return Moment(timestamp if timestamp <= now else _on_day(today, parsed, -1), of_day=True)
     raise ArgumentTypeError(
-        f'"{text}" is not a time such as 2h (ago), 14:30, 2026-12-24 or "2026-12-24 14:30"'
+        f'invalid time "{text}": expected a value such as 2h (ago), 14:30, 2026-12-24 or "2026-12-24 14:30"'
     )
 
 
 def span(since: Moment | None, until: Moment | None) -> tuple[float, float | None]:
-    """From when until when; a time of day at the end is the first one after the beginning."""
+    """Convert `--since` and `--until` to a (start, end) pair of Unix times; 0 and None mean unbounded.
+
+    If `until` is only a time of day and is not after `since`, it is moved to the next day.
+    """
     if since is None or until is None:
         return since.time if since else 0.0, until.time if until else None
     end = until.time
@@ -56,5 +65,7 @@ def span(since: Moment | None, until: Moment | None) -> tuple[float, float | Non
 
 
 def _on_day(day: time.struct_time, at: time.struct_time, later: int) -> float:
-    """That time on that day, or so many days later; where clocks change, too."""
+    """Return the Unix time of `time_of_day` on `day` plus `offset_days`, allowing for daylight saving
+    time.
+    """
     return time.mktime((day.tm_year, day.tm_mon, day.tm_mday + later, *at[3:6], 0, 0, -1))

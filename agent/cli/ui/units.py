@@ -21,15 +21,15 @@ _RATE = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,3})?) ?([kmgt]?i?)b?(?:/s)?", re.I
 
 
 def parse_rate(text: str) -> int:
-    """Bytes in a second of "50MB", "1.5 GiB/s", "0"; raises ValueError."""
-    found = _RATE.fullmatch(text.strip())
-    if found is None or (unit := found[2].lower()) not in _UNITS:
-        raise ValueError(f'"{text}" is not an amount such as 50MB, 1.5GiB or 0')
-    return round(float(found[1]) * _UNITS[unit])
+    """Parse a rate such as "50MB", "1.5 GiB/s" or "0" into bytes per second. Raises ValueError."""
+    match = _RATE.fullmatch(text.strip())
+    if match is None or (unit := match[2].lower()) not in _UNITS:
+        raise ValueError(f'invalid rate "{text}": expected bytes per second, such as 50MB, 1.5GiB or 0')
+    return round(float(match[1]) * _UNITS[unit])
 
 
 def show_bytes(count: float) -> str:
-    """Three digits or so: "812 B", "5.7 GiB"."""
+    """Format a byte count in binary units with about three digits, such as "812 B" or "5.7 GiB"."""
     size, unit = float(count), "B"
     for larger in ("KiB", "MiB", "GiB", "TiB"):
         if size < 1_000:
@@ -39,7 +39,7 @@ def show_bytes(count: float) -> str:
 
 
 def show_seconds(seconds: float) -> str:
-    """About so long: "0.8 s", "62 s", "8 min", "3 h"."""
+    """Format a duration approximately, in a single unit, such as "0.8 s", "62 s", "8 min" or "3 h"."""
     if seconds < 10:
         return f"{seconds:.1f} s"
     if seconds < 120:
@@ -48,13 +48,16 @@ def show_seconds(seconds: float) -> str:
 
 
 def progress(leg: LegDetails) -> str:
-    """How far a copy is, e.g. "43 % copied, 57.3 GiB left at 118 MiB/s, 8 min to go"; empty without one."""
+    """Describe the progress of a mirror target's resync, or return "" if no resync is running.
+
+    Example: "43 % copied, 57.3 GiB left at 118 MiB/s, 8 min remaining".
+    """
     if leg.state != "copying":
         return ""
-    parts = [f"{leg.percent:.0f} % copied" if leg.percent is not None else "being copied to"]
+    parts = [f"{leg.percent:.0f} % copied" if leg.percent is not None else "resync in progress"]
     if leg.bytes_left is not None:
         rate = f" at {show_bytes(leg.rate_bytes_per_s)}/s" if leg.rate_bytes_per_s is not None else ""
         parts.append(f"{show_bytes(leg.bytes_left)} left{rate}")
     if leg.seconds_left is not None:
-        parts.append(f"{show_seconds(leg.seconds_left)} to go")
+        parts.append(f"{show_seconds(leg.seconds_left)} remaining")
     return ", ".join(parts)
