@@ -1,4 +1,4 @@
-"""`kage pools`, `classes`, `drain` and `rule`: the servers behind a load balancer, and who asks them."""
+"""`kage pools`, `classes`, `drain` and `rule`: show and control load balancer backends and rules."""
 
 from __future__ import annotations
 
@@ -18,45 +18,45 @@ STATE_STYLES = {"up": "green", "down": "bold red"}
 
 
 def show(options: Namespace) -> int:
-    """Every pool, each member as each node sees it."""
+    """Run `kage pools`: show the managed pools, and the backends of every load balancer pool."""
     client = AgentClient(options.socket)
-    found = client.pools()
+    pools = client.pools()
     if options.json:
-        print_json(found)
+        print_json(pools)
     else:
-        members = {
-            each.name: each
-            for pool in found
+        backends = {
+            backend.name: backend
+            for pool in pools
             if pool.owner in pool.nodes
-            for each in pool.nodes[pool.owner].members
+            for backend in pool.nodes[pool.owner].members
         }
-        rows = [*instances_page(client.run_pools(), members), *(page(found) if found else ())]
-        Screen.of_stdout().show(rows or page(found))
+        rows = [*instances_page(client.run_pools(), backends), *(page(pools) if pools else ())]
+        Screen.of_stdout().show(rows or page(pools))
     return exits.OK
 
 
 def show_classes(options: Namespace) -> int:
-    """Every class, as the balancer that clients ask counts it."""
-    found = AgentClient(options.socket).pools()
+    """Run `kage classes`: show the active load balancer's statistics for each request class."""
+    pools = AgentClient(options.socket).pools()
     if options.json:
-        print_json(found)
+        print_json(pools)
     else:
-        Screen.of_stdout().show(classes_page(found))
+        Screen.of_stdout().show(classes_page(pools))
     return exits.OK
 
 
 def drain(options: Namespace) -> int:
-    """Give a member no new clients, or end that."""
+    """Run `kage drain`: stop sending new clients to a backend, or resume doing so with `--end`."""
     client = AgentClient(options.socket)
     for_s = _seconds(options)
     return _told(options, client.drain(options.member, end=options.end, now=options.now, for_s=for_s))
 
 
 def switch_rule(options: Namespace) -> int:
-    """Have a rule hold, or not."""
-    on = options.state == "on"
+    """Run `kage rule`: enable or disable a load balancer rule."""
+    enabled = options.state == "on"
     return _told(
-        options, AgentClient(options.socket).switch_rule(options.name, on=on, for_s=_seconds(options))
+        options, AgentClient(options.socket).switch_rule(options.name, on=enabled, for_s=_seconds(options))
     )
 
 
@@ -69,19 +69,19 @@ def _told(options: Namespace, answer: AnswerReport) -> int:
 
 
 def classes_page(found: Sequence[PoolReport]) -> Page:
-    """A grid for each pool that has some and is in service."""
+    """Render a table of request classes for each in-service pool that has any."""
     rows: list[Grid | Row] = []
     for pool in found:
-        if pool.owner in pool.nodes and (seen := pool.nodes[pool.owner]).classes:
-            rows += [Row(), Row((Cell(seen.pool, "bold"), Cell(f"  served by {pool.owner}", "green")))]
-            titles = ("CLASS", "IMPORTANCE", "GOAL", "REQUESTS", "REFUSED", "IN TIME, LAST 5 MIN")
-            lines = [[Cell(title, "dim") for title in titles], *map(_class, seen.classes)]
+        if pool.owner in pool.nodes and (details := pool.nodes[pool.owner]).classes:
+            rows += [Row(), Row((Cell(details.pool, "bold"), Cell(f"  served by {pool.owner}", "green")))]
+            titles = ("CLASS", "IMPORTANCE", "GOAL", "REQUESTS", "REFUSED", "ON TIME, LAST 5 MIN")
+            lines = [[Cell(title, "dim") for title in titles], *map(_class, details.classes)]
             rows.append(Grid(lines, indent=2))
-    return rows[1:] or [Row((Cell("no pool in service has classes", "dim"),))]
+    return rows[1:] or [Row((Cell("No in-service pool has request classes.", "dim"),))]
 
 
 def _class(each: ClassView) -> list[Cell]:
-    share = each.lately_percent
+    on_time_percent = each.lately_percent
     return [
         Cell(each.name or "(none)"),
         Cell("-" if each.importance is None else str(each.importance)),
@@ -89,45 +89,52 @@ def _class(each: ClassView) -> list[Cell]:
         Cell(str(each.requests)),
         Cell(str(each.refused)),
         Cell(
-            "-" if share is None else f"{share} %",
-            "yellow" if share is not None and share < each.goal_percentile else "",
+            "-" if on_time_percent is None else f"{on_time_percent} %",
+            "yellow" if on_time_percent is not None and on_time_percent < each.goal_percentile else "",
         ),
     ]
 
 
 def page(found: Sequence[PoolReport]) -> Page:
-    """What the owner's balancer sees counts; who sees a member otherwise is named beside it."""
+    """Render the backends of each load balancer pool, as seen by the load balancer on the owner.
+
+    A node that sees a backend in a different state is listed next to that backend.
+    """
     rows: list[Grid | Row] = []
     for pool in found:
         rows += [Row(), *_pool(pool)]
-    return rows[1:] or [Row((Cell("no load balancers are configured", "dim"),))]
+    return rows[1:] or [Row((Cell("No load balancers are configured.", "dim"),))]
 
 
 def _pool(pool: PoolReport) -> Iterator[Grid | Row]:
     seen_by = pool.owner if pool.owner in pool.nodes else next(iter(pool.nodes), None)
-    seen = None if seen_by is None else pool.nodes[seen_by]
-    where = Cell(f"  served by {pool.owner}", "green") if pool.owner else Cell("  not in service", "yellow")
-    waiting = f", {seen.waiting} requests wait" if seen is not None and seen.waiting else ""
-    name = seen.pool if seen is not None else "?"
-    yield Row((Cell(name, "bold"), where, Cell(f"  {pool.tag} of {pool.hierarchy}{waiting}", "dim")))
-    if seen is not None:
-        titles = ("MEMBER", "STATE", "WEIGHT", "REQUESTS", "UNDER WAY", "ANSWERS IN", "")
+    details = None if seen_by is None else pool.nodes[seen_by]
+    location = (
+        Cell(f"  served by {pool.owner}", "green") if pool.owner else Cell("  not in service", "yellow")
+    )
+    waiting = f", {details.waiting} requests queued" if details is not None and details.waiting else ""
+    name = details.pool if details is not None else "?"
+    yield Row((Cell(name, "bold"), location, Cell(f"  {pool.tag} of {pool.hierarchy}{waiting}", "dim")))
+    if details is not None:
+        titles = ("BACKEND", "STATE", "WEIGHT", "REQUESTS", "IN FLIGHT", "RESPONSE TIME", "")
         lines = [[Cell(title, "dim") for title in titles]]
-        lines += [_member(pool, each, str(seen_by)) for each in seen.members]
+        lines += [_member(pool, backend, str(seen_by)) for backend in details.members]
         yield Grid(lines, indent=2)
-        if seen.rules:
-            rules = ", ".join(f"{name} {'on' if on else 'off'}" for name, on in seen.rules.items())
+        if details.rules:
+            rules = ", ".join(
+                f"{name} {'on' if enabled else 'off'}" for name, enabled in details.rules.items()
+            )
             yield Row((Cell(f"rules: {rules}"),), indent=2)
-    for node, why in pool.troubles.items():
-        yield Row((Cell(f"{node}: {why}", "yellow"),), indent=2)
+    for node, error in pool.troubles.items():
+        yield Row((Cell(f"{node}: {error}", "yellow"),), indent=2)
 
 
 def _member(pool: PoolReport, member: PoolMemberView, seen_by: str) -> list[Cell]:
     others = [
-        f"{node}: {each.state}"
-        for node, seen in pool.nodes.items()
-        for each in seen.members
-        if node != seen_by and each.name == member.name and each.state != member.state
+        f"{node}: {other.state}"
+        for node, details in pool.nodes.items()
+        for other in details.members
+        if node != seen_by and other.name == member.name and other.state != member.state
     ]
     return [
         Cell(member.name),

@@ -1,7 +1,9 @@
-"""`kage drill`: what `kage plan` foresees, for real, measured and compared.
+"""`kage drill`: cause a real failure or switchover, measure the outage, and compare it with `kage plan`.
 
-Keeps: nothing begins that is planned to end out of service, nor without a person's word; what a drill did to
-the cluster is undone, and `--back` also brings services back.
+Invariants:
+- A drill does not start if the plan predicts that a hierarchy would stay out of service.
+- A drill does not start without the operator's confirmation.
+- The injected fault is undone afterwards. With `--back`, hierarchies also return to their original nodes.
 """
 
 from __future__ import annotations
@@ -37,47 +39,49 @@ from agent.cli.show.timeline import bars
 from agent.cli.ui.screen import Cell, Grid, Page, Row, Screen
 from agent.cli.ui.terminal import ProgressLine, complain, is_typed, print_json
 
-BEFORE_S = 1.0  # of a drill, a silent node was heard last
+# Query the history from this long before the drill, because the outage of a lost node is dated from its
+# last heartbeat.
+BEFORE_S = 1.0
 MEANS = {
-    "node-lost": "the machine of {name} will be reset",
-    "path-lost": "{name} will be down between all nodes for some seconds",
-    "resource-failed": "{name} will be treated as failed: the service stops, and starts on another node",
-    "in-service": "the service will move",
-    "leave": "{name} will hand over all that it runs, as at a shutdown; then its agent restarts",
+    "node-lost": "The host {name} will be reset.",
+    "path-lost": "The comm path {name} will be down between all nodes for a few seconds.",
+    "resource-failed": "{name} will be treated as failed. The service will stop, and start on another node.",
+    "in-service": "The service will be switched over to another node.",
+    "leave": "{name} will hand over everything it runs, as at a shutdown. Then its agent will restart.",
 }
 
 
 def drill(options: Namespace) -> int:
-    """Plan it, ask, do it, and tell how it went."""
+    """Run `kage drill`: show the plan, ask for confirmation, run the drill, and save and show its report."""
     client, screen = AgentClient(options.socket), Screen.of_stdout()
     node = options.node or (_standby(client, options.name) if options.event == "in-service" else None)
-    wanted = PlanWanted(event=options.event, name=options.name, node=node)
-    plan = client.plan(wanted)
-    knocking = Knocking(options.client) if options.client is not None else None
-    if why := _why_not(plan, knocking):
-        complain(f"nothing was done: {why}", "`kage plan` shows what would happen")
+    request = PlanWanted(event=options.event, name=options.name, node=node)
+    plan = client.plan(request)
+    probe = Knocking(options.client) if options.client is not None else None
+    if reason := _why_not(plan, probe):
+        complain(f"cannot start the drill: {reason}", "`kage plan` shows what would happen")
         return exits.REFUSED
     if not options.json:
         screen.show(plan_page(plan, width=screen.width, bar="░" if screen.terminal else "-"))
     if not options.yes and not _is_agreed(client, plan):
         return exits.REFUSED
-    began = client.status().time
-    with knocking or nullcontext():
-        answer = client.drill(wanted)
-        if not answer.accepted:
-            complain(f"refused: {answer.text}", "`kage status` shows the current state")
+    start_time = client.status().time
+    with probe or nullcontext():
+        response = client.drill(request)
+        if not response.accepted:
+            complain(f"refused: {response.text}", "`kage status` shows the current state")
             return exits.REFUSED
-        drilled = _watch(client, options, plan, began)
-        if knocking is not None:
-            knocking.wait_for_answer(options.timeout / 1_000)
+        results = _watch(client, options, plan, start_time)
+        if probe is not None:
+            probe.wait_for_answer(options.timeout / 1_000)
     if options.back:
-        drilled = [replace(each, returned=_go_back(client, options, each)) for each in drilled]
+        results = [replace(result, returned=_go_back(client, options, result)) for result in results]
     report = DrillReport(
         event=plan.event,
         name=plan.name,
-        start_time=began,
-        hierarchies=drilled,
-        client_out_ms=knocking.longest_ms if knocking is not None else None,
+        start_time=start_time,
+        hierarchies=results,
+        client_out_ms=probe.longest_ms if probe is not None else None,
     )
     report = client.keep_drill(report)
     if options.json:
@@ -86,113 +90,127 @@ def drill(options: Namespace) -> int:
         screen.show(drill_page(report, width=screen.width, bar="█" if screen.terminal else "#"))
     if not report.picture:
         complain(
-            "the report couldn't be kept; `kage events` has what was measured", "journalctl -u kagemusha"
+            "cannot save the drill report; `kage events` still shows the measurements",
+            "look for the cause in the agent's log: journalctl -u kagemusha",
         )
-    return exits.OK if all(each.reached and not each.returned for each in drilled) else exits.REFUSED
+    return exits.OK if all(result.reached and not result.returned for result in results) else exits.REFUSED
 
 
 def _standby(client: AgentClient, name: str) -> str | None:
-    """The best node that could take the hierarchy from the one that runs it."""
+    """Return the highest-priority eligible standby of a hierarchy, or None if there is none."""
     hierarchy = find_hierarchy(client.status(), name)
     if hierarchy is None:
-        return None  # the agent says so
-    fit = [(on.priority, node) for node, on in hierarchy.nodes.items() if on.eligible]
-    return min((each for each in fit if each[1] != hierarchy.owner), default=(0, None))[1]
+        return None  # The agent reports the unknown name when the plan is requested.
+    eligible = [(state.priority, node) for node, state in hierarchy.nodes.items() if state.eligible]
+    return min((candidate for candidate in eligible if candidate[1] != hierarchy.owner), default=(0, None))[1]
 
 
 def _concerned(plan: PlanReport) -> list[PlannedHierarchy]:
-    """Those that move; a path's loss is to move none. What isn't in service stays as it is."""
-    serving = [each for each in plan.hierarchies if each.before is not None]
+    """Return the in-service hierarchies that the drill is planned to interrupt or move.
+
+    For a "path-lost" drill, return all in-service hierarchies, to verify that none of them moves.
+    """
+    serving = [planned for planned in plan.hierarchies if planned.before is not None]
     if plan.event == "path-lost":
         return serving
-    return [each for each in serving if each.out_ms or each.before != each.after]
+    return [planned for planned in serving if planned.out_ms or planned.before != planned.after]
 
 
 def _why_not(plan: PlanReport, knocking: Knocking | None) -> str:
+    """Return why the drill must not start, or "" if it may."""
     if plan.refused:
         return plan.refused
-    for each in plan.hierarchies:
-        if each.after is None and each.before is not None:
-            return f"{each.hierarchy} would stay out of service: {each.why_not}"
-        if plan.event == "path-lost" and (each.out_ms or each.before != each.after):
-            return f"{each.hierarchy} would move: the nodes have no other comm path that is up"
+    for planned in plan.hierarchies:
+        if planned.after is None and planned.before is not None:
+            return f"{planned.hierarchy} would stay out of service: {planned.why_not}"
+        if plan.event == "path-lost" and (planned.out_ms or planned.before != planned.after):
+            return f"{planned.hierarchy} would fail over, because no other comm path is up"
     if not _concerned(plan):
-        return "nothing that is in service would move"
+        return "no in-service hierarchy would be affected"
     if knocking is not None and not knocking.answers():
-        return f"the service doesn't answer this node within {ANSWER_WITHIN_S:g} s"
+        return f"cannot connect to the --client address from this node within {ANSWER_WITHIN_S:g} s"
     return ""
 
 
 def _is_agreed(client: AgentClient, plan: PlanReport) -> bool:
-    """After a look at the standbys."""
+    """Ask the operator to confirm the drill, warning about target standbys that are not known to be ready."""
     if not sys.stdin.isatty():
-        complain("this needs your confirmation, and standard input is no terminal", "to continue, add --yes")
+        complain("confirmation is required, but standard input is not a terminal", "to continue, add --yes")
         return False
-    takes = {(each.hierarchy, each.after) for each in _concerned(plan)}
+    targets = {(planned.hierarchy, planned.after) for planned in _concerned(plan)}
     unready = [
-        f"{standby.node} isn't known to be ready for {each.hierarchy}: kage ready"
-        for each in client.ready()
-        for standby in each.standbys
-        if (each.hierarchy, standby.node) in takes and not standby.ready
+        f"{standby.node} is not known to be ready to take over {view.hierarchy}. See `kage ready`."
+        for view in client.ready()
+        for standby in view.standbys
+        if (view.hierarchy, standby.node) in targets and not standby.ready
     ]
     if is_typed(plan.name, "\n".join([*unready, MEANS[plan.event].format(name=plan.name)])):
         return True
-    complain("nothing was done")
+    complain("not confirmed; the drill was not started")
     return False
 
 
 def _watch(client: AgentClient, options: Namespace, plan: PlanReport, began: float) -> list[DrilledHierarchy]:
-    """Until all is where it was planned to be, and the drill itself is over."""
-    concerned, limit_s = _concerned(plan), options.timeout / 1_000
-    with ProgressLine(wanted=not options.json, without_us="`kage status --watch` follows it") as progress:
-        unseen = _see_path(client, plan.name, limit_s) if plan.event == "path-lost" else ""
-        ends = [
-            wait(client, each.hierarchy, in_service_on(each.after), limit_s=limit_s, tell=progress.tell)
-            for each in concerned
+    """Wait until each hierarchy affected by a drill runs on its planned node, and return the results."""
+    affected, timeout_s = _concerned(plan), options.timeout / 1_000
+    with ProgressLine(
+        wanted=not options.json, without_us="follow the progress with `kage status --watch`"
+    ) as progress:
+        path_error = _see_path(client, plan.name, timeout_s) if plan.event == "path-lost" else ""
+        results = [
+            wait(client, item.hierarchy, in_service_on(item.after), limit_s=timeout_s, tell=progress.tell)
+            for item in affected
         ]
     if plan.event == "resource-failed":
-        client.recover(plan.name)  # so that its node may take it again
+        client.recover(plan.name)  # Clear the injected failure, so that the node is eligible again.
     since = began - BEFORE_S
-    known = {each.hierarchy: each for each in client.availability(Wanted(since=since)).hierarchies}
+    availability = {view.hierarchy: view for view in client.availability(Wanted(since=since)).hierarchies}
     events = client.history(Wanted(since=since, limit=LARGEST_LIMIT)).events
-    found = client.all_timelines(Wanted(since=since, limit=100)).timelines
-    moves = [with_removal(each, events, began) for each in found if plan.event != "path-lost"]
+    timelines = client.all_timelines(Wanted(since=since, limit=100)).timelines
+    moves = [with_removal(timeline, events, began) for timeline in timelines if plan.event != "path-lost"]
     return [
         DrilledHierarchy(
-            planned=each,
-            reached=end.reached and not unseen,
-            text=unseen or end.text,
-            out_ms=_out_ms(plan.event, known[each.hierarchy], began),
-            timeline=next((move for move in moves if move.hierarchy == each.hierarchy), None),
+            planned=planned,
+            reached=result.reached and not path_error,
+            text=path_error or result.text,
+            out_ms=_out_ms(plan.event, availability[planned.hierarchy], began),
+            timeline=next((move for move in moves if move.hierarchy == planned.hierarchy), None),
         )
-        for each, end in zip(concerned, ends, strict=True)
+        for planned, result in zip(affected, results, strict=True)
     ]
 
 
 def _out_ms(event: str, known: AvailabilityView, began: float) -> int:
-    """What has failed doesn't work from the beginning on, though a check has yet to find it."""
-    spans = [(max(began, each.since_time), each.since_time + each.length_s) for each in known.spans]
+    """Return how long a hierarchy was out of service since the start of the drill, in milliseconds.
+
+    For "resource-failed", the outage is counted from the start of the drill, because a failed resource is
+    already unusable before a quick check detects the failure.
+    """
+    spans = [(max(began, span.since_time), span.since_time + span.length_s) for span in known.spans]
     if event == "resource-failed" and spans:
         spans = [(began, spans[-1][1])]
     return round(1_000 * sum(max(0, until - since) for since, until in spans))
 
 
 def _see_path(client: AgentClient, path: str, limit_s: float) -> str:
-    """Wait until it was down and is up again; why that wasn't seen."""
-    until, was_down = time.monotonic() + limit_s, False
-    while time.monotonic() < until:
+    """Wait until a comm path has gone down and come up again. Return "", or an error text on timeout."""
+    deadline, was_down = time.monotonic() + limit_s, False
+    while time.monotonic() < deadline:
         down = any(
-            each.name == path and each.state != "up" for node in client.status().nodes for each in node.paths
+            view.name == path and view.state != "up" for node in client.status().nodes for view in node.paths
         )
         if was_down and not down:
             return ""
         was_down |= down
         time.sleep(POLL_S)
-    return f"{path} is still down" if was_down else f"{path} wasn't reported as down"
+    return f"comm path {path} is still down" if was_down else f"comm path {path} was never reported as down"
 
 
 def _go_back(client: AgentClient, options: Namespace, drilled: DrilledHierarchy) -> str:
-    """Bring it back to where it was, once that node can take it; why it isn't there."""
+    """Switch a hierarchy back to its original node after a drill, once that node is eligible.
+
+    Return "" on success, or the reason for the failure.
+    """
     name, node = drilled.planned.hierarchy, drilled.planned.before
     if node in {None, drilled.planned.after}:
         return ""
@@ -200,71 +218,78 @@ def _go_back(client: AgentClient, options: Namespace, drilled: DrilledHierarchy)
     def can_take(hierarchy: HierarchyView) -> Observation:
         return Observation(reached=hierarchy.owner == node or hierarchy.nodes[node or ""].eligible)
 
-    limit_s = options.timeout / 1_000
-    with ProgressLine(wanted=not options.json, without_us="`kage status --watch` follows it") as progress:
-        fit = wait(client, name, can_take, limit_s=limit_s, tell=progress.tell)
-        if not fit.reached:
-            return fit.text
+    timeout_s = options.timeout / 1_000
+    with ProgressLine(
+        wanted=not options.json, without_us="follow the progress with `kage status --watch`"
+    ) as progress:
+        eligibility = wait(client, name, can_take, limit_s=timeout_s, tell=progress.tell)
+        if not eligibility.reached:
+            return eligibility.text
         try:
-            answer = client.bring_in_service(name, node)
+            response = client.bring_in_service(name, node)
         except ApiError as error:
             return error.text
-        if not answer.accepted:
-            return answer.text
-        end = wait(client, name, in_service_on(node), limit_s=limit_s, tell=progress.tell)
-    return "" if end.reached else end.text
+        if not response.accepted:
+            return response.text
+        result = wait(client, name, in_service_on(node), limit_s=timeout_s, tell=progress.tell)
+    return "" if result.reached else result.text
 
 
 def drill_page(report: DrillReport, *, width: int, bar: str) -> Page:
-    """What was measured, beside the plan."""
+    """Render a drill report: the measured and planned outage of each hierarchy, with its timeline."""
     page: list[Grid | Row] = []
-    for each in report.hierarchies:
-        style = "green" if each.reached else "bold red"
-        compared = f"  out of service for {_seconds(each.out_ms)}, planned {_seconds(each.planned.out_ms)}"
-        page += [Row(), Row((Cell(each.text, style), Cell(compared, "bold")))]
-        if each.timeline is not None:
-            page.append(bars(each.timeline.steps, each.timeline.total_ms, width=width, bar=bar))
-        if each.returned is not None:
-            back = f"It is back on {each.planned.before}."
-            page.append(Row((Cell(f"It isn't back: {each.returned}" if each.returned else back),)))
+    for result in report.hierarchies:
+        style = "green" if result.reached else "bold red"
+        compared = (
+            f"  out of service for {_seconds(result.out_ms)}, planned {_seconds(result.planned.out_ms)}"
+        )
+        page += [Row(), Row((Cell(result.text, style), Cell(compared, "bold")))]
+        if result.timeline is not None:
+            page.append(bars(result.timeline.steps, result.timeline.total_ms, width=width, bar=bar))
+        if result.returned is not None:
+            success = f"Switched back to {result.planned.before}."
+            page.append(Row((Cell(f"Switchback failed: {result.returned}" if result.returned else success),)))
     if report.client_out_ms is not None:
-        page += [Row(), Row((Cell(f"A client got no answer for {_seconds(report.client_out_ms)}."),))]
+        page += [
+            Row(),
+            Row((Cell(f"The test client could not connect for {_seconds(report.client_out_ms)}."),)),
+        ]
     if report.picture:
-        page += [Row(), Row((Cell(f"Its picture: {report.picture}"),))]
+        page += [Row(), Row((Cell(f"Timeline chart: {report.picture}"),))]
     return page
 
 
 def show_reports(options: Namespace) -> int:
-    """Those of all nodes that are kept."""
+    """List the saved drill reports of all nodes."""
     report = AgentClient(options.socket).drills()
     if options.json:
         print_json(report)
     else:
         Screen.of_stdout().show(reports_page(report))
-        for node, why in report.silent.items():
-            complain(f"{node} may have more: {why}")
+        for node, reason in report.silent.items():
+            complain(f"cannot list the drill reports of {node}: {reason}")
     return exits.OK
 
 
 def reports_page(report: DrillsReport) -> Page:
-    """Each with its times and its picture."""
+    """Render the table of past drills, with their measured and planned outages and timeline charts."""
     rows = list[Sequence[Cell]]()
     for drill in report.drills:
-        at = time.strftime("%Y-%m-%d %H:%M", time.localtime(drill.start_time))
-        for each in drill.hierarchies:
-            compared = f"{_seconds(each.out_ms)}, planned {_seconds(each.planned.out_ms)}"
+        started = time.strftime("%Y-%m-%d %H:%M", time.localtime(drill.start_time))
+        for result in drill.hierarchies:
+            compared = f"{_seconds(result.out_ms)}, planned {_seconds(result.planned.out_ms)}"
             rows.append(
                 (
-                    Cell(at),
+                    Cell(started),
                     Cell(f"{drill.event} {drill.name}", "bold"),
-                    Cell(compared if each.reached else each.text, "" if each.reached else "bold red"),
+                    Cell(compared if result.reached else result.text, "" if result.reached else "bold red"),
                     Cell(f"{drill.node}:{drill.picture}"),
                 )
             )
     if not rows:
-        return [Row((Cell("no drill has been made yet", "dim"),))]
-    heads = ("BEGAN", "DRILL", "OUT OF SERVICE", "PICTURE")
-    return [Grid([[Cell(each, "dim") for each in heads], *rows])]
+        return [Row((Cell("No drills have been run yet.", "dim"),))]
+    titles = ("STARTED", "DRILL", "OUT OF SERVICE", "CHART")
+    return [Grid([[Cell(title, "dim") for title in titles], *rows])]
 
 
 def _seconds(ms: int) -> str:

@@ -1,4 +1,7 @@
-"""`kage maintenance`: ask the agent, then watch until every node knows and all is stopped or moved."""
+"""`kage maintenance`: turn maintenance mode on or off.
+
+The command waits until every reachable node has the change and any requested stop or move has completed.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +17,12 @@ from agent.cli.ui.terminal import ProgressLine, complain, print_json, say
 
 
 def begin(options: Namespace) -> int:
-    """Put a node, a hierarchy or all of these in maintenance."""
+    """Run `kage maintenance on`: put a node, a hierarchy or all hierarchies in maintenance mode."""
     return _ask(options, for_ms=options.for_ms, why=options.why, stop=options.stop, move=options.move)
 
 
 def end(options: Namespace) -> int:
-    """Take them out again."""
+    """Run `kage maintenance off`: take a node, a hierarchy or all hierarchies out of maintenance mode."""
     options.stop = options.move = False
     options.timeout = 10_000
     return _ask(options, for_ms=0)
@@ -29,68 +32,79 @@ def _ask(
     options: Namespace, *, for_ms: int | None, why: str = "", stop: bool = False, move: bool = False
 ) -> int:
     if (options.name is None) is not options.all:
-        complain("name a node or a hierarchy, or say --all", "kage status shows the names")
+        complain("specify either a node, a hierarchy or --all", "`kage status` lists the names")
         return exits.USAGE
-    client, began = AgentClient(options.socket), time.monotonic()
-    answer = client.maintain(options.name, for_ms=for_ms, why=why, stop=stop, move=move)
-    if not answer.accepted:
+    client, started_at = AgentClient(options.socket), time.monotonic()
+    response = client.maintain(options.name, for_ms=for_ms, why=why, stop=stop, move=move)
+    if not response.accepted:
         if options.json:
-            print_json(MoveReport(accepted=False, reached=None, text=answer.text, took_ms=0))
+            print_json(MoveReport(accepted=False, reached=None, text=response.text, took_ms=0))
         else:
-            complain(f"refused: {answer.text}")
+            complain(f"refused: {response.text}")
         return exits.REFUSED
     if not options.json:
-        say(answer.text)
-    left, status = _wait(client, options, began)
-    absent = [each.name for each in status.nodes if each.standing not in {"self", "alive"}]
+        say(response.text)
+    pending, status = _wait(client, options, started_at)
+    absent = [node.name for node in status.nodes if node.standing not in {"self", "alive"}]
     if options.json:
-        took_ms = round((time.monotonic() - began) * 1_000)
-        print_json(MoveReport(accepted=True, reached=not left, text=left or answer.text, took_ms=took_ms))
-    elif left:
-        complain(f"not reached in time: {left}", "`kage status` shows the current state")
+        took_ms = round((time.monotonic() - started_at) * 1_000)
+        print_json(
+            MoveReport(accepted=True, reached=not pending, text=pending or response.text, took_ms=took_ms)
+        )
+    elif pending:
+        complain(f"timed out; current state: {pending}", "`kage status` shows the current state")
     else:
-        for each in status.hierarchies if options.move else ():
-            if each.owner == options.name:
-                say(f"{each.name} stays: it is in maintenance itself")
+        for hierarchy in status.hierarchies if options.move else ():
+            if hierarchy.owner == options.name:
+                say(f"{hierarchy.name} was not moved because the hierarchy itself is in maintenance.")
         for name in absent:
-            say(f"{name} can't be reached; it learns of this from another node when it is back")
-    return exits.TIMED_OUT if left else exits.OK
+            say(f"{name} is unreachable; it will receive this change from a peer when it reconnects.")
+    return exits.TIMED_OUT if pending else exits.OK
 
 
 def _wait(client: AgentClient, options: Namespace, began: float) -> tuple[str, StatusReport]:
-    """What is left to do when everything is done, or the time is over."""
-    until = began + options.timeout / 1_000
-    with ProgressLine(wanted=not options.json, without_us="`kage status --watch` follows it") as progress:
+    """Poll until the maintenance change is complete or the timeout expires.
+
+    Return a description of what is still pending ("" if nothing is) and the last status report.
+    """
+    deadline = began + options.timeout / 1_000
+    with ProgressLine(
+        wanted=not options.json, without_us="follow the progress with `kage status --watch`"
+    ) as progress:
         while True:
             status = client.status()
-            left = _left(status, options)
-            if not left or time.monotonic() >= until:
-                return left, status
-            progress.tell(left)
+            pending = _left(status, options)
+            if not pending or time.monotonic() >= deadline:
+                return pending, status
+            progress.tell(pending)
             time.sleep(POLL_S)
 
 
 def _left(status: StatusReport, options: Namespace) -> str:
-    node = next((each for each in status.nodes if each.name == options.name), None)
+    """Describe the part of the maintenance change that is still pending, or return "" if it is complete."""
+    node = next((view for view in status.nodes if view.name == options.name), None)
     named = find_hierarchy(status, options.name) if options.name is not None and node is None else None
     hierarchies = status.hierarchies if options.all else [named] if named is not None else []
-    known = [each.maintenance for each in hierarchies] + [node.maintenance if node is not None else None]
-    unheard = {name for each in known if each is not None for name in each.unheard}
-    if unheard:
-        return f"{', '.join(sorted(unheard))} doesn't know of it yet"
-    if options.stop and (runs := [each.name for each in hierarchies if not _is_down(each)]):
-        return f"{', '.join(runs)} is being stopped"
-    stays = [each for each in status.hierarchies if each.owner == options.name and each.maintenance is None]
-    return "; ".join(_still_there(each, options.name) for each in stays) if options.move else ""
+    records = [view.maintenance for view in hierarchies] + [node.maintenance if node is not None else None]
+    unacknowledged = {name for record in records if record is not None for name in record.unheard}
+    if unacknowledged:
+        return f"waiting for {', '.join(sorted(unacknowledged))} to acknowledge the change"
+    if options.stop and (running := [view.name for view in hierarchies if not _is_down(view)]):
+        return f"stopping {', '.join(running)}"
+    unmoved = [view for view in status.hierarchies if view.owner == options.name and view.maintenance is None]
+    return "; ".join(_still_there(view, options.name) for view in unmoved) if options.move else ""
 
 
 def _is_down(hierarchy: HierarchyView) -> bool:
-    return hierarchy.owner is None and {on.phase for on in hierarchy.nodes.values()} <= {"stopped", "unknown"}
+    return hierarchy.owner is None and {state.phase for state in hierarchy.nodes.values()} <= {
+        "stopped",
+        "unknown",
+    }
 
 
 def _still_there(hierarchy: HierarchyView, node: str) -> str:
-    others = {name: on for name, on in hierarchy.nodes.items() if name != node}
-    if any(on.eligible for on in others.values()):
+    others = {name: state for name, state in hierarchy.nodes.items() if name != node}
+    if any(state.eligible for state in others.values()):
         return f"{hierarchy.name} is being moved"
-    why = "; ".join(f"{name}: {on.why_not or 'not now'}" for name, on in others.items())
-    return f"{hierarchy.name} stays until another node can take it ({why or 'it has no other node'})"
+    reasons = "; ".join(f"{name}: {state.why_not or 'not eligible'}" for name, state in others.items())
+    return f"{hierarchy.name} stays on {node} until a standby can take over ({reasons or 'it has none'})"

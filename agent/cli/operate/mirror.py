@@ -1,4 +1,4 @@
-"""`kage mirror`: what replicated data looks like, and what is asked of it."""
+"""The `kage mirror` subcommands that show a mirror's status or forward a simple command to the agent."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from agent.cli.ui.terminal import print_json, tell_answer
 
 
 def show(options: Namespace) -> int:
-    """Every mirror, or the one of that tag."""
+    """Run `kage mirror status`: show every mirror, or only the one whose tag was given."""
     client, screen = AgentClient(options.socket), Screen.of_stdout()
     if options.tag is None:
         mirrors = client.mirrors()
@@ -30,17 +30,17 @@ def show(options: Namespace) -> int:
 
 
 def ask_about_node(options: Namespace) -> int:
-    """`pause`, `resume`, `resync`, `full-resync`: of the source, about one target."""
+    """Send `pause`, `resume`, `resync` or `full-resync` for one target node to the mirror's source."""
     return _ask(options, options.verb, {"node": options.node})
 
 
 def ask_about_all(options: Namespace) -> int:
-    """`verify`, `grow`, `rebuild-bitmap`, `encrypt`: about all copies."""
+    """Send `verify`, `grow`, `rebuild-bitmap` or `encrypt`, which apply to all replicas of a mirror."""
     return _ask(options, options.verb)
 
 
 def throttle(options: Namespace) -> int:
-    """Bound what a resync copies in a second."""
+    """Run `kage mirror throttle`: limit the mirror's resync rate, in bytes per second."""
     return _ask(options, "throttle", {"bytes_per_s": options.rate})
 
 
@@ -49,6 +49,6 @@ def _ask(options: Namespace, verb: str, body: Mapping[str, object] | None = None
 
 
 def told(options: Namespace, answer: AnswerReport) -> int:
-    """Say what was answered: the exit code."""
+    """Print the agent's response to a mirror command and return the exit code."""
     hint = f"`kage mirror status {options.tag}` shows the current state"
     return tell_answer(answer, hint, json=options.json)

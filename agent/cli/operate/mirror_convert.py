@@ -1,7 +1,7 @@
-"""`kage mirror convert` and `unconvert`: an existing filesystem becomes a mirror in place, and back.
+"""`kage mirror convert` and `unconvert`: turn an existing filesystem into a mirror in place, and back.
 
 Invariants:
-- `convert` erases no other node's disk before a dry run has passed.
+- `convert` does not erase any other node's disk before a dry run has passed.
 - A converted disk is brought in service only after its node has reported the conversion as done.
 """
 
@@ -23,17 +23,20 @@ POLL_INTERVAL_S = 0.3
 
 
 def convert(options: Namespace) -> int:
-    """Convert a node's filesystem and bring the hierarchy in service on it. The command can be repeated."""
-    client, lose = AgentClient(options.socket), listed_nodes(options.lose_writes_of)
+    """Convert a node's filesystem into a mirror and bring the hierarchy in service on that node.
+
+    The command is safe to repeat after an interruption.
+    """
+    client, lose_writes_of = AgentClient(options.socket), listed_nodes(options.lose_writes_of)
     mirror = client.mirror(options.tag)
     _, mounted_type = other_filesystem(client.config().text, mirror, "") or ("", None)
-    body = {"node": options.node, "filesystem": mounted_type, "lose_writes_of": lose}
-    checked = _run_job(client, options, "convert", body, dry_run=True)
-    if checked is None or not checked.accepted:
-        return _report(options, checked)
+    body = {"node": options.node, "filesystem": mounted_type, "lose_writes_of": lose_writes_of}
+    dry_run_result = _run_job(client, options, "convert", body, dry_run=True)
+    if dry_run_result is None or not dry_run_result.accepted:
+        return _report(options, dry_run_result)
     _warn_about_peers(options, mirror)
     if options.dry_run:
-        return _report(options, checked)
+        return _report(options, dry_run_result)
     if code := prepare_disks(client, options, mirror, keep_own=True):
         return code
     result = _run_job(client, options, "convert", body, dry_run=False)
@@ -41,39 +44,39 @@ def convert(options: Namespace) -> int:
         return _report(options, result)
     if not options.json:
         say(result.text)
-    return use_first_copy(client, options, lose)
+    return use_first_copy(client, options, lose_writes_of)
 
 
 def unconvert(options: Namespace) -> int:
-    """Make a node's converted disk a plain filesystem again."""
+    """Turn a node's converted mirror disk back into a plain filesystem."""
     client = AgentClient(options.socket)
     body = {"node": options.node, "lose_writes_of": listed_nodes(options.lose_writes_of)}
     return _report(options, _run_job(client, options, "unconvert", body, dry_run=options.dry_run))
 
 
 def _warn_about_peers(options: Namespace, mirror: MirrorReport) -> None:
-    for node, on in mirror.nodes.items():
-        if node != options.node and on.details is not None and on.details.disk.state == "foreign":
+    for node, replica in mirror.nodes.items():
+        if node != options.node and replica.details is not None and replica.details.disk.state == "foreign":
             complain(
-                f"{on.details.disk.path} on {node} holds other data and gets no copy yet",
-                f"if you need nothing on it: kage mirror wipe {options.tag} {node}",
+                f"{replica.details.disk.path} on {node} contains other data, so it is not used as a replica",
+                f"if that data is not needed, run: kage mirror wipe {options.tag} {node}",
             )
 
 
 def _run_job(
     client: AgentClient, options: Namespace, verb: str, body: Mapping[str, object], *, dry_run: bool
 ) -> AnswerReport | None:
-    """Start the kit's job and return its result, or None after the timeout."""
-    answer = client.ask_mirror(options.tag, verb, {**body, "dry_run": dry_run})
-    if not answer.accepted:
-        return answer
+    """Start a conversion job in the mirror kit and wait for its result. Return None on timeout."""
+    response = client.ask_mirror(options.tag, verb, {**body, "dry_run": dry_run})
+    if not response.accepted:
+        return response
     job_verb = f"{verb}-dry-run" if dry_run else verb
     deadline = time.monotonic() + options.timeout / 1_000
     while time.monotonic() < deadline:
         if (details := client.mirror(options.tag).nodes[options.node].details) is not None:
             job = details.job
             if job is None or job.verb != job_verb:
-                text = f"{options.node} reports no result; its agent may have restarted: repeat the command"
+                text = f"{options.node} has no record of the job; its agent may have restarted. Run it again."
                 return AnswerReport(accepted=False, text=text)
             if job.state != "running":
                 return AnswerReport(accepted=job.state == "done", text=job.text)
@@ -85,7 +88,7 @@ def _report(options: Namespace, result: AnswerReport | None) -> int:
     """Print a job's result, or that it timed out, and return the exit code."""
     if result is not None:
         return told(options, result)
-    text = f"{options.node} did not report a result in time"
+    text = f"timed out waiting for {options.node} to report the result of the job"
     if options.json:
         print_json(AnswerReport(accepted=False, text=text))
     else:

@@ -1,6 +1,8 @@
-"""What of `kage mirror` can lose data: `create`, `wipe`, `force`.
+"""The `kage mirror` subcommands that can destroy data: `create`, `wipe` and `force`.
 
-Keeps: nothing is lost without a person's word that names whose data it is, typed or given as an option.
+Invariants:
+- Data is discarded only after the operator has confirmed whose data it is, either by typing at a prompt or
+  with a command-line option.
 """
 
 from __future__ import annotations
@@ -25,45 +27,51 @@ from agent.cli.ui.terminal import ProgressLine, complain, is_typed, print_json, 
 from agent.core.enums import Holds
 
 POLL_S = 0.3
-_UNTOLD = JobDetails(verb="create", state="running")  # as far as is known of a node that is too busy to tell
+# Assumed for a node that is too busy to report the state of its job.
+_UNTOLD = JobDetails(verb="create", state="running")
 
 
 def create(options: Namespace) -> int:
-    """Make the first copy, and bring the hierarchy in service on it; asked again it goes on where it was."""
-    client, lose = AgentClient(options.socket), listed_nodes(options.lose_writes_of)
+    """Run `kage mirror create`: create a mirror's first replica and bring the hierarchy in service on it.
+
+    If the command is repeated, it resumes where it stopped.
+    """
+    client, lose_writes_of = AgentClient(options.socket), listed_nodes(options.lose_writes_of)
     mirror = client.mirror(options.tag)
-    if options.mkfs and (other := other_filesystem(client.config().text, mirror, options.mkfs)):
-        above, kind = other
+    if options.mkfs and (mismatch := other_filesystem(client.config().text, mirror, options.mkfs)):
+        filesystem, kind = mismatch
         complain(
-            f'{above} has type = "{kind}", and can\'t mount {options.mkfs}; nothing was changed',
+            f'{filesystem} has type = "{kind}" and cannot mount {options.mkfs}; nothing was changed',
             f"use --mkfs {kind}, or change the type in the configuration first",
         )
         return exits.REFUSED
     job = _creation(mirror, options.node)
-    anew = options.overwrite or (options.node in mirror.nodes and copies(mirror).of(options.node).useless)
-    if job is None or job.state == "failed" or (job.state == "done" and anew):
+    recreate = options.overwrite or (options.node in mirror.nodes and copies(mirror).of(options.node).useless)
+    if job is None or job.state == "failed" or (job.state == "done" and recreate):
         if code := prepare_disks(client, options, mirror, keep_own=options.overwrite):
             return code
         body = {"node": options.node, "mkfs": options.mkfs, "overwrite": options.overwrite}
-        body |= {"lose_writes_of": lose} if lose else {}  # an older agent doesn't know it
-        answer = client.ask_mirror(options.tag, "create", body)
-        if not answer.accepted:
-            return told(options, answer)
-        _tell(options, answer.text)
-    began = time.monotonic()
-    job = _await_creation(client, options, began)
+        # Send this key only when needed, because older agents do not know it.
+        body |= {"lose_writes_of": lose_writes_of} if lose_writes_of else {}
+        response = client.ask_mirror(options.tag, "create", body)
+        if not response.accepted:
+            return told(options, response)
+        _tell(options, response.text)
+    started_at = time.monotonic()
+    job = _await_creation(client, options, started_at)
     if job is not None and job.state == "failed":
         return told(options, AnswerReport(accepted=False, text=job.text))
     if job is not None and job.state == "running":
         return _not_in_time(options)
-    options.timeout = max(0, options.timeout - round((time.monotonic() - began) * 1_000))
-    return use_first_copy(client, options, lose)
+    options.timeout = max(0, options.timeout - round((time.monotonic() - started_at) * 1_000))
+    return use_first_copy(client, options, lose_writes_of)
 
 
 def prepare_disks(client: AgentClient, options: Namespace, mirror: MirrorReport, *, keep_own: bool) -> int:
-    """Offer to erase unrecognised disks, unless the first copy will be refused. Return 0 to continue.
+    """Offer to erase disks with unrecognised content before a mirror's first replica is created.
 
-    With `keep_own`, the disk of the node that gets the first copy is not offered.
+    Nothing is offered if the creation would be refused anyway. With `keep_own`, the disk of the node that
+    gets the first replica is not offered. Return 0 to continue, or the exit code to stop with.
     """
     named, node = listed_nodes(options.erase_unrecognised), options.node
     for name in named:
@@ -80,12 +88,16 @@ def prepare_disks(client: AgentClient, options: Namespace, mirror: MirrorReport,
 
 
 def other_filesystem(text: str, mirror: MirrorReport, made: str) -> tuple[str, str] | None:
-    """Tag and type of the filesystem that the configuration puts on the mirror, if `made` isn't that type."""
+    """Return the (tag, type) of the mirror's filesystem resource if that type differs from `fs_type`.
+
+    `config_text` is the cluster's TOML configuration. Return None if a filesystem on the mirror has that type
+    or "auto", or if none has the type xfs or ext4.
+    """
     resources = tomllib.loads(text).get("hierarchy", {}).get(mirror.hierarchy, {}).get("resource", {})
     kinds = {
-        tag: each.get("type", "auto")
-        for tag, each in resources.items()
-        if each["kit"] == "filesystem" and mirror.tag in each.get("depends_on", ())
+        tag: resource.get("type", "auto")
+        for tag, resource in resources.items()
+        if resource["kit"] == "filesystem" and mirror.tag in resource.get("depends_on", ())
     }
     if {made, "auto"} & set(kinds.values()):
         return None
@@ -93,51 +105,53 @@ def other_filesystem(text: str, mirror: MirrorReport, made: str) -> tuple[str, s
 
 
 def use_first_copy(client: AgentClient, options: Namespace, lose: list[str]) -> int:
-    """Have the new copy used; where others counted and are lost it takes their place.
+    """Bring the hierarchy in service on a newly created replica, and return the exit code.
 
-    The kit may have made it long ago, and others have got writes that it lacks.
+    The replica may have been created long ago, and other replicas may have received writes since then. It
+    therefore replaces the in-sync replicas only if all of them are unusable and named in `lose_writes_of`.
     """
     node, mirror = options.node, client.mirror(options.tag)
     if node in mirror.in_sync:
         options.name = options.tag
         return follow(client, options, client.bring_in_service(mirror.hierarchy, node), in_service_on(node))
-    for each in _together(client, mirror):
-        known = copies(each)
-        if any(copy.good or copy.node not in lose for copy in known.counting):
-            why = f"{each.tag}: {known.why_not('create', node, lose=lose)}"
-            return told(options, AnswerReport(accepted=False, text=why))
+    for sibling in _together(client, mirror):
+        replicas = copies(sibling)
+        if any(replica.good or replica.node not in lose for replica in replicas.counting):
+            reason = f"{sibling.tag}: {replicas.why_not('create', node, lose=lose)}"
+            return told(options, AnswerReport(accepted=False, text=reason))
     if mirror.in_sync:
         body = {"node": node, "lose_writes_of": list(dict.fromkeys([*mirror.in_sync, *lose]))}
         return _bring_in(client, options, "force", body)
-    body = {"node": node} | ({"lose_writes_of": lose} if lose else {})  # an older agent doesn't know it
+    # Send lose_writes_of only when needed, because older agents do not know it.
+    body = {"node": node} | ({"lose_writes_of": lose} if lose else {})
     return _bring_in(client, options, "begin", body)
 
 
 def _together(client: AgentClient, mirror: MirrorReport) -> list[MirrorReport]:
-    """All of its hierarchy: a node's copies of them count together, or not."""
-    return [each for each in client.mirrors() if each.hierarchy == mirror.hierarchy]
+    """Return all mirrors of the same hierarchy. A node's replicas of them are in sync or stale as a group."""
+    return [other for other in client.mirrors() if other.hierarchy == mirror.hierarchy]
 
 
 def wipe(options: Namespace) -> int:
-    """Make a node's disk blank, so that it can be filled again."""
+    """Run `kage mirror wipe`: after confirmation, erase a node's replica so that it can be resynced."""
     client, node = AgentClient(options.socket), options.node
     mirror = client.mirror(options.tag)
-    if code := _unknown(mirror, node):  # told before anybody is asked to type
+    if code := _unknown(mirror, node):  # Reject an unknown node before prompting for confirmation.
         return code
-    known = copies(mirror)
-    if why := known.why_not("wipe", node):
-        return told(options, AnswerReport(accepted=False, text=why))
-    warning = f"everything in the copy of {options.tag} on {node} will be deleted"
+    replicas = copies(mirror)
+    if reason := replicas.why_not("wipe", node):
+        return told(options, AnswerReport(accepted=False, text=reason))
+    warning = f"All data in the replica of {options.tag} on {node} will be deleted."
     details = mirror.nodes[node].details
     if disk := unrecognised_disks(mirror).get(node):
-        warning = f"{disk} on {node} has unrecognised content, and will be erased\n  {NEW_VOLUMES}"
-    elif known.of(node).holds is Holds.FOREIGN and details is not None and details.disk.why:
+        warning = f"{disk} on {node} has unrecognised content and will be erased.\n  {NEW_VOLUMES}"
+    elif replicas.of(node).holds is Holds.FOREIGN and details is not None and details.disk.why:
         warning += f"\n  {details.disk.why}"
-    if known.of(node).good:
-        others = " or ".join(known.filesystem_on)
-        warning += f"\n  this copy is in sync: first check that the filesystem on {others} has your files"
-    if known.of(node).holds is Holds.UNKNOWN and not any(copy.good for copy in known.each):
-        warning += "\n  what it holds is unknown: it may be the last complete copy"
+    if replicas.of(node).good:
+        others = " or ".join(replicas.filesystem_on)
+        warning += f"\n  This replica is in sync. First check that the filesystem on {others} has your files."
+    if replicas.of(node).holds is Holds.UNKNOWN and not any(replica.good for replica in replicas.each):
+        warning += "\n  The content of this replica is unknown; it may be the last complete replica."
     given = None if options.lose_copy_of is None else [options.lose_copy_of]
     if code := _refused(warning, word=node, whose=[node], given=given, option="--lose-copy-of"):
         return code
@@ -145,29 +159,39 @@ def wipe(options: Namespace) -> int:
 
 
 def force(options: Namespace) -> int:
-    """Use a copy that lacks writes."""
+    """Run `kage mirror force`: after confirmation, start the hierarchy on a stale replica.
+
+    Writes that the replica is missing are lost permanently.
+    """
     client, node = AgentClient(options.socket), options.node
     mirror = client.mirror(options.tag)
     if code := _unknown(mirror, node):
         return code
-    known = copies(mirror)
-    if not mirror.in_sync and known.of(node).holds is not Holds.WHOLE:
-        complain("no copy is in sync yet", f"first: kage mirror create {mirror.tag} {node}")
+    replicas = copies(mirror)
+    if not mirror.in_sync and replicas.of(node).holds is not Holds.WHOLE:
+        complain(
+            f"{mirror.tag} has no in-sync replica yet",
+            f"create the first replica: kage mirror create {mirror.tag} {node}",
+        )
         return exits.REFUSED
-    if (copy := known.of(node)).good or (copy.counts and not copy.present):
-        complain(f"the copy of {node} is complete", f"kage in-service {mirror.hierarchy} --node {node}")
+    if (replica := replicas.of(node)).good or (replica.counts and not replica.present):
+        complain(
+            f"the replica on {node} is in sync, so it does not need to be forced",
+            f"kage in-service {mirror.hierarchy} --node {node}",
+        )
         return exits.REFUSED
-    if why := known.why_not("force", node, lose=list(mirror.nodes)):  # the word is asked for below
-        return told(options, AnswerReport(accepted=False, text=why))
+    # Check as if the data loss had been accepted; the confirmation is requested below.
+    if reason := replicas.why_not("force", node, lose=list(mirror.nodes)):
+        return told(options, AnswerReport(accepted=False, text=reason))
     given = None if options.lose_writes_of is None else listed_nodes(options.lose_writes_of)
-    others = [copies(each) for each in _together(client, mirror) if each.tag != mirror.tag]
-    back = (f"  {each.tag} also goes back to its state {as_of(each.of(node))}" for each in others)
-    warning = "\n".join([*_what_is_lost(mirror, node), *back])
-    at_stake = {*mirror.in_sync, *(name for each in (known, *others) for name in each.at_stake(node))}
-    whose = [name for name in mirror.nodes if name in at_stake]
-    if code := _refused(warning, word=mirror.hierarchy, whose=whose, given=given, option="--lose-writes-of"):
+    others = [copies(other) for other in _together(client, mirror) if other.tag != mirror.tag]
+    rollbacks = (f"  {other.tag} also reverts to its state {as_of(other.of(node))}." for other in others)
+    warning = "\n".join([*_what_is_lost(mirror, node), *rollbacks])
+    at_stake = {*mirror.in_sync, *(name for group in (replicas, *others) for name in group.at_stake(node))}
+    losers = [name for name in mirror.nodes if name in at_stake]
+    if code := _refused(warning, word=mirror.hierarchy, whose=losers, given=given, option="--lose-writes-of"):
         return code
-    return _bring_in(client, options, "force", {"node": node, "lose_writes_of": whose})
+    return _bring_in(client, options, "force", {"node": node, "lose_writes_of": losers})
 
 
 def listed_nodes(nodes: str | None) -> list[str]:
@@ -175,66 +199,78 @@ def listed_nodes(nodes: str | None) -> list[str]:
 
 
 def _unknown(mirror: MirrorReport, node: str) -> int:
-    """0 for one of its nodes, or else the exit code."""
+    """Return 0 if `node` is one of the mirror's nodes. Otherwise print an error and return the exit code."""
     if node in mirror.nodes:
         return exits.OK
-    complain(f'{mirror.tag} has no copy on a node called "{node}"', f"it has on {' and '.join(mirror.nodes)}")
+    complain(f'{mirror.tag} has no replica on node "{node}"', f"its nodes are {' and '.join(mirror.nodes)}")
     return exits.REFUSED
 
 
 def _what_is_lost(mirror: MirrorReport, node: str) -> Iterator[str]:
-    known = copies(mirror)
-    copy, more = known.of(node), " and ".join(known.at_stake(node))
+    """Yield the lines of the warning that describes what forcing the replica on `node` would lose."""
+    replicas = copies(mirror)
+    replica, newer = replicas.of(node), " and ".join(replicas.at_stake(node))
     yield (
-        f"{mirror.hierarchy} will run on the copy of {node}; writes that this copy doesn't have are "
+        f"{mirror.hierarchy} will run on the replica on {node}. Writes that this replica is missing will be "
         "lost permanently:"
     )
-    if copy.holds is Holds.WHOLE:
-        yield f"  it goes back to its state {as_of(copy)}"
+    if replica.holds is Holds.WHOLE:
+        yield f"  The data reverts to its state {as_of(replica)}."
     else:
-        yield f"  it is unknown whether the copy of {node} is complete, and how old it is"
-    if more:
-        yield f"  {more} may have acknowledged writes that {node} lacks, and will be overwritten"
-    for each in known.each:
-        if each.good:
-            loses_nothing = f"kage in-service {mirror.hierarchy} --node {each.node}"
-            yield f"  {each.node} answers and its copy is complete: with {loses_nothing} nothing is lost"
+        yield f"  It is unknown whether the replica on {node} is complete, and how old it is."
+    if newer:
+        yield f"  {newer} may have acknowledged writes that {node} is missing, and will be overwritten."
+    for other in replicas.each:
+        if other.good:
+            command = f"kage in-service {mirror.hierarchy} --node {other.node}"
+            yield f"  {other.node} is reachable and in sync. To avoid any data loss, run instead: {command}"
     details = mirror.nodes[node].details if node in mirror.nodes else None
     if details is not None and details.disk.why:
-        yield f"  the disk of {node}: {details.disk.why}"
+        yield f"  Disk on {node}: {details.disk.why}"
 
 
 def _refused(warning: str, *, word: str, whose: list[str], given: list[str] | None, option: str) -> int:
-    """0 when a person has agreed, or else the exit code: by the option, or by typing `word`."""
-    wanted = f"{option} {shlex.quote(','.join(whose))}"  # where no copy counts: of nobody, ''
+    """Require the operator to confirm the loss of the data on `nodes`.
+
+    `given` holds the nodes that were passed to the command-line option `option`, and must match `nodes`
+    exactly. If `given` is None, `warning` is shown and the operator must type `expected` on a terminal.
+    Return 0 if confirmed, or the exit code to stop with.
+    """
+    # If no replica is in sync, the list of nodes is empty and is quoted as ''.
+    required = f"{option} {shlex.quote(','.join(whose))}"
     if given is not None:
         if sorted(given) == sorted(whose):
             return exits.OK
-        complain(f"{option} {','.join(given)} doesn't name what will be lost", f"use {wanted}")
+        complain(
+            f"{option} {','.join(given)} does not match the nodes whose data will be lost", f"use {required}"
+        )
         return exits.USAGE
     if not sys.stdin.isatty():
         complain(
-            f"{warning}\nthis needs your confirmation, and standard input is no terminal",
-            f"to accept the loss, add {wanted}",
+            f"{warning}\nConfirmation is required, but standard input is not a terminal.",
+            f"to accept the data loss, add {required}",
         )
         return exits.USAGE
     if is_typed(word, warning):
         return exits.OK
-    complain("nothing was done", f"to continue, type {word}, or add {wanted}")
+    complain("not confirmed; nothing was changed", f"to continue, type {word}, or add {required}")
     return exits.REFUSED
 
 
 def _bring_in(client: AgentClient, options: Namespace, verb: str, body: dict[str, object]) -> int:
-    """Have the copy trusted, and watch the hierarchy come in service on it."""
-    answer = client.ask_mirror(options.tag, verb, body)
+    """Send the command that makes a replica authoritative, then wait until the hierarchy runs on its node."""
+    response = client.ask_mirror(options.tag, verb, body)
     options.name = options.tag
-    return follow(client, options, answer, in_service_on(options.node))
+    return follow(client, options, response, in_service_on(options.node))
 
 
 def _await_creation(client: AgentClient, options: Namespace, began: float) -> JobDetails | None:
-    """The kit's job once it has ended, or as it is when time is up; None where it needs none."""
-    again = "run the same command again: it continues where it stopped"
-    with ProgressLine(wanted=not options.json, without_us=again) as progress:
+    """Poll the mirror kit's creation job and return it once it has finished or the timeout has expired.
+
+    Return None if the node reports no creation job, which means that none is needed.
+    """
+    hint = "run the same command again to resume"
+    with ProgressLine(wanted=not options.json, without_us=hint) as progress:
         while True:
             mirror = client.mirror(options.tag)
             job = _creation(mirror, options.node) if mirror.nodes[options.node].details else _UNTOLD
@@ -243,18 +279,21 @@ def _await_creation(client: AgentClient, options: Namespace, began: float) -> Jo
             if time.monotonic() - began >= options.timeout / 1_000:
                 return job
             percent = f", {job.percent:.0f} %" if job.percent is not None else ""
-            progress.tell(f"creating the copy of {options.node}{percent}")
+            progress.tell(f"creating the replica on {options.node}{percent}")
             time.sleep(POLL_S)
 
 
 def _creation(mirror: MirrorReport, node: str) -> JobDetails | None:
-    on = mirror.nodes.get(node)
-    job = on.details.job if on is not None and on.details is not None else None
+    replica = mirror.nodes.get(node)
+    job = replica.details.job if replica is not None and replica.details is not None else None
     return job if job is not None and job.verb == "create" else None
 
 
 def _not_in_time(options: Namespace) -> int:
-    text, hint = f"the copy of {options.node} is still being created", "run the same command again later"
+    text, hint = (
+        f"timed out; the replica on {options.node} is still being created",
+        "run the same command again later",
+    )
     if options.json:
         print_json(MoveReport(accepted=True, reached=False, text=text, took_ms=options.timeout))
     else:

@@ -1,10 +1,10 @@
-"""One confirmation for all disks of a new mirror that have unrecognised content.
+"""Asks for a single confirmation to erase all disks of a new mirror that have unrecognised content.
 
 A new encrypted EBS volume reads as random bytes, which cannot be distinguished from raw or encrypted data.
 
 Invariants:
 - A disk is erased only if the operator saw it in the prompt or named its node in `--erase-unrecognised`.
-- The confirmation never covers a disk with a known signature: the node checks again before it erases.
+- The confirmation never covers a disk with a known signature, because the node checks again before erasing.
 """
 
 from __future__ import annotations
@@ -29,60 +29,63 @@ _CONFIRMATION = "erase"
 def unrecognised_disks(mirror: MirrorReport) -> dict[str, str]:
     """Return the path of each disk with unrecognised content, by node."""
     return {
-        node: on.details.disk.path
-        for node, on in mirror.nodes.items()
-        if on.details is not None and on.details.disk.state == "unrecognised"
+        node: replica.details.disk.path
+        for node, replica in mirror.nodes.items()
+        if replica.details is not None and replica.details.disk.state == "unrecognised"
     }
 
 
 def erase_unrecognised(
     client: AgentClient, options: Namespace, disks: Mapping[str, str], named: Collection[str] | None
 ) -> int:
-    """Erase those of `disks` that the operator confirms. Return 0 to continue, or else the exit code.
+    """Erase those of `disks` that the operator confirms. Return 0 to continue, or the exit code to stop with.
 
-    `named` holds the nodes of `--erase-unrecognised`; without it, a terminal is prompted. An unconfirmed disk
-    of another node does not stop the command, because the mirror can start without that copy.
+    `named` holds the nodes given to `--erase-unrecognised`. If it is None and stdin is a terminal, the
+    operator is prompted. An unconfirmed disk on another node does not stop the command, because the mirror
+    can start without that replica.
     """
     if disks and named is None and sys.stdin.isatty():
         if not is_typed(_CONFIRMATION, _warning(disks)):
             option = f"--erase-unrecognised {','.join(disks)}"
-            complain("nothing was done", f"to continue, type {_CONFIRMATION}, or add {option}")
+            complain(
+                "not confirmed; nothing was changed", f"to continue, type {_CONFIRMATION}, or add {option}"
+            )
             return exits.REFUSED
         named = disks
     confirmed = [node for node in disks if node in (named or ())]
     if options.node in disks and options.node not in confirmed:
-        hint = f"if you need nothing on them, add --erase-unrecognised {','.join(disks)}"
+        hint = f"If the data on these disks is not needed, add --erase-unrecognised {','.join(disks)}"
         refusal = AnswerReport(accepted=False, text=f"{_warning(disks)}\n{hint}")
         return told(options, refusal)
     for node, path in disks.items():
         if node not in confirmed:
             complain(
-                f"{path} on {node} has unrecognised content and gets no copy yet. {NEW_VOLUMES}",
-                f"if you need nothing on it: kage mirror wipe {options.tag} {node}",
+                f"{path} on {node} has unrecognised content, so it is not used as a replica. {NEW_VOLUMES}",
+                f"if the data on it is not needed, run: kage mirror wipe {options.tag} {node}",
             )
         elif failure := _erase(client, options, node):
             return told(options, AnswerReport(accepted=False, text=f"{path} on {node}: {failure}"))
         elif not options.json:
-            say(f"{path} on {node} is blank")
+            say(f"Erased {path} on {node}.")
     return exits.OK
 
 
 def _warning(disks: Mapping[str, str]) -> str:
     lines = (f"  {node}: {path}" for node, path in disks.items())
-    return "\n".join(["these disks have unrecognised content, and must be erased:", *lines, NEW_VOLUMES])
+    return "\n".join(["these disks have unrecognised content and must be erased:", *lines, NEW_VOLUMES])
 
 
 def _erase(client: AgentClient, options: Namespace, node: str) -> str:
     """Erase one disk and wait for the result. Return the reason for a failure, or ""."""
-    answer = client.ask_mirror(options.tag, "wipe", {"node": node, "only_unrecognised": True})
-    if not answer.accepted:
-        return answer.text
+    response = client.ask_mirror(options.tag, "wipe", {"node": node, "only_unrecognised": True})
+    if not response.accepted:
+        return response.text
     deadline = time.monotonic() + options.timeout / 1_000
     while time.monotonic() < deadline:
         details = client.mirror(options.tag).nodes[node].details
         if details is not None and (details.job is None or details.job.verb != "wipe"):
-            return "the result of erasing it is unknown; run the command again"
+            return "cannot determine whether the disk was erased; run the command again"
         if details is not None and details.job is not None and details.job.state != "running":
-            return "" if details.job.state == "done" else details.job.text or "erasing it failed"
+            return "" if details.job.state == "done" else details.job.text or "erasing the disk failed"
         time.sleep(POLL_INTERVAL_S)
-    return "it was not erased in time; run the command again"
+    return "timed out waiting for the disk to be erased; run the command again"

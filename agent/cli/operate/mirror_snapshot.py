@@ -3,10 +3,11 @@
 docs/decisions/0012-snapshots.md gives the reasons for the design.
 
 Invariants:
-- A snapshot is tagged as whole only if its copy was in sync before and after it, with no resync in between.
+- A snapshot is tagged as restorable (`kagemusha:whole`) only if its replica was in sync before and after the
+  snapshot, with no resync in between.
 - The snapshots of a set come from one node and one instant. A standby is used only if every mirror is
   synchronous.
-- A volume counts as this cluster's only if its node is known to hold a copy of the mirror.
+- A volume is treated as this cluster's only if its node is known to hold a replica of the mirror.
 """
 
 from __future__ import annotations
@@ -46,23 +47,23 @@ from agent.config.model import Config
 from agent.core.enums import Holds
 
 READ_TIMEOUT_MS = 30_000
-MAX_TAGGED_VOLUMES = 11  # the value of a tag has at most 256 characters
-MAX_LISTED = 5  # skipped snapshots in one line of text; --json has all of them
+MAX_TAGGED_VOLUMES = 11  # An EC2 tag value is limited to 256 characters.
+MAX_LISTED = 5  # Skipped snapshots per line of text output; --json lists all of them.
 HOLDS_A_COPY = frozenset({Holds.WHOLE.value, Holds.PARTIAL.value})
 
 
 class SnapshotReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The result for one mirror."""
+    """The `--json` output of `kage mirror snapshot` for a single mirror."""
 
     snapshot: str
     volume: str
-    node: str  # whose copy it is
+    node: str  # The node whose replica was snapshotted.
     deleted: list[str]
     skipped: list[SkippedSnapshot]
 
 
 class MirrorSnapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """The snapshot that holds one mirror of a hierarchy."""
+    """The EBS snapshot that holds one mirror of a hierarchy."""
 
     mirror: str
     snapshot: str
@@ -70,9 +71,9 @@ class MirrorSnapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SnapshotSetReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The result for a hierarchy."""
+    """The result of snapshotting a hierarchy's mirrors, and the `--json` output for `--hierarchy`."""
 
-    set: str | None  # the value of the tag kagemusha:set; None if one snapshot holds everything
+    set: str | None  # The value of the tag kagemusha:set; None if a single snapshot holds all mirrors.
     snapshots: list[MirrorSnapshot]
     node: str
     deleted: list[str]
@@ -80,9 +81,9 @@ class SnapshotSetReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def make_snapshot(options: Namespace) -> int:
-    """Make a backup, then delete the backups beyond `--keep`."""
+    """Run `kage mirror snapshot`: create a backup, then delete the old backups beyond `--keep`."""
     if (options.tag is None) == (options.hierarchy is None):
-        complain("name either one mirror or --hierarchy NAME", "kage mirror status lists the mirrors")
+        complain("specify either one mirror or --hierarchy NAME", "`kage mirror status` lists the mirrors")
         return exits.USAGE
     client = AgentClient(options.socket)
     try:
@@ -95,7 +96,7 @@ def make_snapshot(options: Namespace) -> int:
         complain(str(error), unread(options.config, "kage --config FILE mirror snapshot TAG"))
         return exits.USAGE
     except AwsError as error:
-        complain(str(error), "kage iam-policy --with-snapshots prints what the role needs")
+        complain(str(error), "`kage iam-policy --with-snapshots` prints the required IAM permissions")
         return exits.REFUSED
     except SnapshotError as error:
         complain(str(error), error.hint)
@@ -110,11 +111,13 @@ def make_snapshot(options: Namespace) -> int:
 
 
 def _mirrors_of(client: AgentClient, hierarchy: str) -> list[MirrorReport]:
-    known = client.mirrors()
-    if mirrors := [mirror for mirror in known if mirror.hierarchy == hierarchy]:
+    all_mirrors = client.mirrors()
+    if mirrors := [mirror for mirror in all_mirrors if mirror.hierarchy == hierarchy]:
         return mirrors
-    names = ", ".join(sorted({mirror.hierarchy for mirror in known})) or "none"
-    raise SnapshotError(f"no hierarchy called {hierarchy} has a mirror", f"hierarchies with mirrors: {names}")
+    names = ", ".join(sorted({mirror.hierarchy for mirror in all_mirrors})) or "none"
+    raise SnapshotError(
+        f"hierarchy {hierarchy} does not exist or has no mirror", f"hierarchies with mirrors: {names}"
+    )
 
 
 async def _back_up(
@@ -125,16 +128,17 @@ async def _back_up(
     in_use = {mirror.tag: _volumes_in_use(config, mirror) for mirror in mirrors}
     own_tags = {volume: _volume_tags(volume, volume_of, in_use) for volume in volume_of.values()}
     set_id = _new_set_id(mirrors[0].hierarchy) if len(own_tags) > 1 else None
-    # CreateSnapshots gives all snapshots the same tags, so the members of a set get their own afterwards.
+    # CreateSnapshots applies the same tags to all snapshots, so per-volume tags of a set are added later.
     tags = {CLUSTER: cluster, NODE: node} | ({SET: set_id} if set_id else next(iter(own_tags.values())))
     with closing(AwsSession(config.aws.region, read_timeout_ms=READ_TIMEOUT_MS)) as aws:
         ec2 = Ec2Snapshots(aws)
-        created = await ec2.create(own_tags, f"{cluster}: {', '.join(volume_of)}, the copy of {node}", tags)
+        created = await ec2.create(own_tags, f"{cluster}: {', '.join(volume_of)}, replica on {node}", tags)
         if not await asyncio.to_thread(_stayed_in_sync, client, mirrors, node):
             await ec2.discard(created.values())
             names = ", ".join(created.values())
             raise SnapshotError(
-                f"the copy of {node} changed its state meanwhile; deleted {names}", "try again"
+                f"the sync state of the replica on {node} changed during the snapshot; deleted {names}",
+                "run the command again",
             )
         if set_id:
             for volume, snapshot in created.items():
@@ -156,9 +160,10 @@ async def _back_up(
 async def _prune(
     ec2: Ec2Snapshots, cluster: str, in_use: Mapping[str, Sequence[str]], keep: int
 ) -> Retention:
-    volumes = {volume for of_mirror in in_use.values() for volume in of_mirror}
+    volumes = {volume for mirror_volumes in in_use.values() for volume in mirror_volumes}
     retention = plan_retention(await ec2.named(cluster), in_use.keys(), volumes, keep)
-    for snapshot in reversed(retention.expired):  # oldest first: newer ones link older ones to this cluster
+    # Delete the oldest first, because newer snapshots are what links older ones to this cluster.
+    for snapshot in reversed(retention.expired):
         await ec2.delete(snapshot)
     return retention
 
@@ -166,28 +171,31 @@ async def _prune(
 def _volume_on(config: Config, tag: str, node: str) -> str:
     if (volume := configured_volumes(config, tag).get(node)) is None:
         raise SnapshotError(
-            f"{config.source} doesn't say which EBS volume {node} has for {tag}",
-            "name its disk by its link /dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_vol…",
+            f"{config.source} does not identify the EBS volume of {tag} on {node}",
+            "set the mirror's disk to its link /dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_vol…",
         )
     return volume
 
 
 def _volumes_in_use(config: Config, mirror: MirrorReport) -> list[str]:
-    """Return the configured volumes of the nodes that hold a copy of the mirror.
+    """Return the configured volumes of the nodes that are known to hold a replica of the mirror.
 
-    The file alone proves nothing: a staging copy of it may name production's volume for an absent node.
+    The configuration alone is not proof: a staging copy of the file may still name a production volume for a
+    node that is absent.
     """
-    holders = {node for node, on in mirror.nodes.items() if on.in_sync or on.holds in HOLDS_A_COPY}
+    holders = {
+        node for node, replica in mirror.nodes.items() if replica.in_sync or replica.holds in HOLDS_A_COPY
+    }
     return [volume for node, volume in configured_volumes(config, mirror.tag).items() if node in holders]
 
 
 def _volume_tags(
     volume: str, volume_of: Mapping[str, str], in_use: Mapping[str, Sequence[str]]
 ) -> dict[str, str]:
-    """Return the tags that name the mirrors on a volume and the volumes of their other copies."""
+    """Return the snapshot tags that list the mirrors on a volume and the volumes of all their replicas."""
     mirrors = [tag for tag in volume_of if volume_of[tag] == volume]
-    copies = (other for tag in mirrors for other in in_use[tag])
-    volumes = list(dict.fromkeys([volume, *copies]))[:MAX_TAGGED_VOLUMES]
+    replica_volumes = (other for tag in mirrors for other in in_use[tag])
+    volumes = list(dict.fromkeys([volume, *replica_volumes]))[:MAX_TAGGED_VOLUMES]
     return {MIRROR: " ".join(mirrors), VOLUMES: " ".join(volumes)}
 
 
@@ -196,9 +204,10 @@ def _new_set_id(hierarchy: str) -> str:
 
 
 def _choose_node(mirrors: Sequence[MirrorReport]) -> str:
-    """Choose a standby on which all copies are consistent with each other, or else the owner.
+    """Choose the node to snapshot: a standby whose replicas are mutually consistent, or otherwise the owner.
 
-    Asynchronous mirrors lag independently, so a standby's copies of several are not from one instant.
+    Asynchronous mirrors lag independently, so a standby's replicas of several mirrors are not from the same
+    instant. Raises SnapshotError if no node is in sync.
     """
     owner = mirrors[0].owner
     standby_allowed = len(mirrors) == 1 or all(map(_is_synchronous, mirrors))
@@ -206,7 +215,9 @@ def _choose_node(mirrors: Sequence[MirrorReport]) -> str:
         if (standby_allowed or node == owner) and all(_sync_state(mirror, node) for mirror in mirrors):
             return node
     names = " and ".join(mirror.tag for mirror in mirrors)
-    raise SnapshotError(f"no node is known to have every write to {names}", "kage mirror status")
+    raise SnapshotError(
+        f"no node is known to have an in-sync replica of {names}", "check `kage mirror status`"
+    )
 
 
 def _is_synchronous(mirror: MirrorReport) -> bool:
@@ -215,9 +226,9 @@ def _is_synchronous(mirror: MirrorReport) -> bool:
 
 
 def _sync_state(mirror: MirrorReport, node: str) -> tuple[str | None, ResyncDetails | None] | None:
-    """Return the source and the last resync of a node's copy, or None if the copy is not in sync."""
-    copy, leg = mirror.nodes.get(node), mirror.leg(node)
-    if not mirror.in_service or copy is None or not copy.in_sync or copy.standing not in PRESENT:
+    """Return the mirror's source and the last resync of a node's replica, or None if it is not in sync."""
+    replica, leg = mirror.nodes.get(node), mirror.leg(node)
+    if not mirror.in_service or replica is None or not replica.in_sync or replica.standing not in PRESENT:
         return None
     if node != mirror.owner and (leg is None or leg.state != "in-sync"):
         return None
@@ -227,7 +238,7 @@ def _sync_state(mirror: MirrorReport, node: str) -> tuple[str | None, ResyncDeta
 def _stayed_in_sync(client: AgentClient, before: Sequence[MirrorReport], node: str) -> bool:
     try:
         return all(_sync_state(client.mirror(old.tag), node) == _sync_state(old, node) for old in before)
-    except ApiError:  # the state is unknown
+    except ApiError:  # An unknown state is treated as out of sync.
         return False
 
 
@@ -243,16 +254,17 @@ def _single(report: SnapshotSetReport) -> SnapshotReport:
 
 
 def _print(report: SnapshotSetReport) -> None:
-    lines = [f"{item.snapshot}: {item.mirror} as it is on {report.node}" for item in report.snapshots]
+    lines = [f"{item.snapshot}: snapshot of {item.mirror} on {report.node}" for item in report.snapshots]
     if report.set:
         lines.append(f"set {report.set}")
     say("\n".join(lines) + (f"; deleted {', '.join(report.deleted)}" if report.deleted else ""))
     by_reason = defaultdict[str, list[str]](list)
     for skipped in report.skipped:
         by_reason[skipped.reason].append(skipped.snapshot)
-    for reason, ids in by_reason.items():  # on stderr, because scripts read the snapshot's id from stdout
+    # These go to stderr, because scripts read the snapshot id from stdout.
+    for reason, ids in by_reason.items():
         more = f" and {len(ids) - MAX_LISTED} more" if len(ids) > MAX_LISTED else ""
-        complain(f"kept and not counted ({reason}): {', '.join(ids[:MAX_LISTED])}{more}")
+        complain(f"ignored by --keep and not deleted ({reason}): {', '.join(ids[:MAX_LISTED])}{more}")
 
 
 def _mention_other_mirrors(config: Config, mirror: MirrorReport) -> None:
@@ -265,5 +277,5 @@ def _mention_other_mirrors(config: Config, mirror: MirrorReport) -> None:
     if others:
         complain(
             f"this snapshot is not consistent with snapshots of {', '.join(others)}",
-            f"kage mirror snapshot --hierarchy {mirror.hierarchy} takes all of them at one instant",
+            f"`kage mirror snapshot --hierarchy {mirror.hierarchy}` snapshots all mirrors at one instant",
         )

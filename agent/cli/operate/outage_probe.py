@@ -1,4 +1,4 @@
-"""Connects to a service again and again, as its clients do, and measures how long it doesn't answer."""
+"""Measures the outage that clients see during a drill, by opening TCP connections repeatedly."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ EVERY_S, ANSWER_WITHIN_S = 0.02, 0.1
 
 
 class Knocking:
-    """From when it is entered until it is left."""
+    """A context manager whose thread connects to a service every 20 ms and records each success."""
 
     def __init__(self, at: HostPort) -> None:
         self._address = at.host, at.port
@@ -22,7 +22,7 @@ class Knocking:
         self._thread = Thread(target=self._run, name="client", daemon=True)
 
     def answers(self) -> bool:
-        """Does it answer now?"""
+        """Return whether a TCP connection to the service succeeds within `CONNECT_TIMEOUT_S`."""
         try:
             socket.create_connection(self._address, ANSWER_WITHIN_S).close()
         except OSError:
@@ -30,14 +30,14 @@ class Knocking:
         return True
 
     def wait_for_answer(self, limit_s: float) -> None:
-        """Return once it answers, or after that time."""
-        until = time.monotonic() + limit_s
-        while not self.answers() and time.monotonic() < until:
+        """Block until the service accepts a connection or `timeout_s` has passed."""
+        deadline = time.monotonic() + limit_s
+        while not self.answers() and time.monotonic() < deadline:
             time.sleep(EVERY_S)
 
     @property
     def longest_ms(self) -> int:
-        """The longest time between two answers."""
+        """Return the longest interval between two successful connections, in milliseconds."""
         return round(1_000 * max((after - before for before, after in pairwise(self._answered)), default=0))
 
     def __enter__(self) -> Knocking:
@@ -50,6 +50,6 @@ class Knocking:
 
     def _run(self) -> None:
         while not self._ended.wait(EVERY_S):
-            began = time.monotonic()
+            attempted_at = time.monotonic()
             if self.answers():
-                self._answered.append(began)
+                self._answered.append(attempted_at)

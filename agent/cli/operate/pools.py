@@ -1,4 +1,7 @@
-"""`kage pool`, and the pools that the cluster runs in `kage pools`."""
+"""`kage pool`: control managed pools, whose instances the cluster starts and stops on worker nodes.
+
+The module also renders the managed pools for `kage pools`.
+"""
 
 from __future__ import annotations
 
@@ -17,24 +20,24 @@ from agent.cli.ui.terminal import print_json, tell_answer
 from agent.pools.reports import InstanceView, PoolShown
 
 STYLES = {"up": "green", "failed": "bold red", "lost": "bold red", "down": "dim"}
-BEGINS_WITHIN_S = 3.0  # the node that plans looks twice a second
+BEGINS_WITHIN_S = 3.0  # The pool coordinator runs twice a second.
 
 
 def show(options: Namespace) -> int:
-    """Every pool that the cluster runs."""
-    found = AgentClient(options.socket).run_pools()
+    """Show every managed pool with its instances."""
+    pools = AgentClient(options.socket).run_pools()
     if options.json:
-        print_json(found)
+        print_json(pools)
     else:
-        Screen.of_stdout().show(page(found) or [Row((Cell("the cluster runs no pools", "dim"),))])
+        Screen.of_stdout().show(page(pools) or [Row((Cell("No managed pools are configured.", "dim"),))])
     return exits.OK
 
 
 def order(options: Namespace) -> int:
-    """Start or stop a pool or an instance, say who decides, or begin a rolling change."""
+    """Send a `kage pool` command (start, stop, mode, roll or end-roll) and print the response."""
     client, for_s = AgentClient(options.socket), None if options.for_ms is None else options.for_ms / 1_000
     before = _shown(client, options.name) if options.do == "roll" else None
-    answer = client.order_pool(
+    response = client.order_pool(
         options.name,
         options.do,
         node=options.node,
@@ -44,51 +47,70 @@ def order(options: Namespace) -> int:
         settle_s=options.settle_ms / 1_000,
     )
     hint = "`kage pools` shows the current state"
-    if answer.accepted and before is not None and (halted := _halts_at_once(client, before)):
-        answer = AnswerReport(accepted=False, text=f"{before.name}: the rolling change {halted}")
-        hint += f"; `kage pool end-roll {before.name}` ends the change"
-        return tell_answer(answer, hint, json=options.json, refused="")
-    return tell_answer(answer, hint, json=options.json)
+    if response.accepted and before is not None and (halted := _halts_at_once(client, before)):
+        response = AnswerReport(accepted=False, text=f"{before.name}: the rolling change {halted}")
+        hint += f"; `kage pool end-roll {before.name}` cancels the rolling change"
+        return tell_answer(response, hint, json=options.json, refused="")
+    return tell_answer(response, hint, json=options.json)
 
 
 def _shown(client: AgentClient, name: str) -> PoolShown | None:
-    return next((each for each in client.run_pools() if each.name == name), None)
+    return next((pool for pool in client.run_pools() if pool.name == name), None)
 
 
 def _halts_at_once(client: AgentClient, before: PoolShown) -> str:
-    """Why a rolling change can't take its first step; empty once it has, or if it still waits for that."""
-    places, until = [each.belongs for each in before.instances], time.monotonic() + BEGINS_WITHIN_S
-    while time.monotonic() < until:
+    """Wait briefly for a new rolling change to start, and return the reason if it halts instead.
+
+    Return "" once its first step is taken, or if the change is still waiting after `ROLL_START_TIMEOUT_S`.
+    """
+    placement, deadline = (
+        [instance.belongs for instance in before.instances],
+        time.monotonic() + BEGINS_WITHIN_S,
+    )
+    while time.monotonic() < deadline:
         pool = _shown(client, before.name)
         if pool is not None and pool.halted:
             return pool.rolling
-        if pool is None or not pool.left or [each.belongs for each in pool.instances] != places:
+        if pool is None or not pool.left or [instance.belongs for instance in pool.instances] != placement:
             break
         time.sleep(POLL_S)
     return ""
 
 
 def page(found: Sequence[PoolShown], members: Mapping[str, PoolMemberView] | None = None) -> Page:
-    """One table for each; `members`: as the balancer that clients ask sees them."""
+    """Render a table of instances for each managed pool.
+
+    `backends` holds the active load balancer's view of the instances, by backend name.
+    """
     return [row for pool in found for row in (*_pool(pool, members or {}), Row())]
 
 
 def _pool(pool: PoolShown, members: Mapping[str, PoolMemberView]) -> Iterator[Grid | Row]:
-    up = sum(each.state == "up" for each in pool.instances)
+    up = sum(instance.state == "up" for instance in pool.instances)
     count = f"  {up} up ({pool.least} to {pool.most})"
     style = "green" if up >= pool.least else "bold red"
-    told = "" if pool.load is None else f", load {pool.load:.0%}"
-    told += ", stopped by an operator" if pool.stopped else ""
-    by = f", planned by {pool.planned_by}" if pool.planned_by else f", {NOBODY_PLANS}"
-    yield Row((Cell(pool.name, "bold"), Cell(count, style), Cell(f"  {pool.mode}{told}{by}", "dim")))
+    details = "" if pool.load is None else f", load {pool.load:.0%}"
+    details += ", stopped by an operator" if pool.stopped else ""
+    coordinator = f", coordinated by {pool.planned_by}" if pool.planned_by else f", {NOBODY_PLANS}"
+    yield Row(
+        (Cell(pool.name, "bold"), Cell(count, style), Cell(f"  {pool.mode}{details}{coordinator}", "dim"))
+    )
     if pool.rolling:
         yield Row((Cell(f"rolling change: {pool.rolling}", "yellow"),), indent=2)
-    balanced = any(each.member in members for each in pool.instances)
-    titles = ("NODE", "INSTANCE", *(("MEMBER", "WEIGHT", "UNDER WAY") if balanced else ()), "CPU", "FREE", "")
+    balanced = any(instance.member in members for instance in pool.instances)
+    titles = (
+        "NODE",
+        "INSTANCE",
+        *(("BACKEND", "WEIGHT", "IN FLIGHT") if balanced else ()),
+        "CPU",
+        "FREE",
+        "",
+    )
     lines = [
-        _instance(each, _member(members.get(each.member)) if balanced else ()) for each in pool.instances
+        _instance(instance, _member(members.get(instance.member)) if balanced else ())
+        for instance in pool.instances
     ]
-    yield Grid([[Cell(each, "dim") for each in titles], *lines], indent=2)
+    yield Grid([[Cell(title, "dim") for title in titles], *lines], indent=2)
 
 
 def _member(member: PoolMemberView | None) -> tuple[Cell, ...]:
@@ -98,20 +120,23 @@ def _member(member: PoolMemberView | None) -> tuple[Cell, ...]:
 
 
 def weight(member: PoolMemberView) -> str:
-    """How much it gets, beside others."""
+    """Format a backend's load balancing weight, with the percentage in effect if that is not 100 %."""
     share = member.weight_percent
     return str(member.weight) if share == 100 else f"{share}% of {member.weight}"
 
 
 def under_way(member: PoolMemberView) -> str:
-    """Its requests."""
+    """Format a backend's number of in-flight requests, with its concurrency limit if it has one."""
     return f"{member.under_way} of {member.at_once}" if member.at_once else str(member.under_way)
 
 
 def _instance(each: InstanceView, member: Iterable[Cell]) -> list[Cell]:
-    """A node without one has nothing in its column, or why it gets none."""
-    none = "stopped" if each.stopped else "-"
-    state = each.state if each.belongs or each.state not in {"down", "lost"} else none
+    """Render one node's row in a pool's table.
+
+    If the node has no instance, its state is "-", or "stopped" if an operator stopped the instance there.
+    """
+    placeholder = "stopped" if each.stopped else "-"
+    state = each.state if each.belongs or each.state not in {"down", "lost"} else placeholder
     return [
         Cell(each.node),
         Cell(state, STYLES.get(state, "yellow")),

@@ -1,4 +1,7 @@
-"""The verbs that start, stop, move and repair: ask the agent, then watch until it is so."""
+"""The subcommands that start, stop, move and recover hierarchies and resources.
+
+Each one sends a command to the agent and then waits until the status shows the requested state.
+"""
 
 from __future__ import annotations
 
@@ -22,16 +25,16 @@ from agent.cli.ui.terminal import ProgressLine, complain, print_json, say
 
 
 def bring_in_service(options: Namespace) -> int:
-    """Start a hierarchy, or move it to another node."""
+    """Run `kage in-service`: start a hierarchy, switch it over to another node, or start everything."""
     if options.all or options.name is None:
         return _all(options, service_all.start)
     client = AgentClient(options.socket)
-    answer = client.bring_in_service(options.name, options.node, options.owner_is_off)
-    return follow(client, options, answer, in_service_on(options.node))
+    response = client.bring_in_service(options.name, options.node, options.owner_is_off)
+    return follow(client, options, response, in_service_on(options.node))
 
 
 def take_out_of_service(options: Namespace) -> int:
-    """Stop a hierarchy everywhere."""
+    """Run `kage out-of-service`: stop a hierarchy on every node, or stop all with `--all`."""
     if options.all or options.name is None:
         return _all(options, service_all.stop)
     client = AgentClient(options.socket)
@@ -39,66 +42,74 @@ def take_out_of_service(options: Namespace) -> int:
 
 
 def recover(options: Namespace) -> int:
-    """Repair a resource."""
+    """Run `kage recover`: retry a failed resource and wait until it is in service."""
     client = AgentClient(options.socket)
     return follow(client, options, client.recover(options.name), recovered(options.name))
 
 
 def stop_alone(options: Namespace) -> int:
-    """Stop one resource."""
+    """Run `kage stop`: stop one resource while the rest of its hierarchy stays in service."""
     client = AgentClient(options.socket)
-    answer = client.stop_alone(options.name, above=options.above)
-    return follow(client, options, answer, stopped_alone(options.name))
+    response = client.stop_alone(options.name, above=options.above)
+    return follow(client, options, response, stopped_alone(options.name))
 
 
 def start_alone(options: Namespace) -> int:
-    """Start it again."""
+    """Run `kage start`: start a resource that was stopped with `kage stop`."""
     client = AgentClient(options.socket)
     return follow(client, options, client.start_alone(options.name), recovered(options.name))
 
 
 def confirm(options: Namespace) -> int:
-    """Answer whether a lost owner's hierarchy shall be taken over; after a no there is nothing to watch."""
+    """Run `kage confirm`: approve or decline the failover of a hierarchy whose owner is lost.
+
+    After approval, the command waits for the takeover. After a "no", it returns at once.
+    """
     client, take = AgentClient(options.socket), options.answer == "yes"
     options.no_wait = options.no_wait or not take
-    answer = client.confirm(options.name, take=take)
-    return follow(client, options, answer, in_service_on(None))
+    response = client.confirm(options.name, take=take)
+    return follow(client, options, response, in_service_on(None))
 
 
 def _all(options: Namespace, run: Callable[[Namespace], int]) -> int:
-    """Everything instead of one hierarchy."""
+    """Check that the other options are compatible with `--all`, then call `run`. Return the exit code."""
     if options.name is not None or not options.all:
-        complain("name a hierarchy, or say --all", "kage status shows the names")
+        complain("specify either a hierarchy or --all", "`kage status` lists the hierarchies")
         return exits.USAGE
     if options.no_wait or getattr(options, "node", None) or getattr(options, "owner_is_off", None):
-        what = "--all starts and stops one after the other: it takes --timeout and no other option"
-        complain(what, "name a hierarchy to use them")
+        text = "--all handles the hierarchies in dependency order and accepts only the option --timeout"
+        complain(text, "specify a single hierarchy to use the other options")
         return exits.USAGE
     return run(options)
 
 
 def follow(client: AgentClient, options: Namespace, answer: AnswerReport, goal: Goal) -> int:
-    """Say what was answered, watch until the goal is reached, and say how that ended: the exit code."""
+    """Print the agent's response to a command, wait for `goal`, print the outcome, and return the exit code.
+
+    There is no wait if the command was refused or `--no-wait` was given.
+    """
     if answer.accepted and not options.json:
         say(answer.text)
-    waited = _wait(client, options, goal) if answer.accepted and not options.no_wait else None
+    result = _wait(client, options, goal) if answer.accepted and not options.no_wait else None
     if options.json:
-        print_json(_report(answer, waited))
+        print_json(_report(answer, result))
     elif not answer.accepted:
         complain(f"refused: {answer.text}", "`kage status` shows the current state")
-    elif waited is not None and waited.reached:
-        say(f"{waited.text}, after {waited.took_s:.1f} s")
-    elif waited is not None:
-        complain(waited.text, "`kage events` shows what happened; `kage status` shows the current state")
-    if waited is not None and waited.timed_out:
+    elif result is not None and result.reached:
+        say(f"{result.text} (took {result.took_s:.1f} s)")
+    elif result is not None:
+        complain(result.text, "`kage events` shows what happened; `kage status` shows the current state")
+    if result is not None and result.timed_out:
         return exits.TIMED_OUT
-    return exits.OK if answer.accepted and (waited is None or waited.reached) else exits.REFUSED
+    return exits.OK if answer.accepted and (result is None or result.reached) else exits.REFUSED
 
 
 def _wait(client: AgentClient, options: Namespace, goal: Goal) -> Waited:
-    with ProgressLine(wanted=not options.json, without_us="`kage status --watch` follows it") as progress:
-        limit_s = None if options.timeout is None else options.timeout / 1_000
-        return wait(client, options.name, goal, limit_s=limit_s, tell=progress.tell)
+    with ProgressLine(
+        wanted=not options.json, without_us="follow the progress with `kage status --watch`"
+    ) as progress:
+        timeout_s = None if options.timeout is None else options.timeout / 1_000
+        return wait(client, options.name, goal, limit_s=timeout_s, tell=progress.tell)
 
 
 def _report(answer: AnswerReport, waited: Waited | None) -> MoveReport:

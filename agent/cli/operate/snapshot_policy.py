@@ -14,13 +14,15 @@ _IN_ACCOUNT = "arn:{partition}:ec2:{region}:{account}:"
 
 
 def snapshot_permissions(config: Config) -> Iterator[Permission]:
-    """Yield the permissions for the mirrors whose disks are EBS volumes.
+    """Yield the IAM permissions needed to snapshot the mirrors whose disks are EBS volumes.
 
-    Only a hierarchy with several mirrors needs those for sets.
+    The permissions for multi-volume snapshot sets are included only if a hierarchy has several mirrors.
     """
     volumes, in_sets = set[str](), set[str]()
     for hierarchy in config.cluster.hierarchies:
-        mirrors = [found for item in hierarchy.resources if (found := configured_volumes(config, item.tag))]
+        mirrors = [
+            disks for resource in hierarchy.resources if (disks := configured_volumes(config, resource.tag))
+        ]
         arns = {f"{_IN_ACCOUNT}volume/{volume}" for by_node in mirrors for volume in by_node.values()}
         volumes |= arns
         if len(mirrors) > 1:
@@ -37,7 +39,7 @@ def snapshot_permissions(config: Config) -> Iterator[Permission]:
     )
     yield Permission(why="Backup", actions=("ec2:DescribeSnapshots",))
     if in_sets:
-        # The configuration does not name instances. The list of volumes limits what can be read.
+        # The configuration has no instance ids, so any instance is allowed; the volume ARNs limit access.
         resources = (*in_sets, f"{_IN_ACCOUNT}instance/*", _ANY_SNAPSHOT)
         yield Permission(why="BackupSet", actions=("ec2:CreateSnapshots",), resources=resources)
         yield _tag_on("CreateSnapshots", "TagBackupSet")

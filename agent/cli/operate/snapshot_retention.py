@@ -1,12 +1,12 @@
 """Retention for `kage mirror snapshot --keep`: decide which EBS snapshots to delete.
 
-Names do not identify a cluster, because a staging copy of a configuration has the same ones. Volume ids do.
-Each snapshot records the volumes that held a copy of its mirror. A volume that was replaced is therefore
-still recognised, through a snapshot that also names a volume of today.
+Names do not identify a cluster, because a staging copy of a configuration has the same names. Volume ids do.
+Each snapshot records the volumes that held a replica of its mirror. A volume that was replaced is therefore
+still recognised, through a snapshot that also names a current volume.
 
 Invariants:
 - A snapshot is deleted only if its volumes link it to this cluster and to no other.
-- A set is counted and deleted as a unit.
+- A set (snapshots of several volumes taken at one instant) is counted and deleted as a unit.
 - A backup is deleted only if `keep` newer ones are complete and cover every requested mirror.
 """
 
@@ -21,10 +21,10 @@ from typing import Any
 import msgspec
 
 CLUSTER, NODE = "kagemusha:cluster", "kagemusha:node"
-MIRROR = "kagemusha:mirror"  # several, separated by spaces, if they are partitions of one volume
-WHOLE = "kagemusha:whole"  # "yes": the snapshot can be restored
-VOLUMES = "kagemusha:volumes"  # the volumes that hold a copy of the mirror, separated by spaces
-SET = "kagemusha:set"  # shared by the snapshots that one CreateSnapshots call made
+MIRROR = "kagemusha:mirror"  # The mirror's tag; several, separated by spaces, if they share one volume.
+WHOLE = "kagemusha:whole"  # Set to "yes" if the snapshot can be restored.
+VOLUMES = "kagemusha:volumes"  # The volumes that hold a replica of the mirror, separated by spaces.
+SET = "kagemusha:set"  # The id shared by the snapshots from one CreateSnapshots call.
 
 OTHER_VOLUMES = "not of this cluster's volumes"
 SHARED_VOLUMES = "another cluster may have used the same volume"
@@ -33,13 +33,13 @@ OTHER_MIRRORS = "part of a set with other mirrors"
 
 @dataclass(frozen=True, kw_only=True)
 class Snapshot:
-    """An EBS snapshot that carries the cluster's name."""
+    """An EBS snapshot that is tagged with the cluster's name."""
 
     id: str
     volume: str
     started: datetime
-    mirrors: frozenset[str]  # empty if the command was interrupted before it tagged the member of a set
-    volumes: frozenset[str]  # only `volume` if an earlier release made the snapshot
+    mirrors: frozenset[str]  # Empty if the command was interrupted before it tagged this member of a set.
+    volumes: frozenset[str]  # Contains only `volume` if an earlier release created the snapshot.
     set_id: str | None
     restorable: bool
 
@@ -61,7 +61,7 @@ class Snapshot:
 
 
 class SkippedSnapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """A snapshot with the names of this cluster and mirror that retention neither counted nor deleted."""
+    """A snapshot tagged with this cluster and mirror that retention neither counted nor deleted."""
 
     snapshot: str
     volume: str
@@ -70,7 +70,7 @@ class SkippedSnapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True)
 class Retention:
-    """The ids of the snapshots to delete, newest first, and the snapshots that were left out."""
+    """A retention plan: the ids of the snapshots to delete, newest first, and the skipped snapshots."""
 
     expired: list[str]
     skipped: list[SkippedSnapshot]
@@ -79,9 +79,9 @@ class Retention:
 def plan_retention(
     snapshots: Iterable[Snapshot], mirrors: Collection[str], volumes: Collection[str], keep: int
 ) -> Retention:
-    """Select the backups of `mirrors` that are older than the newest `keep` complete ones.
+    """Select for deletion the backups of `mirrors` that are older than the newest `keep` complete ones.
 
-    `volumes` are the volumes that are known to hold a copy of these mirrors in this cluster.
+    `volumes` are the volumes that are known to hold a replica of these mirrors in this cluster.
     """
     requested, own, foreign = set(mirrors), set(volumes), set[str]()
     retention, complete = Retention([], []), 0

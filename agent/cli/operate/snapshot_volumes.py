@@ -1,4 +1,4 @@
-"""The EBS volumes of mirrors, and the EC2 calls that snapshot them.
+"""Finds the EBS volumes of mirrors and wraps the EC2 calls that snapshot them.
 
 Invariants:
 - `create` returns exactly one snapshot for each requested volume, and keeps none of any other volume.
@@ -17,12 +17,12 @@ from agent.config.model import Config
 from agent.core.ids import Tag
 from recovery_kits.contract import ALWAYS
 
-RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0, 8.0)  # EC2 is eventually consistent about a new snapshot
+RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0, 8.0)  # A new snapshot is not visible at once (eventual consistency).
 _VOLUME = re.compile(r"/nvme-Amazon_Elastic_Block_Store_vol-?([0-9a-f]+)(-part\d+)?$")
 
 
 class SnapshotError(Exception):
-    """No backup was made. The message gives the cause, and `hint` the next step."""
+    """A backup could not be created. The message gives the cause, and `hint` gives the next step."""
 
     def __init__(self, message: str, hint: str) -> None:
         super().__init__(message)
@@ -33,14 +33,14 @@ def configured_volumes(config: Config, tag: str) -> dict[str, str]:
     """Map each node to the EBS volume that the configuration names as its disk for a resource."""
     setup = config.resources.get(Tag(tag))
     return {
-        node: f"vol-{found[1]}"
+        node: f"vol-{match[1]}"
         for node, parameters in (setup.parameters.items() if setup else ())
-        if (found := _VOLUME.search(str(getattr(parameters, "disk", ""))))
+        if (match := _VOLUME.search(str(getattr(parameters, "disk", ""))))
     }
 
 
 class Ec2Snapshots:
-    """The snapshot operations of EC2. Every method raises AwsError."""
+    """A client for the EC2 snapshot operations. Every method can raise AwsError."""
 
     def __init__(self, aws: AwsSession) -> None:
         self._aws = aws
@@ -70,7 +70,7 @@ class Ec2Snapshots:
             raise SnapshotError(
                 f"a volume of {selection['InstanceId']} was attached or detached during the snapshot, so "
                 f"the set was deleted ({', '.join(created.values())})",
-                "try again",
+                "run the command again",
             )
         return created
 
@@ -104,7 +104,7 @@ class Ec2Snapshots:
         instances = set[str]().union(*attached).intersection(*attached)
         if len(instances) != 1:
             raise SnapshotError(
-                f"cannot snapshot {', '.join(sorted(volumes))} together: they are not attached to one "
+                f"cannot snapshot {', '.join(sorted(volumes))} together: they are not attached to the same "
                 "instance",
                 "correct the disks in the configuration file",
             )
@@ -115,12 +115,17 @@ class Ec2Snapshots:
             for mapping in instance["BlockDeviceMappings"]
             if mapping["Ebs"]["VolumeId"] not in volumes
         }
-        boot = others.pop(instance["RootDeviceName"], None)  # EC2 rejects it among the data volumes
+        # EC2 rejects the root volume in ExcludeDataVolumeIds.
+        boot = others.pop(instance["RootDeviceName"], None)
         selection = {"InstanceId": instance["InstanceId"], "ExcludeBootVolume": boot is not None}
         return selection | ({"ExcludeDataVolumeIds": sorted(others.values())} if others else {})
 
     async def _change_new(self, operation: str, **parameters: Any) -> None:
-        """Call an operation with retries: EC2 may not know the snapshot yet, or the tag that IAM requires."""
+        """Call an EC2 operation on a newly created snapshot, with retries.
+
+        EC2 is eventually consistent, so it may not yet know the snapshot or the tag that the IAM policy
+        requires.
+        """
         for delay_s in (*RETRY_DELAYS_S, None):
             try:
                 await self._aws.ec2(operation, authority=ALWAYS, **parameters)

@@ -1,4 +1,4 @@
-"""`kage tasks`, `accept` and `deny`: what waits for an operator's word."""
+"""`kage tasks`, `kage accept` and `kage deny`: list and decide the actions that await operator approval."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from agent.cli.ui.terminal import complain, print_json, say, tell_answer
 
 
 def show_tasks(options: Namespace) -> int:
-    """Those of every node."""
+    """Run `kage tasks`: list the pending approvals of all nodes."""
     report = AgentClient(options.socket).tasks()
     if options.json:
         print_json(report)
@@ -20,31 +20,31 @@ def show_tasks(options: Namespace) -> int:
     for task in report.tasks:
         say(f"{task.number}  {task.question}{_default(task)}")
     if report.tasks:
-        say("answer with: kage accept NUMBER, or kage deny NUMBER")
+        say("To decide, run: kage accept NUMBER, or kage deny NUMBER")
     elif not report.silent:
-        say("nothing waits for an answer")
-    for node, why in report.silent.items():
-        complain(f"{node} may ask more: {why}")
+        say("No approvals are pending.")
+    for node, reason in report.silent.items():
+        complain(f"cannot list the pending approvals of {node}: {reason}")
     return exits.OK
 
 
 def accept(options: Namespace) -> int:
-    """Yes."""
+    """Run `kage accept`: approve the pending action with the given number."""
     return _answer(options, accept=True)
 
 
 def deny(options: Namespace) -> int:
-    """No."""
+    """Run `kage deny`: reject the pending action with the given number."""
     return _answer(options, accept=False)
 
 
 def _answer(options: Namespace, *, accept: bool) -> int:
-    answer = AgentClient(options.socket).answer_task(options.number, accept=accept)
-    return tell_answer(answer, "`kage tasks` shows what is open", json=options.json)
+    response = AgentClient(options.socket).answer_task(options.number, accept=accept)
+    return tell_answer(response, "`kage tasks` lists the pending approvals", json=options.json)
 
 
 def _default(task: TaskView) -> str:
     if task.default_time is None:
         return ""
-    by = time.strftime("%H:%M:%S", time.localtime(task.default_time))
-    return f" Without an answer: {'yes' if task.default else 'no'}, at {by}"
+    deadline = time.strftime("%H:%M:%S", time.localtime(task.default_time))
+    return f" If unanswered by {deadline}, the answer defaults to {'yes' if task.default else 'no'}."

@@ -1,4 +1,4 @@
-"""`kage events`."""
+"""`kage events`: show or follow the merged event log of all nodes."""
 
 from __future__ import annotations
 
@@ -27,82 +27,88 @@ STYLES = {"warning": "yellow", "alarm": "bold red"}
 
 
 def show_events(options: Namespace) -> int:
-    """The cluster's newest events, oldest first; with --follow the ones to come as well."""
+    """Run `kage events`: show the most recent events, oldest first, and then new ones with `--follow`."""
     client, screen = AgentClient(options.socket), Screen.of_stdout()
-    what = wanted(options, options.limit)
-    ask: Ask = client.history
+    query = wanted(options, options.limit)
+    fetch: Ask = client.history
     try:
-        report = ask(what)
+        report = fetch(query)
     except NotOffered:
-        complain("the agent here is an older version: this is what its own node noticed")
-        ask = partial(_told_here, client)
-        report = ask(what)
+        complain("the local agent is an older version, so only the events of this node are shown")
+        fetch = partial(_told_here, client)
+        report = fetch(query)
     tell_gaps(report.nodes)
-    if report.left_out and what.limit == LARGEST_LIMIT:
-        complain(f"{report.left_out} earlier events are left out", "name a shorter time, or --severity")
+    if report.left_out and query.limit == LARGEST_LIMIT:
+        complain(f"{report.left_out} earlier events were omitted", "narrow the time range, or use --severity")
     if not options.follow and options.json:
         print_json(report.events)
         return exits.OK
     if not report.events:
-        complain("no event matches", "`kage status` shows the names that --of knows" if options.of else "")
+        complain(
+            "no matching events", "`kage status` lists the names that --of accepts" if options.of else ""
+        )
     _print(report.events, screen, json=options.json)
     if options.follow:
-        _follow(ask, screen, replace(what, after=report.after, limit=LARGEST_LIMIT), json=options.json)
+        _follow(fetch, screen, replace(query, after=report.after, limit=LARGEST_LIMIT), json=options.json)
     return exits.OK
 
 
 def events_page(events: Sequence[EventView]) -> Page:
-    """One line for each event."""
-    page, newest = [], dict[str, float]()  # of each node
+    """Render one line for each event.
+
+    An event is marked with "~" if it follows another node's event so closely that clock skew may have
+    reversed their order.
+    """
+    page, newest = [], dict[str, float]()  # `newest` holds the time of each node's latest event.
     for event in events:
-        others = (at for node, at in newest.items() if node != event.node)
+        others = (timestamp for node, timestamp in newest.items() if node != event.node)
         page.append(Row(_line(event, unordered=event.time - max(others, default=0.0) < CLOCKS_DIFFER_S)))
         newest[event.node] = event.time
     return page
 
 
 def _told_here(client: AgentClient, what: Wanted) -> HistoryReport:
-    """The same from an agent of an older version: what its node noticed."""
+    """Fetch only the local node's events, for an older agent that has no cluster-wide history endpoint."""
     newest = max(read_places(what.after).values(), default=0)
     events = client.events(what.limit, newest)
     return HistoryReport(
-        events=[each for each in events if what.is_event(each)],
+        events=[event for event in events if what.is_event(event)],
         left_out=0,
         nodes=[],
-        after=write_places({each.node: each.id for each in events}) or what.after,
+        after=write_places({event.node: event.id for event in events}) or what.after,
     )
 
 
 def _line(event: EventView, *, unordered: bool) -> tuple[Cell, ...]:
-    at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(event.time))
+    timestamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(event.time))
     style = STYLES.get(event.severity, "")
     subject = " ".join(part for part in (event.hierarchy, event.tag, event.peer) if part)
     text = texts(language()).event(event.phrase, event.text)
-    took = "" if event.took_ms is None or str(event.took_ms) in text.split() else f" ({event.took_ms} ms)"
+    duration = "" if event.took_ms is None or str(event.took_ms) in text.split() else f" ({event.took_ms} ms)"
     return (
-        Cell(f"{at}.{int(event.time * 1000) % 1000:03d}{'~' if unordered else ' '} ", "dim"),
+        Cell(f"{timestamp}.{int(event.time * 1000) % 1000:03d}{'~' if unordered else ' '} ", "dim"),
         Cell(f"{event.severity:<7}  ", style),
         Cell(f"{event.node}  "),
         Cell(f"{event.kind}  ", "bold"),
         Cell(f"{subject}: " if subject else ""),
         Cell(text, style),
-        Cell(took, "dim"),
+        Cell(duration, "dim"),
     )
 
 
 def _follow(ask: Ask, screen: Screen, what: Wanted, *, json: bool) -> None:
-    """Until Ctrl-C; an agent that goes away is waited for."""
-    away = False
+    """Poll for new events and print them until Ctrl-C, retrying while the agent is unreachable."""
+    unreachable = False
     while True:
         time.sleep(POLL_S)
         try:
             report = ask(what)
         except Unreachable as exc:
-            if not away:
-                complain(f"{exc.text}; waiting for it", exc.hint)
-            away = True
+            if not unreachable:
+                complain(f"{exc.text}; retrying until the agent responds", exc.hint)
+            unreachable = True
             continue
-        away = False
+        unreachable = False
         if report.events:
             _print(report.events, screen, json=json)
         what = replace(what, after=report.after)

@@ -1,6 +1,8 @@
-"""`kage is-active`: whether a hierarchy is in service on this very node, for cron and units of systemd.
+"""`kage is-active`: test whether a hierarchy is in service on this node, for cron jobs and systemd units.
 
-Keeps: what nobody can tell is no. An agent that doesn't answer ends it by a code that isn't 0, too.
+Invariants:
+- An unknown state counts as not active.
+- The exit code is also non-zero if the agent does not respond.
 """
 
 from __future__ import annotations
@@ -12,11 +14,14 @@ from agent.api.client import AgentClient
 from agent.cli import exits
 from agent.cli.ui.terminal import print_json
 
-ANSWER_WITHIN_S = 5.0  # a job that begins late is better than one that waits for an agent that hangs
+ANSWER_WITHIN_S = 5.0  # The timeout is short so that a hung agent does not block the calling job.
 
 
 def is_active(options: Namespace) -> int:
-    """Says nothing: cron would send it by mail, from every standby."""
+    """Return the exit code 0 if the hierarchy is in service on this node, and 1 otherwise.
+
+    Nothing is printed without `--json`, because cron would email the output from every standby.
+    """
     status = AgentClient(options.socket, ANSWER_WITHIN_S).status()
     active = runs_here(status, named(status, options.name))
     if options.json:

@@ -1,4 +1,4 @@
-"""`kage metrics`."""
+"""`kage metrics`: print the local agent's Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -9,6 +9,6 @@ from agent.cli.ui.terminal import print_text
 
 
 def show_metrics(options: Namespace) -> int:
-    """What Prometheus would read; with --json the same text as a string."""
+    """Print the agent's metrics in the Prometheus text format, wrapped in a JSON object with `--json`."""
     text = AgentClient(options.socket).metrics()
     return print_text(text, json=options.json)

@@ -1,4 +1,4 @@
-"""`kage ready`: whether the standbys are as good as the owners, and what to do where they aren't."""
+"""`kage ready`: show whether each standby could take over from the owner, and how to fix it if not."""
 
 from __future__ import annotations
 
@@ -16,36 +16,36 @@ _ANSWERS = {True: ("ready", "green"), False: ("not ready", "bold red"), None: ("
 
 
 def show_ready(options: Namespace) -> int:
-    """Exit code 0 only where every standby is ready."""
+    """Run `kage ready`: show whether the standbys can take over, and exit with 0 only if all can."""
     client, name = AgentClient(options.socket), options.name
     if name is not None:
         name = named(client.status(), name).name
-    report = [each for each in client.ready() if name in {None, each.hierarchy}]
+    report = [view for view in client.ready() if name in {None, view.hierarchy}]
     if options.json:
         print_json(report)
     else:
         Screen.of_stdout().show(ready_page(report))
-    ready = all(standby.ready for each in report for standby in each.standbys)
+    ready = all(standby.ready for view in report for standby in view.standbys)
     return exits.OK if ready else exits.REFUSED
 
 
 def ready_page(report: Sequence[ReadyView]) -> Page:
-    """Each hierarchy with its standbys, and what each lacks."""
+    """Render each hierarchy with the readiness of its standbys and the problems found on them."""
     page = list[Row]()
-    for each in report:
-        owner = f"owned by {each.owner}" if each.owner else "owned by no node"
-        page += [Row(), Row((Cell(f"{each.hierarchy}  ", "bold"), Cell(owner)))]
-        for standby in each.standbys:
+    for view in report:
+        owner = f"owned by {view.owner}" if view.owner else "no owner"
+        page += [Row(), Row((Cell(f"{view.hierarchy}  ", "bold"), Cell(owner)))]
+        for standby in view.standbys:
             page += _standby(standby)
-        if not each.standbys:
-            page.append(Row((Cell("no other node may run it", "yellow"),), indent=2))
+        if not view.standbys:
+            page.append(Row((Cell("No standby is configured for this hierarchy.", "yellow"),), indent=2))
     return page[1:]
 
 
 def _standby(standby: StandbyView) -> list[Row]:
-    answer, style = _ANSWERS[standby.ready]
-    lines = [Row((Cell(f"{standby.node}  "), Cell(answer, style)), indent=2)]
-    for each in standby.shortfalls:
-        lines.append(Row((Cell(f"{each.about}: {each.problem}"),), indent=4))
-        lines.append(Row((Cell(f"remedy: {each.remedy}", "dim"),), indent=6))
+    label, style = _ANSWERS[standby.ready]
+    lines = [Row((Cell(f"{standby.node}  "), Cell(label, style)), indent=2)]
+    for shortfall in standby.shortfalls:
+        lines.append(Row((Cell(f"{shortfall.about}: {shortfall.problem}"),), indent=4))
+        lines.append(Row((Cell(f"remedy: {shortfall.remedy}", "dim"),), indent=6))
     return lines + ([Row((Cell(standby.why_unknown),), indent=4)] if standby.why_unknown else [])

@@ -1,8 +1,12 @@
-"""Secrets in texts that leave this machine: each is replaced by `(hidden)`.
+"""Replaces secrets with `(hidden)` in text that leaves the host, such as a support bundle.
 
-Keeps: what the configuration holds as a secret, or has read from a file as one, is in no text that was hidden
-so, however it is quoted there. What only looks like a secret (a key, a token, a password in a URL) is hidden,
-too. JSON stays JSON, and TOML TOML. A secret that is neither named so nor looks like one can't be known.
+A secret is not detected if neither its name nor its value matches a known pattern.
+
+Invariants:
+- A secret that the configuration contains, or reads from a file, does not appear in redacted text, whether
+  verbatim, URL-quoted or JSON-escaped.
+- Text that only looks like a secret (a key, a token, a password in a URL) is redacted too.
+- Valid JSON stays valid JSON, and valid TOML stays valid TOML.
 """
 
 from __future__ import annotations
@@ -18,29 +22,33 @@ from urllib.parse import quote, urlsplit
 from agent.system.text import first_line
 
 HIDDEN = "(hidden)"
-SHORTEST = 4  # shorter ones are hidden only where they are named: they would be found in any word
-SHORT = 8  # below that they are hidden as whole words
-LONGEST_LINE = 4_096  # bytes; a file's first line is its secret
+# A shorter secret is redacted only next to its name, because it would match inside ordinary words.
+SHORTEST = 4
+SHORT = 8  # A secret shorter than this is redacted only where it is a whole word.
+LONGEST_LINE = 4_096  # Bytes read from a secret file, whose first line is the secret.
 
 _NAME = r"(?:passw(?:or)?d|passphrase|secret|token|(?:api|access|private)[_-]?key|credential)"
 _NAMED = re.compile(rf"{_NAME}s?\Z", re.IGNORECASE)
-_NAMES_FILES = re.compile(r"(?:(?:password|secret)_file|secrets)\Z")  # keys of the configuration
-_LOOKS_SO = (  # and what of it stays. Bounds keep the time that a text takes in proportion to its length
+# Configuration keys that name secret files.
+_NAMES_FILES = re.compile(r"(?:(?:password|secret)_file|secrets)\Z")
+# Pairs of a pattern that matches a secret and the part of the match to keep. The repetitions are bounded so
+# that matching time stays linear in the length of the text.
+_LOOKS_SO = (
     (r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\Z)", ""),
     (r"(://)[^\s\"'<>/]{1,2000}@", r"\1"),  # https://user:password@host
     (r"(://[^\s\"'<>?]{1,2000}\?)[^\s\"'<>\\]+", r"\1"),  # https://host/path?token=…
     (r"(B(?:earer|asic) +)[\w.~+/=-]{8,}", r"\1"),
-    (r"A[KS]IA[A-Z0-9]{16}", ""),  # an AWS access key
-    (r"eyJ[\w-]{8,2000}\.[\w-]+\.[\w-]+", ""),  # a JSON web token
-    (r"(?<![0-9A-Fa-f])[0-9A-Fa-f]{64}(?![0-9A-Fa-f])", ""),  # a cluster key
+    (r"A[KS]IA[A-Z0-9]{16}", ""),  # An AWS access key id.
+    (r"eyJ[\w-]{8,2000}\.[\w-]+\.[\w-]+", ""),  # A JSON web token.
+    (r"(?<![0-9A-Fa-f])[0-9A-Fa-f]{64}(?![0-9A-Fa-f])", ""),  # A cluster key.
 )
-_LOOKS = tuple((re.compile(pattern, re.DOTALL), stays) for pattern, stays in _LOOKS_SO)
+_LOOKS = tuple((re.compile(pattern, re.DOTALL), prefix) for pattern, prefix in _LOOKS_SO)
 _VALUE = "|".join(
     (
         r'""".*?"""',
         r"'''.*?'''",
         r"\[[^\]]{0,4000}\]",
-        r'(?P<escape>\\+)".*?(?<!\\)(?P=escape)"',  # in JSON within JSON
+        r'(?P<escape>\\+)".*?(?<!\\)(?P=escape)"',  # A quoted string in JSON that is nested in a JSON string.
         r'"(?:\\.|[^"\\\n])*"',
         r"'[^'\n]*'",
         r"[^\s,;&\"'\[\]{}()\\]+",
@@ -59,24 +67,28 @@ _HARMLESS = {"true", "false", "null", "none", '""', "''", "[]"}
 
 
 def hider(configurations: Iterable[str]) -> Callable[[str], str]:
-    """What hides the secrets of these configurations, and of files that they name, from a text. Blocks."""
-    known = {form for text in configurations for secret in _known(text) for form in _forms(secret)}
+    """Return a function that redacts secrets from a text, including those of the given TOML configurations.
+
+    Performs blocking disk I/O to read the secret files that the configurations name.
+    """
+    secrets = {form for text in configurations for secret in _known(text) for form in _forms(secret)}
     patterns = [
-        rf"(?<!\w){re.escape(each)}(?!\w)" if len(each) < SHORT else re.escape(each)
-        for each in sorted(known, key=len, reverse=True)  # one may be a part of another
+        rf"(?<!\w){re.escape(secret_form)}(?!\w)" if len(secret_form) < SHORT else re.escape(secret_form)
+        # Longest first, because one secret may contain another.
+        for secret_form in sorted(secrets, key=len, reverse=True)
     ]
     literal = re.compile("|".join(patterns)) if patterns else None
 
-    def hide(text: str) -> str:
+    def redact(text: str) -> str:
         if literal is not None:
             text = literal.sub(HIDDEN, text)
-        for pattern, stays in _LOOKS:
-            text = pattern.sub(stays + HIDDEN, text)
+        for pattern, prefix in _LOOKS:
+            text = pattern.sub(prefix + HIDDEN, text)
         for pattern in _WITH_VALUE:
             text = pattern.sub(_without_value, text)
         return text
 
-    return hide
+    return redact
 
 
 def _without_value(found: re.Match[str]) -> str:
@@ -84,13 +96,17 @@ def _without_value(found: re.Match[str]) -> str:
     if name.lower().endswith("_file") or value.lower() in _HARMLESS:
         return found[0]
     quoted = re.search(r"\\*[\"']", value)
-    mark = quoted[0] if quoted else '"' if value[0].isdigit() else ""  # a number may stand in JSON
-    hidden = f"{mark}{HIDDEN}{mark}"
+    # Quote the replacement for a number, so that JSON stays valid.
+    delimiter = quoted[0] if quoted else '"' if value[0].isdigit() else ""
+    hidden = f"{delimiter}{HIDDEN}{delimiter}"
     return f"{name}{between}[{hidden}]" if value[0] == "[" else f"{name}{between}{hidden}"
 
 
 def _known(text: str) -> Iterator[str]:
-    """The secrets of a configuration. One that isn't TOML hides only what is named or looks like one."""
+    """Yield the secrets that a configuration contains or reads from files.
+
+    If the text is not valid TOML, nothing is yielded, and only redaction by name and by pattern applies.
+    """
     try:
         document = tomllib.loads(text)
     except (ValueError, RecursionError):
@@ -100,12 +116,15 @@ def _known(text: str) -> Iterator[str]:
             yield from _secret_in(Path(value.partition("=")[2] or value))
         elif _NAMED.search(key):
             yield value
-        elif key == "url":  # a webhook's: whoever knows it may post there
+        elif key == "url":  # A webhook's URL path is a secret, because anyone who knows it can post.
             yield urlsplit(value).path
 
 
 def _leaves(key: str, value: Any) -> Iterator[tuple[str, str]]:
-    """Each text or number, with the key that it or the list around it has."""
+    """Yield (key, value as text) for each non-boolean scalar in a TOML value.
+
+    The items of a list are yielded with the key of the list.
+    """
     if isinstance(value, dict):
         for name, inner in value.items():
             yield from _leaves(name, inner)
@@ -121,12 +140,12 @@ def _secret_in(path: Path) -> Iterator[str]:
         if path.is_file():
             with path.open("rb") as file:
                 yield first_line(file.read(LONGEST_LINE)).strip()
-    except OSError:  # then nothing here has read it either
+    except OSError:  # If the file is unreadable, the collected output cannot contain its secret either.
         return
 
 
 def _forms(secret: str) -> Iterator[str]:
-    """As it is, in a URL, in JSON, and in JSON within JSON."""
+    """Yield each form in which a secret may appear: verbatim, URL-quoted, JSON-escaped once or twice."""
     if len(secret) >= SHORTEST:
         yield from (secret, quote(secret), quote(secret, safe=""))
         for ascii_only in (False, True):

@@ -1,4 +1,4 @@
-"""`kage report`: for how much of a month each hierarchy was in service, and every outage with its cause."""
+"""`kage report`: the monthly availability of each hierarchy, and every outage with its cause."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ _UNITS = (("d", 86_400), ("h", 3_600), ("min", 60))
 
 
 def show_report(options: Namespace) -> int:
-    """A month, or as much of it as has passed."""
+    """Run `kage report`: show the availability for a calendar month, by default the current month so far."""
     since, until = _month(options.month or time.strftime("%Y-%m"))
     if since > time.time():
-        complain(f"{options.month} hasn't begun yet")
+        complain(f"cannot report on {options.month}: that month is in the future")
         return exits.USAGE
     report = AgentClient(options.socket).availability(Wanted(since=since, until=until))
     tell_gaps(report.nodes)
@@ -33,21 +33,22 @@ def show_report(options: Namespace) -> int:
 
 
 def report_page(report: AvailabilityReport) -> Page:
-    """A line and a table for each hierarchy."""
+    """Render an availability report: a summary line and a table of outages for each hierarchy."""
     title = f"{report.cluster}  {_clock(report.since_time)} to {_clock(report.until_time)}"
     page: list[Grid | Row] = [Row((Cell(title, "bold"),))]
-    for each in report.hierarchies:
-        page += [Row(), Row(_summary(each))]
-        if each.spans:
-            page.append(Grid([_row(span) for span in each.spans], indent=2))
+    for view in report.hierarchies:
+        page += [Row(), Row(_summary(view))]
+        if view.spans:
+            page.append(Grid([_row(span) for span in view.spans], indent=2))
     return page
 
 
 def _summary(view: AvailabilityView) -> tuple[Cell, ...]:
     if view.percent is None:
-        return Cell(f"{view.hierarchy}  ", "bold"), Cell("nothing is known of this time", "yellow")
-    share = f"{int(view.percent * 1_000) / 1_000:.3f} %"  # rounded down: 100 % is 100 %
-    parts = [f"in service {share} of the time that is known"]
+        return Cell(f"{view.hierarchy}  ", "bold"), Cell("no data for this period", "yellow")
+    # Round down, so that 100 % is shown only if there was no outage at all.
+    share = f"{int(view.percent * 1_000) / 1_000:.3f} %"
+    parts = [f"in service {share} of the observed time"]
     parts += [
         f"{name} {duration(length_s)}"
         for name, length_s in (
@@ -61,7 +62,7 @@ def _summary(view: AvailabilityView) -> tuple[Cell, ...]:
 
 
 def _row(span: SpanView) -> tuple[Cell, ...]:
-    length = duration(span.length_s) + ("" if span.until_time is not None else ", goes on")
+    length = duration(span.length_s) + ("" if span.until_time is not None else ", ongoing")
     return (
         Cell(_clock(span.since_time), "dim"),
         Cell(length),
@@ -71,12 +72,12 @@ def _row(span: SpanView) -> tuple[Cell, ...]:
 
 
 def duration(length_s: float) -> str:
-    """Its two largest units: "2.3 s", "4 min 10 s", "3 d 2 h"."""
+    """Format a duration in its two largest units, such as "2.3 s", "4 min 10 s" or "3 d 2 h"."""
     if length_s < 60:
         return f"{length_s:.1f} s"
-    left, parts = round(length_s), list[str]()
+    remaining_s, parts = round(length_s), list[str]()
     for unit, unit_s in (*_UNITS, ("s", 1)):
-        count, left = divmod(left, unit_s)
+        count, remaining_s = divmod(remaining_s, unit_s)
         if count or parts:
             parts.append(f"{count} {unit}" if count else "")
     return " ".join(filter(None, parts[:2]))
@@ -84,8 +85,8 @@ def duration(length_s: float) -> str:
 
 def _month(text: str) -> tuple[float, float]:
     year, month = map(int, text.split("-"))
-    begin, end = ((year, month + later, 1, 0, 0, 0, 0, 0, -1) for later in (0, 1))
-    return time.mktime(begin), time.mktime(end)
+    start, end = ((year, month + offset, 1, 0, 0, 0, 0, 0, -1) for offset in (0, 1))
+    return time.mktime(start), time.mktime(end)
 
 
 def _clock(at: float) -> str:

@@ -1,4 +1,4 @@
-"""`kage status`, `kage status NAME` and `kage nodes`."""
+"""`kage status`, `kage explain` and `kage nodes`: show the current state of the cluster."""
 
 from __future__ import annotations
 
@@ -25,12 +25,16 @@ from agent.core.enums import Reason
 from agent.system.text import plain
 
 REFRESH_S = 0.25
-LAST_EVENTS = 10  # of a hierarchy that is shown in full
-RENEWED = {Reason.ARBITER_BOUND.word, Reason.PROMISED.word}  # votes, which an owner that lives keeps
+LAST_EVENTS = 10  # The number of events that `kage status NAME` shows.
+# Reasons to wait that stem from a vote's lease, which the owner keeps renewing for as long as it is alive.
+RENEWED = {Reason.ARBITER_BOUND.word, Reason.PROMISED.word}
 
 
 def show_status(options: Namespace) -> int:
-    """The cluster as this node sees it, or one hierarchy of it in full; once or until Ctrl-C."""
+    """Run `kage status`: show the cluster as this node sees it, or one hierarchy in detail.
+
+    With `--watch`, the screen is refreshed until Ctrl-C.
+    """
     client, screen = AgentClient(options.socket), Screen.of_stdout()
     if options.watch:
         return _watch(client, screen, options.name, json=options.json)
@@ -38,53 +42,59 @@ def show_status(options: Namespace) -> int:
     if options.json:
         print_json(report)
         return exits.OK
-    others = [] if options.name else [*of_balancers(client, report), *troubles(report)]
-    page = status_page(report, terminal=screen.terminal, mirrors=_incomplete(client, report), troubles=others)
+    warnings = [] if options.name else [*of_balancers(client, report), *troubles(report)]
+    page = status_page(
+        report, terminal=screen.terminal, mirrors=_incomplete(client, report), troubles=warnings
+    )
     screen.show([*page, *_in_full(client, screen, report.hierarchies[0])] if options.name else page)
     return exits.OK
 
 
 def explain(options: Namespace) -> int:
-    """Why a hierarchy runs where it does, and not on the other nodes."""
-    told = AgentClient(options.socket).explain(options.name)
+    """Run `kage explain`: show for each node why it does or does not run a hierarchy."""
+    explanations = AgentClient(options.socket).explain(options.name)
     if options.json:
-        print_json(told)
+        print_json(explanations)
         return exits.OK
-    width = max(len(each.node) for each in told)
-    for each in told:
-        unless = "unless that is renewed" if each.reason in RENEWED else "at most"
-        left = f", for {each.left_ms / 1_000:.1f} s {unless}" if each.left_ms is not None else ""
-        say(plain(f"{each.node:<{width}}  {each.why}{left}"))
+    width = max(len(explanation.node) for explanation in explanations)
+    for explanation in explanations:
+        qualifier = "unless renewed" if explanation.reason in RENEWED else "at the latest"
+        expiry = (
+            f" (expires in {explanation.left_ms / 1_000:.1f} s {qualifier})"
+            if explanation.left_ms is not None
+            else ""
+        )
+        say(plain(f"{explanation.node:<{width}}  {explanation.why}{expiry}"))
     return exits.OK
 
 
 def _about(report: StatusReport, name: str | None) -> StatusReport:
-    """The same with that hierarchy alone; raises ApiError if there is none."""
+    """Restrict a status report to the hierarchy `name`, if given. Raises ApiError if it does not exist."""
     return report if name is None else replace(report, hierarchies=[named(report, name)])
 
 
 def _in_full(client: AgentClient, screen: Screen, hierarchy: HierarchyView) -> Page:
-    wanted = Wanted(of=hierarchy.name, limit=LAST_EVENTS)
+    query = Wanted(of=hierarchy.name, limit=LAST_EVENTS)
     try:
-        events = client.history(wanted).events
-        moves = client.all_timelines(replace(wanted, limit=1)).timelines
+        events = client.history(query).events
+        moves = client.all_timelines(replace(query, limit=1)).timelines
     except NotOffered:
         events, moves = [], []
     return hierarchy_page(hierarchy, moves, events, width=screen.width, bar="█" if screen.terminal else "#")
 
 
 def _incomplete(client: AgentClient, report: StatusReport) -> list[MirrorReport]:
-    """How far copies are; nodes are asked only where one isn't whole."""
+    """Fetch the mirror reports, which include resync progress, but only if some replica is out of sync."""
     if not any(lacks_copies(hierarchy) for hierarchy in report.hierarchies):
         return []
     try:
         return client.mirrors()
-    except ApiError:  # the status says that they aren't whole; `kage mirror status` says why it can't tell
+    except ApiError:  # The status already shows the stale replica, and `kage mirror status` shows this error.
         return []
 
 
 def show_nodes(options: Namespace) -> int:
-    """All that is known of nodes and comm paths."""
+    """Run `kage nodes`: show the details of all nodes and comm paths."""
     client, screen = AgentClient(options.socket), Screen.of_stdout()
     report = client.status()
     if options.json:
@@ -96,11 +106,15 @@ def show_nodes(options: Namespace) -> int:
 
 def _watch(client: AgentClient, screen: Screen, name: str | None, *, json: bool) -> int:
     if json or not screen.terminal:
-        complain("status --watch draws on a terminal", "scripts may run `kage status --json` again and again")
+        complain(
+            "status --watch requires a terminal and cannot be combined with --json",
+            "in a script, poll `kage status --json` instead",
+        )
         return exits.USAGE
-    from rich.live import Live  # noqa: PLC0415 (only where something is drawn)
+    from rich.live import Live  # noqa: PLC0415 (slow to import; only terminals need it)
 
-    _about(client.status(), name)  # fails at once if there is none; later an agent is waited for
+    # Fail at once if the agent or the hierarchy is missing. Later errors are shown on the screen instead.
+    _about(client.status(), name)
     try:
         with Live(console=screen.console(), screen=True, auto_refresh=False) as live:
             while True:
@@ -126,7 +140,7 @@ def hierarchy_page(
     width: int,
     bar: str,
 ) -> Page:
-    """Below the page of `kage status`."""
+    """Render the details that `kage status NAME` adds: nodes, resources, votes, last timeline and events."""
     page: list[Grid | Row] = [Row(), _nodes(hierarchy), Row(), _resources(hierarchy)]
     if hierarchy.authority is not None:
         votes = [
@@ -141,20 +155,24 @@ def hierarchy_page(
 
 def _nodes(hierarchy: HierarchyView) -> Grid:
     rows = []
-    for name, on in hierarchy.nodes.items():
-        answer = Cell("yes", "green") if on.eligible else Cell(f"no: {on.why_not or 'not now'}", "yellow")
-        copy = ("yes" if name in hierarchy.in_sync else "no") if hierarchy.in_sync else "-"
-        rows.append((Cell(name), Cell(str(on.priority)), Cell(on.phase), Cell(copy), answer))
-    return _table(("NODE", "PRIORITY", "PHASE", "COPY IN SYNC", "CAN RUN IT"), rows)
+    for name, state in hierarchy.nodes.items():
+        eligible = (
+            Cell("yes", "green")
+            if state.eligible
+            else Cell(f"no: {state.why_not or 'reason unknown'}", "yellow")
+        )
+        in_sync = ("yes" if name in hierarchy.in_sync else "no") if hierarchy.in_sync else "-"
+        rows.append((Cell(name), Cell(str(state.priority)), Cell(state.phase), Cell(in_sync), eligible))
+    return _table(("NODE", "PRIORITY", "PHASE", "IN SYNC", "ELIGIBLE"), rows)
 
 
 def _resources(hierarchy: HierarchyView) -> Grid:
     rows = [
-        (Cell(each.tag), Cell(each.kit), Cell(", ".join(each.depends_on) or "-"))
-        for each in hierarchy.resources
+        (Cell(resource.tag), Cell(resource.kit), Cell(", ".join(resource.depends_on) or "-"))
+        for resource in hierarchy.resources
     ]
     return _table(("RESOURCE", "KIT", "DEPENDS ON"), rows)
 
 
 def _table(titles: Sequence[str], rows: Sequence[Sequence[Cell]]) -> Grid:
-    return Grid([tuple(Cell(each, "dim") for each in titles), *rows], indent=2)
+    return Grid([tuple(Cell(title, "dim") for title in titles), *rows], indent=2)

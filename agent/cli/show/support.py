@@ -1,7 +1,9 @@
-"""`kage support`: one file for somebody who helps, with what this node can tell and without its secrets.
+"""`kage support`: collect this node's reports, logs and configuration into a support bundle, without secrets.
 
-Keeps: it ends soon after `WITHIN_S`, whatever hangs; what it couldn't get is named with the reason; no text
-gets in but through `agent.cli.show.redaction`.
+Invariants:
+- The command finishes shortly after `COLLECT_TIMEOUT_S`, even if a source of data hangs.
+- Every file that could not be collected is listed with the reason.
+- All collected text passes through `agent.cli.show.redaction` before it enters the bundle.
 """
 
 from __future__ import annotations
@@ -37,9 +39,9 @@ from agent.system.blocking import Blocking
 from agent.system.child import Child
 from agent.system.text import one_line
 
-WITHIN_S = 45.0  # each part; they are got side by side
-LARGEST_BYTES = 2 * FILE_BYTES  # each part: of more, its beginning
-REPORTS: Mapping[str, tuple[str, ...]] = {  # of this program
+WITHIN_S = 45.0  # Applies to each file of the bundle; the files are collected concurrently.
+LARGEST_BYTES = 2 * FILE_BYTES  # Applies to each file of the bundle; a longer file is truncated.
+REPORTS: Mapping[str, tuple[str, ...]] = {  # Arguments of `kage`, by file name in the bundle.
     "status.txt": ("status",),
     "status.json": ("status", "--json"),
     "nodes.txt": ("nodes",),
@@ -54,7 +56,7 @@ REPORTS: Mapping[str, tuple[str, ...]] = {  # of this program
     "check.txt": ("check",),
     "doctor.txt": ("doctor",),
 }
-PROGRAMS: Mapping[str, tuple[str, ...]] = {  # of the system
+PROGRAMS: Mapping[str, tuple[str, ...]] = {  # System commands, by file name in the bundle.
     "log.txt": (
         *("journalctl", "--no-pager", "--quiet", "--output=short-iso-precise", "--lines=20000"),
         "--unit=kagemusha*",
@@ -70,32 +72,36 @@ PROGRAMS: Mapping[str, tuple[str, ...]] = {  # of the system
     "space.txt": ("df", "--human-readable", "--local"),
 }
 
-# Nothing outlives this program or prints more than is kept.
+# Kill each child process when this process exits, and limit the child's output to the size that is kept.
 _LAUNCHER = ("setpriv", "--pdeathsig", "KILL", "--", "prlimit", f"--fsize={LARGEST_BYTES}", "--")
 
 Get = Callable[[], Awaitable[str]]
 
 
 class _Lacks(Exception):
-    """A part can't be had; says why."""
+    """A file of the support bundle cannot be collected. The message gives the reason."""
 
 
 def make_bundle(options: Namespace) -> int:
-    """Get everything side by side, hide the secrets, write it whole."""
+    """Run `kage support`: collect the data concurrently, redact secrets, and write the bundle atomically."""
     name = f"kagemusha-{socket.gethostname().partition('.')[0]}-{time.strftime('%Y%m%d-%H%M%S')}"
     file: Path = options.file or Path(f"{name}.tar.gz")
-    if file.exists() or not os.access(file.absolute().parent, os.W_OK):  # told before a minute is spent
-        complain(f"{file} exists already, or can't be made there", "name another file: kage support FILE")
+    # Check this first, because collecting the data can take a minute.
+    if file.exists() or not os.access(file.absolute().parent, os.W_OK):
+        complain(
+            f"cannot create {file}: it already exists, or its directory is not writable",
+            "specify a different file: kage support FILE",
+        )
         return exits.REFUSED
     with ProgressLine(wanted=not options.json) as progress:
-        progress.tell("asking the agent, the machine and the account; this may take a minute")
-        parts, lacks, hide = asyncio.run(_get_all(options))
-    texts = {each: hide(text) for each, text in parts.items()}
-    lacks = {each: hide(why) for each, why in lacks.items()}
-    texts["README.txt"] = _contents(texts, lacks)
+        progress.tell("collecting agent, host and AWS data; this may take a minute")
+        parts, missing, redact = asyncio.run(_get_all(options))
+    texts = {file_name: redact(text) for file_name, text in parts.items()}
+    missing = {file_name: redact(reason) for file_name, reason in missing.items()}
+    texts["README.txt"] = _contents(texts, missing)
     bundle = pack({f"{name}/{part}": text.encode() for part, text in texts.items()})
     create_file(file, bundle)
-    report = SupportReport(file=str(file), bytes=len(bundle), parts=sorted(texts), lacks=lacks)
+    report = SupportReport(file=str(file), bytes=len(bundle), parts=sorted(texts), lacks=missing)
     if options.json:
         print_json(report)
     else:
@@ -104,31 +110,35 @@ def make_bundle(options: Namespace) -> int:
 
 
 async def _get_all(options: Namespace) -> tuple[dict[str, str], dict[str, str], Callable[[str], str]]:
-    """What could be had by its name in the bundle, why the rest couldn't, and what hides secrets in both."""
+    """Collect all files of the support bundle concurrently.
+
+    Return the collected texts by file name, the reasons for the missing files, and a function that redacts
+    secrets from either.
+    """
     disk = Blocking("the disk", limit_s=WITHIN_S, most=2 * KEPT)
-    wanted = dict(_all(options, disk))
-    got = await asyncio.gather(*(_bounded(get) for get in wanted.values()))
-    parts = {name: text for name, (text, why) in zip(wanted, got, strict=True) if not why}
-    lacks = {name: why for name, (_, why) in zip(wanted, got, strict=True) if why}
+    collectors = dict(_all(options, disk))
+    results = await asyncio.gather(*(_bounded(collect) for collect in collectors.values()))
+    parts = {name: text for name, (text, error) in zip(collectors, results, strict=True) if not error}
+    missing = {name: error for name, (_, error) in zip(collectors, results, strict=True) if error}
     configurations = [text for name, text in parts.items() if name.endswith(".toml")]
-    return parts, lacks, await disk.do(partial(hider, configurations))
+    return parts, missing, await disk.do(partial(hider, configurations))
 
 
 async def _bounded(get: Get) -> tuple[str, str]:
-    """The text, or why there is none."""
+    """Run one collector with a timeout, and return (text, "") on success or ("", reason) on failure."""
     try:
         async with asyncio.timeout(WITHIN_S):
             return await get(), ""
     except _Lacks as error:
         return "", str(error)
     except TimeoutError:
-        return "", f"took longer than {WITHIN_S:g} s"
+        return "", f"timed out after {WITHIN_S:g} s"
     except OSError as error:
         return "", ": ".join(str(part) for part in (error.filename, error.strerror or error) if part)
 
 
 def _all(options: Namespace, disk: Blocking) -> Iterator[tuple[str, Get]]:
-    """Each part's name and how it is got."""
+    """Yield the name of each file of the support bundle, with the function that collects its content."""
     state: Path = options.state_dir
     yield "versions.txt", partial(disk.do, _versions)
     yield "cluster.toml", partial(disk.do, partial(_read, options.config, MAX_BYTES))
@@ -138,17 +148,21 @@ def _all(options: Namespace, disk: Blocking) -> Iterator[tuple[str, Get]]:
         if number == 0 or os.access(journal, os.F_OK):
             yield journal.name, partial(disk.do, partial(_read, journal, LARGEST_BYTES))
     python = (sys.executable, *(["-I"] if sys.flags.isolated else []), "-m", "agent.cli.main")
-    places = ("--config", str(options.config.absolute()), "--socket", str(options.socket.absolute()))
-    for name, verb in REPORTS.items():
-        yield name, partial(_printed, *python, *verb, *places)
+    path_options = ("--config", str(options.config.absolute()), "--socket", str(options.socket.absolute()))
+    for name, arguments in REPORTS.items():
+        yield name, partial(_printed, *python, *arguments, *path_options)
     for name, program in PROGRAMS.items():
         yield name, partial(_printed, *program)
 
 
 async def _printed(*argv: str) -> str:
-    """What a program prints. It may fail, as `kage doctor` does where it finds something."""
+    """Run a program and return its stdout followed by its stderr.
+
+    The exit code is ignored, because `kage doctor`, for example, exits with an error when it finds problems.
+    Raises `_CollectionError` if the program is not installed or prints nothing to stdout.
+    """
     if shutil.which(argv[0]) is None:
-        raise _Lacks(f"{argv[0]} isn't installed")
+        raise _Lacks(f"{argv[0]} is not installed")
     environment = {**os.environ, "COLUMNS": "160", "LC_ALL": "C.UTF-8"}
     with _memory() as out, _memory() as err:
         child = Child(
@@ -158,20 +172,20 @@ async def _printed(*argv: str) -> str:
             await child.exited
         finally:
             with suppress(ProcessLookupError):
-                os.killpg(child.pid, signal.SIGKILL)  # what it left behind, too
+                os.killpg(child.pid, signal.SIGKILL)  # This also kills any descendants that it left running.
             child.leave_behind()
-        printed, complaints = (
-            os.pread(each.fileno(), LARGEST_BYTES, 0).decode(errors="replace") for each in (out, err)
+        output, errors = (
+            os.pread(stream.fileno(), LARGEST_BYTES, 0).decode(errors="replace") for stream in (out, err)
         )
-    if not printed.strip():
-        why = one_line(complaints.strip().partition("\n")[0]).removeprefix("kage: ")
-        raise _Lacks(why or "there is nothing to show")
-    return printed + complaints
+    if not output.strip():
+        reason = one_line(errors.strip().partition("\n")[0]).removeprefix("kage: ")
+        raise _Lacks(reason or "the command produced no output")
+    return output + errors
 
 
 def _memory() -> BinaryIO:
-    """A file that needs no disk, which may be what is full."""
-    return open(os.memfd_create("kage-support"), "w+b")  # noqa: PTH123 (a descriptor)
+    """Create an anonymous in-memory file, which works even if the disk is full."""
+    return open(os.memfd_create("kage-support"), "w+b")  # noqa: PTH123 (opens a file descriptor)
 
 
 def _read(path: Path, most: int) -> str:
@@ -180,14 +194,14 @@ def _read(path: Path, most: int) -> str:
 
 
 def _accepted(state_dir: Path) -> str:
-    """The configuration that an agent would start with."""
+    """Return the text of the stored configuration, which the agent uses when it starts."""
     try:
-        kept = read_kept(state_dir)
+        stored = read_kept(state_dir)
     except KeptDamaged as error:
         raise _Lacks(str(error)) from error
-    if kept is None:
-        raise _Lacks("no agent has accepted one here yet")
-    return kept.text
+    if stored is None:
+        raise _Lacks("the agent on this node has not stored a configuration yet")
+    return stored.text
 
 
 def _versions() -> str:
@@ -196,17 +210,17 @@ def _versions() -> str:
 
 
 def _contents(texts: Mapping[str, str], lacks: Mapping[str, str]) -> str:
-    made = time.strftime("%Y-%m-%d %H:%M:%S %z")
-    lines = [f"Made by `kage support` {version()} on {socket.gethostname()} at {made}.", "", *sorted(texts)]
+    now = time.strftime("%Y-%m-%d %H:%M:%S %z")
+    lines = [f"Created by `kage support` {version()} on {socket.gethostname()} at {now}.", "", *sorted(texts)]
     if lacks:
-        lines += ["", "What is missing:", *(f"{name}: {why}" for name, why in lacks.items())]
+        lines += ["", "Not collected:", *(f"{name}: {reason}" for name, reason in lacks.items())]
     return "\n".join(lines) + "\n"
 
 
 def _text(report: SupportReport) -> str:
     reasons: dict[str, list[str]] = {}
-    for name, why in report.lacks.items():
-        reasons.setdefault(why, []).append(name)
-    lines = [f"{report.file}: {show_bytes(report.bytes)}; secrets that were recognised are hidden in it"]
-    lines += [f"without {', '.join(names)}: {why}" for why, names in reasons.items()]
+    for name, reason in report.lacks.items():
+        reasons.setdefault(reason, []).append(name)
+    lines = [f"Wrote {report.file} ({show_bytes(report.bytes)}). Recognised secrets were redacted."]
+    lines += [f"Could not collect {', '.join(names)}: {reason}" for reason, names in reasons.items()]
     return "\n".join(lines)

@@ -1,4 +1,4 @@
-"""`kage timeline`: how failovers and moves went, each step as a bar."""
+"""`kage timeline`: show the steps of recent failovers and switchovers as a Gantt chart."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ SMALLEST_BAR = 10
 
 
 def show_timelines(options: Namespace) -> int:
-    """The cluster's newest timelines, newest first."""
+    """Run `kage timeline`: show the cluster's most recent failovers and switchovers, newest first."""
     client, screen = AgentClient(options.socket), Screen.of_stdout()
-    what = wanted(options, options.last)
+    query = wanted(options, options.last)
     try:
-        report = client.all_timelines(what)
+        report = client.all_timelines(query)
     except NotOffered:
-        told = [each for each in client.timelines(what.limit) if what.is_timeline(each)]
-        report = TimelinesReport(timelines=told, nodes=[])
+        local = [timeline for timeline in client.timelines(query.limit) if query.is_timeline(timeline)]
+        report = TimelinesReport(timelines=local, nodes=[])
     timelines = report.timelines
     tell_gaps(report.nodes)
     if options.json:
@@ -40,7 +40,7 @@ def show_timelines(options: Namespace) -> int:
 
 
 def timelines_page(timelines: Sequence[TimelineReport], *, width: int, bar: str) -> Page:
-    """A heading and the bars of each."""
+    """Render each failover or switchover as a heading followed by a bar chart of its steps."""
     page: list[Grid | Row] = []
     for timeline in timelines:
         page += [Row(), *_heading(timeline), bars(timeline.steps, timeline.total_ms, width=width, bar=bar)]
@@ -48,31 +48,41 @@ def timelines_page(timelines: Sequence[TimelineReport], *, width: int, bar: str)
 
 
 def _heading(timeline: TimelineReport) -> list[Row]:
-    at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(timeline.start_time))
-    style, words = "green" if timeline.complete else "bold red", texts(language())
+    started = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(timeline.start_time))
+    style, catalogue = "green" if timeline.complete else "bold red", texts(language())
     cause = say(f"cause-{timeline.cause}", hierarchy=timeline.hierarchy, node=timeline.node)
-    total = words.tell(
+    total = catalogue.tell(
         say("timeline-complete" if timeline.complete else "timeline-open", ms=timeline.total_ms)
     )
     lines = [
-        Row((Cell(words.tell(cause, timeline.hierarchy), "bold"), Cell(f"  {at}  "), Cell(total, style)))
+        Row(
+            (
+                Cell(catalogue.tell(cause, timeline.hierarchy), "bold"),
+                Cell(f"  {started}  "),
+                Cell(total, style),
+            )
+        )
     ]
-    why = words.event(say(f"reason-{timeline.reason}"), timeline.why)
-    return [*lines, Row((Cell(why),), indent=2)] if timeline.why else lines
+    reason = catalogue.event(say(f"reason-{timeline.reason}"), timeline.why)
+    return [*lines, Row((Cell(reason),), indent=2)] if timeline.why else lines
 
 
 def bars(steps: Sequence[TimelineStep], total_ms: int, *, width: int, bar: str) -> Grid:
-    """One line for each step."""
-    names = min(WIDEST_NAME, max((len(step.name) for step in steps), default=0))
-    room = max(SMALLEST_BAR, width - names - len("100000 ms timed-out") - 8)
-    whole_ms = max([total_ms, 1, *(step.start_ms + step.length_ms for step in steps)])
-    return Grid([_row(step, room, whole_ms, bar) for step in steps], indent=2)
+    """Render timeline steps as a Gantt chart that fits `width` columns, drawn with the character `bar`."""
+    name_width = min(WIDEST_NAME, max((len(step.name) for step in steps), default=0))
+    chart_width = max(SMALLEST_BAR, width - name_width - len("100000 ms timed-out") - 8)
+    span_ms = max([total_ms, 1, *(step.start_ms + step.length_ms for step in steps)])
+    return Grid([_row(step, chart_width, span_ms, bar) for step in steps], indent=2)
 
 
 def _row(step: TimelineStep, room: int, whole_ms: int, bar: str) -> tuple[Cell, ...]:
     start = min(room - 1, step.start_ms * room // whole_ms)
     length = min(room - start, max(1, round(step.length_ms * room / whole_ms)))
-    good = step.outcome == "ok"
-    picture = (" " * start + bar * length).ljust(room)
-    took = f"{step.length_ms:>6} ms" + ("" if good else f" {step.outcome}")
-    return Cell(step.name), Cell(picture, "cyan" if good else "red"), Cell(took, "" if good else "red")
+    succeeded = step.outcome == "ok"
+    chart = (" " * start + bar * length).ljust(room)
+    duration = f"{step.length_ms:>6} ms" + ("" if succeeded else f" {step.outcome}")
+    return (
+        Cell(step.name),
+        Cell(chart, "cyan" if succeeded else "red"),
+        Cell(duration, "" if succeeded else "red"),
+    )

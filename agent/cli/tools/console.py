@@ -1,4 +1,4 @@
-"""`kage console`: the address that lets its reader in; and the console's own process."""
+"""`kage console`: print a sign-in link for the web console, hash a password, or run the console's server."""
 
 from __future__ import annotations
 
@@ -18,30 +18,31 @@ SHORTEST_PASSWORD = 12
 
 
 def show_address(options: Namespace) -> int:
-    """Print how to get to this node's console, with a token that is good once."""
+    """Print a single-use sign-in link for this node's web console, and any SSH tunnels needed to reach it."""
     from agent.api.transport import tokens  # noqa: PLC0415
     from agent.console.server import address_of  # noqa: PLC0415 (loads a web server)
 
     settings = AgentClient(options.socket).console()
     user = options.user or user_here()
-    right = ""
+    admin_token = ""
     if options.role == "administrator" and settings.rights:
         key = bytes.fromhex(settings.rights[0])
-        right = tokens.write(tokens.make("right", user, options.role), key)
-    token = tokens.make("link", user, options.role, node=settings.node, right=right)
+        admin_token = tokens.write(tokens.make("right", user, options.role), key)
+    token = tokens.make("link", user, options.role, node=settings.node, right=admin_token)
     ports = {node: port_of(settings.nodes, node) for node in settings.nodes}
     port = ports[settings.node] if settings.web is None else settings.web.port
     if taken := strangers(HOST, port, (CONSOLE_USER,)):
         complain(
-            f"port {port} belongs to {taken[0]}, not to the console: "
-            "that user could use the address to sign in as you",
-            "end that program, then: systemctl restart kagemusha-console",
+            f"port {port} is in use by {taken[0]}, not by the console, "
+            "so that user could use the sign-in link to impersonate you",
+            "stop that program, then run: systemctl restart kagemusha-console",
         )
         return exits.REFUSED
-    if not holders(HOST, port):  # a console in a network of its own can't be seen from here
+    # This is only a warning, because a console in a separate network namespace is not visible here.
+    if not holders(HOST, port):
         complain(
-            f"nothing listens on port {port} here: a console that starts later refuses this address",
-            "systemctl enable --now kagemusha-console; then ask for a new address",
+            f"no console is listening on port {port}, and a console started later will reject this link",
+            "run `systemctl enable --now kagemusha-console`, then request a new link",
         )
     secret = bytes.fromhex(settings.secrets[0])
     address = f"{address_of(settings, settings.node)}/#token={tokens.write(token, secret)}"
@@ -52,29 +53,29 @@ def show_address(options: Namespace) -> int:
         print_json({"address": address, "tunnels": tunnels})
         return exits.OK
     if not tunnels:
-        say(f"Open, once and within {tokens.LINK_S // 60} minutes:\n  {address}")
+        say(f"Open this single-use link within {tokens.LINK_S // 60} minutes:\n  {address}")
         return exits.OK
     others = [tunnel for node, tunnel in tunnels.items() if node != settings.node]
-    say(f"On your own machine, keep this running:\n  {tunnels[settings.node]}")
+    say(f"On your workstation, keep this SSH tunnel running:\n  {tunnels[settings.node]}")
     if others:
-        say("and, so that the page still works when this node dies:\n  " + "\n  ".join(others))
-    say(f"Then open, once and within {tokens.LINK_S // 60} minutes:\n  {address}")
+        say("To keep the console working if this node fails, also run:\n  " + "\n  ".join(others))
+    say(f"Then open this single-use link within {tokens.LINK_S // 60} minutes:\n  {address}")
     return exits.OK
 
 
 def show_password(options: Namespace) -> int:
-    """Ask for a password, and print what the configuration has of it."""
+    """Read a console password from the terminal or stdin, and print its hash for the configuration file."""
     from agent.api.transport.passwords import written  # noqa: PLC0415
 
     if sys.stdin.isatty():
-        password = getpass("password: ")
-        if password != getpass("once more: "):
-            complain("the two passwords differ")
+        password = getpass("Password: ")
+        if password != getpass("Repeat the password: "):
+            complain("the passwords do not match")
             return exits.REFUSED
     else:
         password = sys.stdin.readline().rstrip("\n")
     if len(password) < SHORTEST_PASSWORD:
-        complain(f"write a password of {SHORTEST_PASSWORD} characters or more")
+        complain(f"the password must have at least {SHORTEST_PASSWORD} characters")
         return exits.REFUSED
     if options.json:
         print_json({"text": written(password)})
@@ -84,7 +85,7 @@ def show_password(options: Namespace) -> int:
 
 
 def serve(options: Namespace) -> int:
-    """Run the console until it is told to end (what its service unit starts)."""
+    """Run the web console's server until it is stopped. The console's systemd unit runs this subcommand."""
     from agent.console.server import serve as run  # noqa: PLC0415
     from agent.system import log  # noqa: PLC0415
 

@@ -1,4 +1,4 @@
-"""`kage help`: what a verb does and how it is written, as `kage VERB --help` says it."""
+"""`kage help`: print the same usage text as `kage SUBCOMMAND --help`."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from agent.cli.ui.terminal import complain, print_text
 
 
 def show_help(options: Namespace) -> int:
-    """Of one verb, or of `kage` itself."""
+    """Print the help of one subcommand, or of `kage` itself if none is given."""
     parser, name = build_parser(), " ".join(options.verb)
-    known = {"": parser} | {verb.name: verb.parser for verb in verbs(parser)}
-    if name not in known:
-        complain(f'there is no verb "{name}"', "`kage help` names them all")
+    parsers = {"": parser} | {subcommand.name: subcommand.parser for subcommand in verbs(parser)}
+    if name not in parsers:
+        complain(f'unknown subcommand "{name}"', "`kage help` lists the subcommands")
         return exits.USAGE
-    text = known[name].format_help()
+    text = parsers[name].format_help()
     return print_text(text, json=options.json)

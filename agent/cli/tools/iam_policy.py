@@ -1,4 +1,4 @@
-"""`kage iam-policy`: the least that a node's role must be allowed, for exactly this configuration."""
+"""`kage iam-policy`: generate the least-privilege IAM policy that a node's role needs for a configuration."""
 
 from __future__ import annotations
 
@@ -20,41 +20,41 @@ from recovery_kits.registry import kits
 
 
 def show_policy(options: Namespace) -> int:
-    """Print the policy; what it couldn't be made exact by goes to stderr."""
+    """Print the IAM policy to stdout. Warnings, such as about wildcards in ARNs, go to stderr."""
     try:
         config = load(options.config, kits())
     except ConfigError as exc:
         complain(str(exc), unread(options.config, "kage --config FILE iam-policy"))
         return exits.USAGE
     if options.node is not None and options.node not in config.cluster.nodes:
-        complain(f'no node is called "{options.node}"', f"the nodes are {', '.join(config.cluster.nodes)}")
+        complain(f'unknown node "{options.node}"', f"the nodes are {', '.join(config.cluster.nodes)}")
         return exits.USAGE
-    wanted = permissions(config, options.node)
+    required = permissions(config, options.node)
     if options.with_doctor:
-        wanted.append(PERMISSION)
+        required.append(PERMISSION)
     if options.with_snapshots:
-        wanted += snapshot_permissions(config)
-    if not wanted:
-        complain("nothing in this configuration uses AWS: no policy is needed")
-    policy = document(wanted, _home(options.account, options.region or config.aws.region))
+        required += snapshot_permissions(config)
+    if not required:
+        complain("this configuration does not use AWS, so no IAM policy is needed")
+    policy = document(required, _home(options.account, options.region or config.aws.region))
     if (length := size(policy)) > LONGEST_INLINE:
         complain(
-            f"the policy has {length} characters, and a role's inline policies at most {LONGEST_INLINE}",
-            "make one for each node (--node), or attach it as managed policies",
+            f"the policy has {length} characters, but a role's inline policy limit is {LONGEST_INLINE}",
+            "generate one policy for each node with --node, or attach it as managed policies",
         )
     print_json(policy)
     return exits.OK
 
 
 def _home(account: str | None, region: str | None) -> Home:
-    """Where the cluster is: as told, else as this machine is told by IMDS, else anywhere."""
+    """Determine the account and region for ARNs: from the arguments, otherwise from IMDS, otherwise "*"."""
     if account is None or region is None:
         try:
             own_account, own_region = read_account(METADATA_TIMEOUT_S)
         except AwsError as error:
             missing = {"--account": account, "--region": region}
-            named = " and ".join(option for option, value in missing.items() if value is None)
-            complain(f"{error.text}; the policy's ARNs have * there", f"give {named}")
+            options = " and ".join(option for option, value in missing.items() if value is None)
+            complain(f"{error.text}; the policy's ARNs use * for the unknown values", f"specify {options}")
             own_account = own_region = "*"
         account, region = account or own_account, region or own_region
     return Home(account=account, region=region)

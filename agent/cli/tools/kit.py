@@ -1,4 +1,4 @@
-"""`kage kit`: what can be protected here, and how it is configured. It needs no agent."""
+"""`kage kit list` and `show`: describe the installed recovery kits and OCF agents. No agent is needed."""
 
 from __future__ import annotations
 
@@ -25,41 +25,46 @@ WIDTH = 100
 
 
 def list_kits(options: Namespace) -> int:
-    """All kits, then the OCF agents, which aren't asked: that takes some of them seconds."""
-    known = kits()
-    found = [KitView(name=kind, summary=kit.summary) for kind in list(known) if (kit := known.get(kind))]
-    agents = [KitView(name=str(each)) for each in installed()]
+    """Run `kage kit list`: print all recovery kits, followed by the names of the installed OCF agents.
+
+    The OCF agents are not queried for their metadata, because some of them take seconds to respond.
+    """
+    registry = kits()
+    kit_views = [
+        KitView(name=kind, summary=kit.summary) for kind in list(registry) if (kit := registry.get(kind))
+    ]
+    agents = [KitView(name=str(agent)) for agent in installed()]
     if options.json:
-        print_json([*found, *agents])
+        print_json([*kit_views, *agents])
         return exits.OK
-    width = max(len(each.name) for each in found)
-    say("\n".join(f"{each.name:{width}}  {each.summary}" for each in found))
-    for kind, why in known.broken.items():
-        complain(f"the kit {kind} can't be used: {why}")
+    width = max(len(view.name) for view in kit_views)
+    say("\n".join(f"{view.name:{width}}  {view.summary}" for view in kit_views))
+    for kind, reason in registry.broken.items():
+        complain(f"cannot load the kit {kind}: {reason}")
     if agents:
-        names = textwrap.fill(" ".join(each.name for each in agents), WIDTH, break_on_hyphens=False)
-        say(f'\nOCF agents on this machine, for kit = "ocf":\n{names}')
+        names = textwrap.fill(" ".join(view.name for view in agents), WIDTH, break_on_hyphens=False)
+        say(f'\nOCF agents installed on this host (use them with kit = "ocf"):\n{names}')
     return exits.OK
 
 
 def show_kit(options: Namespace) -> int:
-    """One kit's parameters, or those of an OCF agent as it tells them itself."""
+    """Run `kage kit show`: print the parameters of a recovery kit, or of an OCF agent from its metadata."""
     name: str = options.name.removeprefix("ocf:")
     if ":" in name:
         provider, _, own_name = name.partition(":")
         agent = OcfAgent(provider, own_name)
         if agent not in installed():
-            complain(f"there is no {agent.path}", "kage kit list")
+            complain(f"the OCF agent {agent.path} is not installed", "kage kit list")
             return exits.REFUSED
         try:
             report = _of_agent(agent, asyncio.run(_ask(agent)))
-        except (Undescribed, OSError) as problem:
-            complain(str(problem), f"{agent.path} meta-data")
+        except (Undescribed, OSError) as error:
+            complain(str(error), f"{agent.path} meta-data")
             return exits.REFUSED
     elif name in kits():
         report = _of_kit(name)
     else:
-        complain(f"no kit is called {show(name)}{did_you_mean(name, kits())}", "kage kit list")
+        complain(f"unknown kit {show(name)}{did_you_mean(name, kits())}", "kage kit list")
         return exits.REFUSED
     if options.json:
         print_json(report)
@@ -81,42 +86,46 @@ def _of_kit(kind: str) -> KitReport:
         summary=kit.summary,
         parameters=[
             ParameterView(
-                key=each.key,
-                write=written(each),
-                required=each.required,
-                default=default_of(each),
-                text=each.description,
+                key=parameter.key,
+                write=written(parameter),
+                required=parameter.required,
+                default=default_of(parameter),
+                text=parameter.description,
             )
-            for each in parameters_of(kit.Parameters).values()
+            for parameter in parameters_of(kit.Parameters).values()
         ],
         example=example.read_text() if example.is_file() else "",
     )
 
 
 def _of_agent(agent: OcfAgent, metadata: Metadata) -> KitReport:
-    needed = ", ".join(f'{each.name} = "…"' for each in metadata.parameters if each.required)
+    required = ", ".join(f'{parameter.name} = "…"' for parameter in metadata.parameters if parameter.required)
     advised = metadata.limits()
-    limits = ", ".join(
-        f'{key} = "{format_duration(least_ms)}"' for key, least_ms in advised.items() if least_ms
+    timeouts = ", ".join(
+        f'{key} = "{format_duration(minimum_ms)}"' for key, minimum_ms in advised.items() if minimum_ms
     )
     example = [
         f"[hierarchy.app.resource.{agent.name}]",
         'kit = "ocf"',
         f'agent = "{agent}"',
-        f"parameters = {{ {needed} }}" if needed else "parameters = {}",
-        f"limits = {{ {limits} }}  # what the agent advises at least",
+        f"parameters = {{ {required} }}" if required else "parameters = {}",
+        f"timeouts = {{ {timeouts} }}  # the minimums that the OCF agent recommends",
     ]
     if metadata.levels:
         levels = ", ".join(map(str, metadata.levels))
-        example.append(f"check_level = 0  # or {levels}: more thorough, by parameters of their own")
+        example.append(f"check_level = 0  # or {levels}: deeper checks, which have their own parameters")
     return KitReport(
         name=str(agent),
         summary=metadata.summary,
         parameters=[
             ParameterView(
-                key=each.name, write="", required=each.required, default=each.default, text=each.summary
+                key=parameter.name,
+                write="",
+                required=parameter.required,
+                default=parameter.default,
+                text=parameter.summary,
             )
-            for each in metadata.parameters
+            for parameter in metadata.parameters
         ],
         example="\n".join(example) + "\n",
     )
@@ -124,8 +133,10 @@ def _of_agent(agent: OcfAgent, metadata: Metadata) -> KitReport:
 
 def _text(report: KitReport) -> str:
     lines = [f"{report.name}: {report.summary}", ""]
-    for each in report.parameters:
-        default = "required" if each.required else f"default {each.default}" if each.default else ""
-        lines.append("  ".join(part for part in (each.key, each.write, default) if part))
-        lines += textwrap.wrap(each.text, WIDTH, initial_indent="    ", subsequent_indent="    ")
+    for parameter in report.parameters:
+        default = (
+            "required" if parameter.required else f"default {parameter.default}" if parameter.default else ""
+        )
+        lines.append("  ".join(part for part in (parameter.key, parameter.write, default) if part))
+        lines += textwrap.wrap(parameter.text, WIDTH, initial_indent="    ", subsequent_indent="    ")
     return "\n".join([*lines, "", report.example.rstrip()])

@@ -1,4 +1,4 @@
-"""`kage kit new`: a package with a kit that works, to begin one's own with."""
+"""`kage kit new`: generate a Python package with a working recovery kit, as a template for a custom kit."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from agent.config.toml.values import show
 from recovery_kits.registry import kits
 
 TEMPLATES = Path(__file__).with_name("kit_template")
-AGENTS_PYTHON = "/opt/kagemusha/bin/python"  # as the packages install it
-FILES = {  # by template; {} is the module's name
+AGENTS_PYTHON = "/opt/kagemusha/bin/python"  # The agent's interpreter in the .deb and .rpm packages.
+FILES = {  # The output path for each template; {} is replaced by the module's name.
     "kit.py": "{}/__init__.py",
     "example.toml": "{}/example.toml",
     "test.py": "test_{}.py",
@@ -25,30 +25,31 @@ FILES = {  # by template; {} is the module's name
 
 
 def make_kit(options: Namespace) -> int:
-    """Write it into a new folder of that name; what is there already is never touched."""
+    """Write a new kit package into a new directory named after the kit. Existing files are never changed."""
     kind: str = options.name
     if re.fullmatch(r"[a-z][a-z0-9]*(-[a-z0-9]+)*", kind) is None:
         complain(
-            f"{show(kind)} can't be a kit's name", "write it in small letters, such as oracle or our-queue"
+            f"invalid kit name {show(kind)}",
+            "use lower-case letters, digits and hyphens, such as oracle or our-queue",
         )
         return exits.USAGE
     if kind in kits():
-        complain(f"there is a kit {show(kind)} already", f"kage kit show {kind}")
+        complain(f"a kit named {show(kind)} already exists", f"kage kit show {kind}")
         return exits.REFUSED
     folder, module = Path(kind), f"{kind.replace('-', '_')}_kit"
-    words = {"kind": kind, "module": module, "name": "".join(map(str.capitalize, kind.split("-")))}
+    substitutions = {"kind": kind, "module": module, "name": "".join(map(str.capitalize, kind.split("-")))}
     try:
         folder.mkdir()
     except FileExistsError:
-        complain(f"{folder.absolute()} is there already", "choose another name, or go to another folder")
+        complain(f"{folder.absolute()} already exists", "choose a different name or working directory")
         return exits.REFUSED
     for template, name in FILES.items():
         file = folder / name.format(module)
         file.parent.mkdir(exist_ok=True)
-        file.write_text(Template((TEMPLATES / f"{template}.in").read_text()).substitute(words))
+        file.write_text(Template((TEMPLATES / f"{template}.in").read_text()).substitute(substitutions))
     text = (
-        f"{folder.absolute()}: a kit with its tests; begin with {module}/__init__.py and README.md\n"
-        f"On every node, install it: pip --python {AGENTS_PYTHON} install --no-deps {folder.absolute()}"
+        f"Created a kit with tests in {folder.absolute()}. Start with {module}/__init__.py and README.md.\n"
+        f"Install it on every node: pip --python {AGENTS_PYTHON} install --no-deps {folder.absolute()}"
     )
     if options.json:
         print_json(AnswerReport(accepted=True, text=text))

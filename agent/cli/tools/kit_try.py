@@ -1,7 +1,9 @@
-"""`kage kit try`: one action of one resource, on a machine that belongs to no cluster.
+"""`kage kit try`: run one action of one resource without an agent, on a host that is not in a cluster.
 
-Keeps: nothing is tried where an agent has ever been: another node may run the very same thing; what is ended
-early leaves no process behind.
+Invariants:
+- The command is refused on a host where an agent has ever run, because another node may be running the same
+  resource.
+- A cancelled action leaves no process behind.
 """
 
 from __future__ import annotations
@@ -32,83 +34,83 @@ from agent.system.hostname import this_node
 from agent.system.text import one_line
 from recovery_kits.registry import kits
 
-STATE = Path("/var/lib/kagemusha/state.db")  # of an agent
+STATE = Path("/var/lib/kagemusha/state.db")  # Exists once an agent has run on this host.
 
 
 def try_action(options: Namespace) -> int:
-    """Run it as the agent would, with its limit; what its commands print is shown as it comes."""
+    """Run a resource action as the agent would, with its timeout, and stream its output to stderr."""
     if STATE.exists() or options.socket.exists():
         complain(
-            "this machine is a node of a cluster, and another one may run the same thing",
-            "try it on a machine of its own; on a node: kage in-service, kage recover",
+            "cannot try an action on a cluster node, because another node may be running the same resource",
+            "use a host that is not in a cluster; on a node, use `kage in-service` or `kage recover`",
         )
         return exits.REFUSED
     try:
         config = load(options.file, kits())
-    except ConfigError as problem:
-        complain(str(problem), f"kage check {options.file}")
+    except ConfigError as error:
+        complain(str(error), f"kage check {options.file}")
         return exits.USAGE
-    tag, wanted = Tag(options.tag), options.node
+    tag, requested = Tag(options.tag), options.node
     if tag not in config.resources:
-        complain(f"no resource is called {show(tag)}{did_you_mean(tag, config.resources)}")
+        complain(f"unknown resource {show(tag)}{did_you_mean(tag, config.resources)}")
         return exits.USAGE
     nodes = list(config.resources[tag].parameters)
-    node = this_node(nodes, wanted) if wanted else this_node(nodes, None) or nodes[0]
+    node = this_node(nodes, requested) if requested else this_node(nodes, None) or nodes[0]
     if node is None:
-        complain(f"{show(wanted)} doesn't run {tag}", f"its nodes are {', '.join(nodes)}")
+        complain(f"{tag} is not configured on node {show(requested)}", f"its nodes are {', '.join(nodes)}")
         return exits.USAGE
-    end = asyncio.run(_run(config, node, tag, Action(options.action)))
+    result = asyncio.run(_run(config, node, tag, Action(options.action)))
     if options.json:
-        print_json({"outcome": end.outcome.value, "detail": end.detail})
+        print_json({"outcome": result.outcome.value, "detail": result.detail})
     else:
-        say(f"{options.action}: {end.outcome.value}" + (f": {end.detail}" if end.detail else ""))
-    if end.outcome is Outcome.CANCELLED:
+        say(f"{options.action}: {result.outcome.value}" + (f": {result.detail}" if result.detail else ""))
+    if result.outcome is Outcome.CANCELLED:
         complain(
-            "it was ended early, and may have done a part of its work",
-            f"kage kit try {options.file} {tag} remove",
+            "the action was cancelled and may have been partly executed",
+            f"to clean up, run: kage kit try {options.file} {tag} remove",
         )
         return exits.INTERRUPTED
-    return exits.OK if end.outcome is Outcome.OK else exits.REFUSED
+    return exits.OK if result.outcome is Outcome.OK else exits.REFUSED
 
 
 async def _run(config: Config, node: NodeId, tag: Tag, action: Action) -> ActionFinished:
-    ended = list[ActionFinished]()
+    results = list[ActionFinished]()
 
-    def tell(of: Tag, text: str) -> None:
-        if of == tag:
+    def print_output(source: Tag, text: str) -> None:
+        if source == tag:
             sys.stderr.write(f"{one_line(text)}\n")
 
-    def progressed(of: Tag, text: str) -> None:
-        actions.progressed(of, text)
-        tell(of, text)
+    def on_progress(source: Tag, text: str) -> None:
+        actions.progressed(source, text)
+        print_output(source, text)
 
     with tempfile.TemporaryDirectory(prefix="kage-try-") as directory:
         state = Path(directory) / "state"
-        box = KitFactory(
+        factory = KitFactory(
             node,
             config,
             Path(directory),
             state_dir=state,
-            log_line=lambda of, line: tell(Tag(of), line),
-            progress=progressed,
+            log_line=lambda source, line: print_output(Tag(source), line),
+            progress=on_progress,
         )
-        with closing(box):
+        with closing(factory):
             async with asyncio.TaskGroup() as group:
-                actions = Actions(group, boottime_ms, ended.append)
-                actions.use(box.make(config))
+                actions = Actions(group, boottime_ms, results.append)
+                actions.use(factory.make(config))
                 actions.start(_order(config, tag, action))
-                for number in (signal.SIGINT, signal.SIGTERM):
-                    asyncio.get_running_loop().add_signal_handler(number, actions.cancel, ActionId(1))
+                for signal_number in (signal.SIGINT, signal.SIGTERM):
+                    asyncio.get_running_loop().add_signal_handler(signal_number, actions.cancel, ActionId(1))
                 await actions.idle()
-    return ended[0]
+    return results[0]
 
 
 def _order(config: Config, tag: Tag, action: Action) -> StartAction:
     hierarchy, limits = next(
-        (spec.name, each.limits)
+        (spec.name, resource.limits)
         for spec in config.cluster.hierarchies
-        for each in spec.resources
-        if each.tag == tag
+        for resource in spec.resources
+        if resource.tag == tag
     )
-    limit, most = limit_ms(limits, action), most_ms(limits, action)
-    return StartAction(ActionId(1), hierarchy, tag, action, limit_ms=limit, most_ms=most)
+    timeout_ms, max_timeout_ms = limit_ms(limits, action), most_ms(limits, action)
+    return StartAction(ActionId(1), hierarchy, tag, action, limit_ms=timeout_ms, most_ms=max_timeout_ms)

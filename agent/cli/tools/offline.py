@@ -1,4 +1,4 @@
-"""The verbs that need no agent: `agent` itself, `keygen`, `replay` and `version`."""
+"""The subcommands `kage agent`, `keygen`, `replay` and `version`, which need no running agent."""
 
 from __future__ import annotations
 
@@ -16,9 +16,11 @@ from agent.system.text import one_line
 
 
 def run_agent(options: Namespace) -> int:
-    """Run this node's agent until it is told to end."""
-    gc.disable()  # what modules make stays: no collection need look at it, now or while heartbeats wait
-    from agent.daemon import run  # noqa: PLC0415 (only this verb needs the runtime)
+    """Run `kage agent`: run this node's agent in the foreground until it is stopped."""
+    # Objects created by imports live forever. Freezing them keeps the garbage collector from scanning them,
+    # both during startup and later, when a long collection would delay heartbeats.
+    gc.disable()
+    from agent.daemon import run  # noqa: PLC0415 (only this subcommand needs the runtime)
 
     gc.freeze()
     gc.enable()
@@ -26,47 +28,60 @@ def run_agent(options: Namespace) -> int:
 
 
 def make_key(options: Namespace) -> int:
-    """Write a new cluster key, never over an old one; or take one step of a rotation."""
+    """Run `kage keygen`: create a cluster key file, or perform one step of a key rotation.
+
+    Creating a key never overwrites an existing file.
+    """
     from agent.comm import keys  # noqa: PLC0415 (loads the ciphers)
 
-    step, then = {
-        "add": (keys.add, "added a second key; copy the file securely to every node, then use --promote"),
+    step, summary = {
+        "add": (
+            keys.add,
+            "added a second key. Copy the file securely to every node, then run: kage keygen --promote",
+        ),
         "promote": (
             keys.promote,
-            "this node sends with the other key; --promote again undoes it. Once all nodes do: --drop-old",
+            (
+                "this node now sends with the other key (repeat --promote to undo this). "
+                "Once every node does, run: kage keygen --drop-old"
+            ),
         ),
         "drop_old": (keys.drop_old, "deleted key {deleted}"),
-    }.get(options.step, (keys.generate, "a new key, mode 0400; copy it securely to every node"))
+    }.get(options.step, (keys.generate, "created a new key with mode 0400. Copy it securely to every node."))
     file = _key_file(options.config) if options.file is KEY_FILE else options.file
     try:
-        # The file doesn't tell which key is older: who forgot --promote must see that the new one went.
+        # The file does not record which key is older. Report the id of the deleted key, so that an operator
+        # who forgot --promote notices that the new key was dropped.
         before = keys.load(file).ids if options.step else ()
         ring = step(file)
     except keys.KeyFileError as exc:
         complain(str(exc))
         return exits.REFUSED
-    then = then.format(deleted=", ".join(key_id.hex() for key_id in before if key_id not in ring))
+    summary = summary.format(deleted=", ".join(key_id.hex() for key_id in before if key_id not in ring))
     if options.json:
         print_json({"file": str(file), "keys": [key_id.hex() for key_id in ring.ids]})
     else:
-        sys.stdout.write(f"{file}: {then}\n{ring}\n")
+        sys.stdout.write(f"{file}: {summary}\n{ring}\n")
     return exits.OK
 
 
 def _key_file(config: Path) -> Path:
-    """The one that the configuration names. The rest of it may be missing yet, or wrong."""
+    """Return the key file that the configuration names, or the default path.
+
+    The configuration is not validated, because it may still be incomplete or invalid at this stage.
+    """
     from agent.config.errors import ConfigError  # noqa: PLC0415 (takes 0.1 s to load)
     from agent.config.load import read_text  # noqa: PLC0415
 
     try:
-        named = tomllib.loads(read_text(config))["cluster"]["key_file"]
+        configured = tomllib.loads(read_text(config))["cluster"]["key_file"]
     except (ConfigError, ValueError, KeyError, TypeError):
-        named = None
-    return Path(named) if isinstance(named, str) else KEY_FILE
+        configured = None
+    return Path(configured) if isinstance(configured, str) else KEY_FILE
 
 
 def walk_again(options: Namespace) -> int:
-    """Walk a journal again; with --json one list of its lines."""
+    """Run `kage replay`: replay a journal through the core and print the result, as a list with `--json`."""
     from agent.storage.replay import ReplayError, replay  # noqa: PLC0415
 
     try:
@@ -82,7 +97,7 @@ def walk_again(options: Namespace) -> int:
 
 
 def show_version(options: Namespace) -> int:
-    """The version of this kage."""
+    """Run `kage version`: print the installed version of Kagemusha."""
     if options.json:
         print_json({"version": version()})
     else:

@@ -13,9 +13,7 @@ from agent.i18n import LANGUAGES
 
 
 def language() -> str:
-    """Return the language code from KAGE_LANG, which may be a locale name such as ja_JP. The default is
-    "en".
-    """
+    """Return the language code from KAGE_LANG (a code or a locale such as ja_JP), or "en" by default."""
     return _known(os.environ.get("KAGE_LANG") or "en")
 
 

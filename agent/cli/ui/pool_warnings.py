@@ -24,9 +24,7 @@ def whole(client: AgentClient, report: StatusReport) -> WholeStatus:
 
 
 def run_pools(client: AgentClient) -> list[PoolShown]:
-    """Fetch the managed pools, or return [] if the agent is too old or the pool coordinator does not
-    respond.
-    """
+    """Fetch the managed pools, or return [] if the agent is too old or no pool coordinator responds."""
     try:
         return client.run_pools()
     except ApiError:

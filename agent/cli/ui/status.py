@@ -64,9 +64,7 @@ def status_page(
 
 
 def nodes_page(report: StatusReport, *, terminal: bool, pools: Sequence[PoolShown] = ()) -> Page:
-    """Render the output of `kage nodes`: tables of nodes, roles and comm paths, and the heartbeat
-    counters.
-    """
+    """Render the output of `kage nodes`: nodes, roles, comm paths and heartbeat counters."""
     nodes = [_title("NODE", "COMM", "STATUS", "VERSION", "CONFIG", "KEYS")]
     active_keys = {node.keys[0] for node in report.nodes if node.keys}
     for node in report.nodes:
@@ -105,9 +103,7 @@ def failure(hierarchy: HierarchyView) -> str:
 
 
 def doing(hierarchy: HierarchyView) -> str:
-    """Describe the resource actions in progress, such as "db-02: restoring… cyde_5_0", or return "" if
-    idle.
-    """
+    """Describe the running resource actions, such as "db-02: restoring… cyde_5_0", or return ""."""
     return ", ".join(
         f"{node}: {DOING[state.action]} {resource.tag}{state.progress and f' ({state.progress})'}"
         for resource in reversed(hierarchy.resources)
@@ -117,8 +113,9 @@ def doing(hierarchy: HierarchyView) -> str:
 
 
 def goes_on(hierarchy: HierarchyView) -> bool:
-    """Return whether a resource action is running, ignoring retries of failed actions that report no
-    progress.
+    """Return whether a resource action is running in a hierarchy.
+
+    The retry of a failed action counts only if it reports progress.
     """
     running = [
         state
@@ -139,9 +136,7 @@ def _header(report: StatusReport) -> Row:
 
 
 def _refused(report: StatusReport) -> list[Row]:
-    """Render the notices, shown at the top of the page, that the configuration file or key file was
-    rejected.
-    """
+    """Render the banner that tells the operator that the configuration file or key file was rejected."""
     lines = list[Row]()
     for rejection, still_active in (
         (report.config_refused, "the previous configuration (see `kage config show`)"),

@@ -65,7 +65,5 @@ def span(since: Moment | None, until: Moment | None) -> tuple[float, float | Non
 
 
 def _on_day(day: time.struct_time, at: time.struct_time, later: int) -> float:
-    """Return the Unix time of `time_of_day` on `day` plus `offset_days`, allowing for daylight saving
-    time.
-    """
+    """Return the Unix time of `time_of_day` on `day` plus `offset_days`, allowing for DST changes."""
     return time.mktime((day.tm_year, day.tm_mon, day.tm_mday + later, *at[3:6], 0, 0, -1))
