@@ -1,4 +1,4 @@
-"""Kagemusha: a per-node agent that keeps services running on a small group of machines."""
+"""Kagemusha: a high-availability cluster agent that keeps services running on a small group of hosts."""
 
 from agent import _moved
 
@@ -6,11 +6,12 @@ _moved.install()
 
 
 def version() -> str:
-    """The version that is installed; "0+unknown" of a source tree that isn't.
+    """Return the installed version of Kagemusha, or "0+unknown" in a source tree that is not installed.
 
-    It comes from the tag when the project is built. Of an editable installation it is that of `make setup`.
+    The version comes from the Git tag at build time. An editable installation reports the version at the time
+    of `make setup`.
     """
-    from importlib.metadata import PackageNotFoundError  # noqa: PLC0415 (40 ms that few verbs need)
+    from importlib.metadata import PackageNotFoundError  # noqa: PLC0415 (takes 40 ms and is rarely needed)
     from importlib.metadata import version as installed  # noqa: PLC0415
 
     try:

@@ -1,4 +1,4 @@
-"""`kage agent`: puts the agent's parts together and runs them until a signal ends them."""
+"""The composition root of `kage agent`: builds the agent and its services, and runs them until shutdown."""
 
 # ruff: noqa: PLC0415
 
@@ -48,28 +48,31 @@ if TYPE_CHECKING:
     from agent.api.routes.backend import Backend
     from agent.api.views.services import Services
 
-LEAVE_WITHIN_S = 8.4  # once told to end; then the process ends anyway, showing where it stood
-LET_GO_S = 1.5  # for what is left, once the agent has ended
-LOADED_WITHIN_S = 6.0  # for a module that is being loaded when the agent ends
-KEEP_AGAIN_S = 60.0  # while the disk doesn't take what is in force
-READY_WITHIN_S = 20.0  # though the arbiter can't be asked yet
+LEAVE_WITHIN_S = 8.4  # This long after SIGTERM or SIGINT, the process dumps its stack traces and exits.
+LET_GO_S = 1.5  # the time for cleanup after the agent has stopped, before the process is forced to exit
+LOADED_WITHIN_S = 6.0  # the time that a stopping agent waits for an import in progress
+KEEP_AGAIN_S = 60.0  # the interval between attempts to save the active configuration after a failure
+READY_WITHIN_S = 20.0  # After this time, systemd is sent READY even if the arbiter is not available yet.
 
 _log = logging.getLogger(__name__)
 
 
 class CannotStart(Exception):
-    """The agent can't run with what it was given; says why and what to do."""
+    """The agent cannot start with its configuration or arguments. The message gives the cause and the fix."""
 
 
 def run(config_path: Path, node: str | None, state_dir: Path, runtime_dir: Path) -> int:
-    """Run the agent; the process's exit code: 0 ended cleanly, 1 it broke, 2 it can't start."""
+    """Run the agent until it is stopped, and return the exit code of the process.
+
+    The code is 0 after a clean shutdown, 1 after a failure, and 2 if the agent cannot start.
+    """
     log.begin()
     give_back_large_blocks()
     try:
         with only_agent((state_dir, runtime_dir)):
             installed = version()
-            beginning = begin_with(config_path, state_dir, installed, partial(_seen_here, node=node))
-            config = beginning.config
+            startup = begin_with(config_path, state_dir, installed, partial(_seen_here, node=node))
+            config = startup.config
             me = _who_am_i(config, node)
             keyring = begin_with_keys(config, state_dir)
             open_agent = partial(
@@ -81,7 +84,7 @@ def run(config_path: Path, node: str | None, state_dir: Path, runtime_dir: Path)
                 runtime_dir=runtime_dir,
                 version=installed,
             )
-            return _run_to_the_end(open_agent, beginning, runtime_dir / "agent.sock")
+            return _run_to_the_end(open_agent, startup, runtime_dir / "agent.sock")
     except (
         *(ConfigError, Contradiction, CannotStart, keys.KeyFileError),
         *(AlreadyInUse, KitBroken, StoreError),
@@ -94,7 +97,7 @@ def run(config_path: Path, node: str | None, state_dir: Path, runtime_dir: Path)
 def build_reloader(agent: Agent, beginning: StartupConfig | None = None) -> Reloader:
     """Construct the services that change this node's configuration and keys."""
     context, disk = agent.context, Disk(READ_LIMIT_S)
-    book = ConfigHistory(agent.state_dir / HISTORY, agent.me)
+    history = ConfigHistory(agent.state_dir / HISTORY, agent.me)
     return Reloader(
         context,
         agent,
@@ -103,14 +106,14 @@ def build_reloader(agent: Agent, beginning: StartupConfig | None = None) -> Relo
             context, agent.node, disk, beginning=beginning, build_kits=agent.try_on, notices=agent.notices.all
         ),
         key_file=KeyFile(context, agent.comm, disk),
-        renewal=RollingRestart(context, agent.node, JointRestart(context, agent.node.parts, agent), book),
-        book=book,
+        renewal=RollingRestart(context, agent.node, JointRestart(context, agent.node.parts, agent), history),
+        book=history,
         beginning=beginning,
     )
 
 
 def build_services(agent: Agent, reloader: Reloader) -> Services:
-    """Construct the remaining services, each with only the capabilities that it needs.
+    """Construct all services except the reloader, each with only the capabilities that it needs.
 
     The imports are local because the first heartbeat must not wait for them.
     """
@@ -130,7 +133,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
     from agent.services.scheduled_events import Announcements
     from agent.services.what_if import Planning
 
-    context, outside = agent.context, agent.outside
+    context, external = agent.context, agent.outside
     announcements, health = Announcements(context), HierarchyHealth(context, agent.consumption, agent.feed)
     pools = (
         WorkerDuty(
@@ -153,7 +156,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
         reloader=reloader,
         applying=ConfigCoordinator(context, reloader, Unlike(context, agent.feed)),
         announcements=announcements,
-        only_cluster=OnlyCluster(context, outside.arbiter, outside.warm, lambda: agent.keyring.ids),
+        only_cluster=OnlyCluster(context, external.arbiter, external.warm, lambda: agent.keyring.ids),
         pools=pools,
         health=health,
         tasks=Tasks(context, announcements.open, pools.open, health.open),
@@ -164,7 +167,7 @@ def build_services(agent: Agent, reloader: Reloader) -> Services:
 
 
 def build_backend(agent: Agent, services: Services) -> Backend:
-    """Construct what the API's routes use."""
+    """Construct the backend through which the API's routes read reports and submit commands."""
     from agent.api.routes.backend import Backend
     from agent.api.routes.core_commands import CoreCommands
     from agent.api.views.facade import Facade
@@ -188,14 +191,15 @@ def build_backend(agent: Agent, services: Services) -> Backend:
 
 
 class _Signals:
-    """Records the signals that arrive, also those that arrive before the agent exists."""
+    """Records shutdown and reload signals, including those that arrive before the agent is constructed."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.stop = asyncio.Event()
-        self.changes = asyncio.Queue[bool](1)  # did an operator ask for it?
+        self.changes = asyncio.Queue[bool](1)  # a pending reload; True if an operator requested it
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._terminate)
-        loop.add_signal_handler(signal.SIGHUP, lambda: _put_one(self.changes, asked=True))  # systemctl reload
+        # `systemctl reload` sends SIGHUP.
+        loop.add_signal_handler(signal.SIGHUP, lambda: _put_one(self.changes, asked=True))
 
     def _terminate(self) -> None:
         faulthandler.dump_traceback_later(LEAVE_WITHIN_S, exit=True)
@@ -205,6 +209,7 @@ class _Signals:
 def _run_to_the_end(
     open_agent: Callable[[], Awaitable[Agent]], beginning: StartupConfig, socket_path: Path
 ) -> int:
+    """Run the agent in a new event loop, complete a pending rolling restart, and return the exit code."""
     try:
         with asyncio.Runner() as runner:
             signals = _Signals(runner.get_loop())
@@ -213,34 +218,36 @@ def _run_to_the_end(
             try:
                 runner.run(_run(agent, reloader, signals, socket_path))
             except ExceptionGroup as group:
-                _say_why(agent, group)  # at once: the process may be ended while it waits for a thread
+                # Log now, because the process may be forced to exit while the runner waits for a thread.
+                _say_why(agent, group)
                 return 1
         if reloader.renewal.comes_back:
             say_back_soon(socket_path.parent)
-            reloader.renewal.finish()  # within LET_GO_S: a disk that hangs keeps no agent from its next life
+            # CLEANUP_TIMEOUT_S still applies, so a hung disk cannot prevent the restart.
+            reloader.renewal.finish()
     finally:
         faulthandler.cancel_dump_traceback_later()
     return 0
 
 
 def _say_why(agent: Agent, group: ExceptionGroup[Exception]) -> None:
-    """Log what broke; raises CannotStart or OSError if the agent couldn't start."""
+    """Log the exceptions that terminated the agent, or raise StartupError or OSError if it never started."""
     leaves = list(dict.fromkeys(_leaves(group)))
     if not agent.running.is_set() and all(isinstance(leaf, OSError) for leaf in leaves):
-        if taken := _who_has_the_ports(agent):
-            raise CannotStart(taken) from None
+        if conflict := _who_has_the_ports(agent):
+            raise CannotStart(conflict) from None
         raise leaves[0] from None
     for leaf in leaves:
-        _log.critical("the agent ends: %s", leaf, exc_info=leaf)
+        _log.critical("The agent is exiting because of an unexpected error: %s", leaf, exc_info=leaf)
 
 
 async def _open(open_agent: Callable[[], Awaitable[Agent]]) -> Agent:
-    for refused in take_precedence():
-        _log.info("running without %s", refused)
+    for feature in take_precedence():
+        _log.info("The agent is running without %s", feature)
     try:
         return await open_agent()
     except BaseException:
-        faulthandler.dump_traceback_later(LET_GO_S, exit=True)  # a hung disk must not keep the process
+        faulthandler.dump_traceback_later(LET_GO_S, exit=True)  # A hung disk must not prevent the exit.
         raise
 
 
@@ -252,7 +259,7 @@ async def _run(agent: Agent, reloader: Reloader, signals: _Signals, socket_path:
     try:
         await run_agent(agent, reloader, signals.changes, socket_path, critical("signals", stop_on_signal))
     finally:
-        # A kit that ignores its end, or a disk that hangs, can't keep the process.
+        # Force the exit if a kit ignores its cancellation or a disk hangs.
         faulthandler.dump_traceback_later(LET_GO_S, exit=True)
 
 
@@ -261,7 +268,7 @@ async def run_agent(
 ) -> None:
     """Run the agent, its services and `jobs` until the agent is stopped or a critical task fails."""
     async with asyncio.TaskGroup() as group:
-        beside = agent.supervisor.start(
+        tasks = agent.supervisor.start(
             group,
             *jobs,
             critical("systemd", partial(_tell_systemd, agent)),
@@ -271,12 +278,15 @@ async def run_agent(
         )
         await agent.run()
         sd_notify.notify("STOPPING=1")
-        for task in beside:
+        for task in tasks:
             task.cancel()
 
 
 async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
-    """Second: heartbeats don't wait for what a web server takes to load, a third of a start."""
+    """Import and run the API server and the services, after the agent has started to send heartbeats.
+
+    Importing the web server takes a third of the startup time, and heartbeats must not wait for it.
+    """
     await agent.running.wait()
     await _load("agent.api.views.facade")
     await _load("agent.api.server")
@@ -293,14 +303,19 @@ async def _serve(agent: Agent, reloader: Reloader, socket_path: Path) -> None:
         restartable("only cluster", services.only_cluster.run),
         restartable("pools", services.pools.run),
     ]
-    if not is_worker(agent.me, agent.config):  # whoever plans looks after the instances there
+    # A worker's instances are monitored by the pool coordinator instead.
+    if not is_worker(agent.me, agent.config):
         jobs.append(restartable("health", services.health.run))
     async with asyncio.TaskGroup() as group:
         agent.supervisor.start(group, *jobs)
 
 
 async def _load(module: str) -> ModuleType:
-    """Beside the loop. An agent that ends meanwhile waits: on a busy machine it outlasts LET_GO_S."""
+    """Import a module in a worker thread, so that the event loop is not blocked.
+
+    If cancelled, wait up to `IMPORT_TIMEOUT_S` for the import, which on a busy host can outlast
+    `CLEANUP_TIMEOUT_S`.
+    """
     loading = asyncio.get_running_loop().run_in_executor(None, import_module, module)
     try:
         return await asyncio.shield(loading)
@@ -309,7 +324,11 @@ async def _load(module: str) -> ModuleType:
 
 
 async def _tell_systemd(agent: Agent) -> None:
-    """Whoever restarts one agent after the other waits for READY: until then this one may need its peer."""
+    """Send READY to systemd once the arbiter client is initialized, then keep feeding systemd's watchdog.
+
+    Until then, this node may depend on a peer's vote. A tool that restarts the agents one at a time waits for
+    READY before it stops that peer.
+    """
     await agent.running.wait()
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(READY_WITHIN_S):
@@ -319,32 +338,37 @@ async def _tell_systemd(agent: Agent) -> None:
 
 
 async def _reload_on_change(agent: Agent, reloader: Reloader, changes: asyncio.Queue[bool]) -> None:
+    """Reload the configuration and keys when their files change or SIGHUP arrives, until cancelled.
+
+    Also retry saving the active configuration while that fails.
+    """
     await agent.running.wait()
-    watching = await _load("agent.reconfig.file_watcher")
+    file_watcher = await _load("agent.reconfig.file_watcher")
     with contextlib.ExitStack() as stack:
         for path in (agent.config.source, agent.config.key_file):
-            stack.enter_context(watching.ConfigWatch(path, lambda: _put_one(changes)))
-        await reloader.begin()  # the files may have changed since they were read
+            stack.enter_context(file_watcher.ConfigWatch(path, lambda: _put_one(changes)))
+        await reloader.begin()  # The files may have changed since they were read at startup.
         while True:
             try:
                 async with asyncio.timeout(KEEP_AGAIN_S if reloader.unkept else None):
-                    asked = await changes.get()
+                    explicit = await changes.get()
             except TimeoutError:
                 await reloader.keep()
             else:
-                await (reloader.reload() if asked else reloader.changed())
+                await (reloader.reload() if explicit else reloader.changed())
 
 
 def _who_has_the_ports(agent: Agent) -> str:
-    """Which comm path's port another program has; "" if none."""
+    """Return an error message that names the program using a comm path's port, or "" if there is none."""
     for path in agent.config.paths:
         address = str(path.addresses[agent.me])
-        for each in holders(address, path.port):
-            return f"{address} port {path.port} belongs to {each}: end that program, or set cluster.port"
+        for program in holders(address, path.port):
+            return f"{address} port {path.port} is in use by {program}. Stop it, or change cluster.port."
     return ""
 
 
 def _put_one(changes: asyncio.Queue[bool], *, asked: bool = False) -> None:
+    """Queue a reload, merging it with one that is already queued. The result is explicit if either was."""
     if changes.full():
         asked = changes.get_nowait() or asked
     changes.put_nowait(asked)
@@ -355,20 +379,20 @@ def _who_am_i(config: Config, node: str | None) -> NodeId:
     if me is None:
         name, known = node or socket.gethostname(), ", ".join(config.cluster.nodes)
         raise CannotStart(
-            f"{config.source}: no node is called {name!r} (there are: {known}); "
-            "name this machine so, or say which one it is: kage agent --node NAME"
+            f"{config.source}: no node is named {name!r} (configured nodes: {known}). "
+            "Set the hostname to one of these names, or select a node with kage agent --node NAME."
         )
     return me
 
 
 def _seen_here(config: Config, node: str | None) -> Config:
-    """As the agent of this machine goes by it."""
+    """Return this node's view of `config`, or `config` unchanged if it does not list this node."""
     me = this_node([*config.cluster.nodes, *config.guests], node)
     return config if me is None else seen_by(me, config)
 
 
 def _refuse(why: str) -> int:
-    print(plain(why), file=sys.stderr)  # noqa: T201 (before there is a log)
+    print(plain(why), file=sys.stderr)  # noqa: T201 (a startup error goes to stderr, not to the log)
     return 2
 
 
@@ -379,6 +403,6 @@ def _where_and_why(error: OSError) -> str:
 def _leaves(group: ExceptionGroup[Exception]) -> list[Exception]:
     return [
         leaf
-        for each in group.exceptions
-        for leaf in (_leaves(each) if isinstance(each, ExceptionGroup) else [each])
+        for error in group.exceptions
+        for leaf in (_leaves(error) if isinstance(error, ExceptionGroup) else [error])
     ]

@@ -1,8 +1,11 @@
-"""What people read in their own language, one file for each: `en.json`, `ja.json`.
+"""Message catalogues for user-facing text, with one file per language: `en.json` and `ja.json`.
 
-Both have the same texts under the same ids; English is shown where a language lacks a file. A text names its
-values in braces; `at` is a time, in seconds since the epoch. The console's pages read the same files.
-What an event says is a phrase (agent/core/phrases.py), whose values may be phrases again.
+All catalogues have the same message ids. English is shown for a language that has no catalogue. A template
+names its placeholders in braces; the placeholders `at` and `until` take a Unix time. The web console reads
+the same files.
+
+The text of an event is a phrase (`agent/core/phrases.py`): a message id with values, which may be phrases
+themselves.
 """
 
 from __future__ import annotations
@@ -16,39 +19,47 @@ from typing import Any
 import msgspec
 
 LANGUAGES = ("en", "ja")
-_BETWEEN = {"clauses": "semicolon", "turns": "then"}  # the items of a fact of that name; else a comma
+# Maps a placeholder name to the id of the separator between its list items. The default is a comma.
+_BETWEEN = {"clauses": "semicolon", "turns": "then"}
 
 Values = Mapping[str, str | Sequence[str]]
 
 
 class NoticeWords(msgspec.Struct, frozen=True):
-    """What one kind of notice means."""
+    """The explanation of a notice kind: the event, the cluster's response and the operator's next step."""
 
     happened: str
-    did: str  # by the cluster, of itself
-    left: str  # for people, where the notice is a warning or an alarm
+    did: str  # the action that the cluster took automatically
+    left: str  # the action left to the operator, if the notice is a warning or an alarm
 
 
 class Texts(msgspec.Struct, frozen=True):
-    """One language."""
+    """The message catalogue of one language, with methods that render its templates."""
 
     language: str
-    joined: list[str]  # what stands between two of several things, and before the last one
-    headline: dict[str, str]  # of a verdict, after "NAME is"
-    why: dict[str, str]
+    joined: list[str]  # the separator between list items, and the separator before the last item
+    headline: dict[str, str]  # the headline of each status verdict, which follows "NAME is"
+    why: dict[str, str]  # the explanations of status verdicts
     advice: dict[str, str]
     notice: dict[str, NoticeWords]
-    page: dict[str, str]  # what else the console shows
-    phrase: dict[str, str]  # of events, and what stands around them
+    page: dict[str, str]  # the other texts of the web console
+    phrase: dict[str, str]  # the templates of phrases, such as event texts and the text around them
 
     def event(self, phrase: Mapping[str, Any] | None, english: str) -> str:
-        """What an event says. Its English text stands where another version's phrase can't be told."""
+        """Return the text of an event in this catalogue's language.
+
+        Fall back to `english` if the event has no phrase, or if its phrase comes from another agent version
+        and cannot be rendered.
+        """
         if phrase is None or (english and self.language == "en"):
             return english
         return self.tell(phrase, english)
 
     def tell(self, phrase: Mapping[str, Any], otherwise: str = "") -> str:
-        """A phrase as text; it never raises, whoever made the phrase."""
+        """Render a phrase (a message id with values) as text in this catalogue's language.
+
+        If the id is unknown or a value is missing, return `fallback` or, without one, the raw phrase.
+        """
         try:
             return self._told("", phrase)
         except KeyError:
@@ -56,15 +67,15 @@ class Texts(msgspec.Struct, frozen=True):
 
     def _told(self, name: str, fact: object) -> str:
         if isinstance(fact, dict):
-            facts = {name: self._told(name, each) for name, each in fact.items()}
-            return self.phrase[facts["id"]].format_map(facts)
+            values = {name: self._told(name, item) for name, item in fact.items()}
+            return self.phrase[values["id"]].format_map(values)
         if isinstance(fact, (list, tuple)):
-            between = self.page[_BETWEEN.get(name, "comma")]
-            return between.join(self._told("", each) for each in fact)
+            separator = self.page[_BETWEEN.get(name, "comma")]
+            return separator.join(self._told("", item) for item in fact)
         return str(fact)
 
     def fill(self, text: str, values: Values) -> str:
-        """A text with its values; several things are listed."""
+        """Substitute `values` into the template `text`, formatting times and joining sequences into lists."""
         return text.format_map({name: self._shown(name, value) for name, value in values.items()})
 
     def _shown(self, name: str, value: str | Sequence[str]) -> str:
@@ -74,27 +85,34 @@ class Texts(msgspec.Struct, frozen=True):
             return time.strftime("%Y-%m-%d %H:%M", time.localtime(float(value)))
         if isinstance(value, str):
             return value
-        between, before_last = self.joined
+        separator, last_separator = self.joined
         *first, last = value or [""]
-        return between.join(first) + (before_last if first else "") + last
+        return separator.join(first) + (last_separator if first else "") + last
 
 
 def texts(language: str = "en") -> Texts:
-    """All texts of one of LANGUAGES."""
+    """Return the message catalogue of `language`, which must be one of `LANGUAGES`."""
     return _languages()[language]
 
 
 def in_english(words: Mapping[str, Any] | str) -> str:
-    """For answers, and for fields that every version reads as a text."""
+    """Render a phrase in English, or return a plain string unchanged.
+
+    Use this for command responses, and for fields that every agent version reads as plain text.
+    """
     return words if isinstance(words, str) else texts().tell(words)
 
 
 @functools.cache
 def _languages() -> dict[str, Texts]:
-    """All at once, when an agent starts: later the disk may fail, or hold the files of another version."""
-    return {each: msgspec.json.decode(file(each).read_bytes(), type=Texts) for each in LANGUAGES}
+    """Load and cache the catalogues of all languages.
+
+    They are loaded together when the agent starts, because the disk may later fail, or an upgrade may replace
+    the files.
+    """
+    return {language: msgspec.json.decode(file(language).read_bytes(), type=Texts) for language in LANGUAGES}
 
 
 def file(language: str) -> Path:
-    """Where they stand."""
+    """Return the path of the message catalogue of `language`."""
     return Path(__file__).with_name(f"{language}.json")

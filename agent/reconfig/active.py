@@ -1,8 +1,10 @@
-"""The configuration and the keys in force, kept over restarts: an agent begins with what was accepted last.
+"""Persistence of the active configuration, so that a restarted agent uses the last accepted version.
 
-Keeps:
-- when `keep` returned, it is on disk, whole; if it didn't, the one before is, or whole the new one;
-- nobody's edits of the file are lost when another node's configuration takes its place.
+Invariants:
+- When `save_config` returns, the complete configuration is on disk. If the call is interrupted, the disk
+  holds either the previous configuration or the complete new one.
+- Local edits of the configuration file are backed up before a configuration from another node overwrites
+  them.
 """
 
 from __future__ import annotations
@@ -18,25 +20,31 @@ from agent.config.model import Config
 from agent.core.ids import HierarchyId
 from agent.system.atomic_file import replace_file
 
-NAME = "accepted.json"
-KEYS = "accepted.key"  # as a key file
+NAME = "accepted.json"  # the saved configuration, in the state directory
+KEYS = "accepted.key"  # the saved cluster keys, in the state directory and in the format of a key file
 
 
 class KeptConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The text that was accepted, the file that it came from, and when."""
+    """The last accepted configuration as stored on disk: its text, source path and time of acceptance."""
 
     text: str
     source: str
     accepted_time: float
-    hierarchies: frozenset[HierarchyId] = frozenset()  # of this text and of all that were accepted before
+    # The names of the hierarchies in this configuration and in every one that was accepted before it.
+    hierarchies: frozenset[HierarchyId] = frozenset()
 
 
 class KeptDamaged(Exception):
-    """It can't be read as what it is; says which file."""
+    """The saved configuration cannot be decoded. The message names the damaged file."""
 
 
 def read_kept(state_dir: Path) -> KeptConfig | None:
-    """What was accepted last; None if nothing ever was. Raises OSError and KeptDamaged."""
+    """Return the last accepted configuration, or None if none has been saved.
+
+    Raises:
+        OSError: The file cannot be read.
+        SavedConfigDamagedError: The file cannot be decoded.
+    """
     path = state_dir / NAME
     try:
         return msgspec.json.decode(path.read_bytes(), type=KeptConfig)
@@ -47,32 +55,37 @@ def read_kept(state_dir: Path) -> KeptConfig | None:
 
 
 def keep(state_dir: Path, config: Config, accepted_time: float) -> None:
-    """Put this one in the place of the one before; raises OSError, and then the one before stays."""
-    names = frozenset(each.name for each in config.cluster.hierarchies)
+    """Atomically replace the saved configuration with `config`.
+
+    Raise OSError if the write fails, in which case the previous configuration remains on disk.
+    """
+    names = frozenset(hierarchy.name for hierarchy in config.cluster.hierarchies)
     with suppress(KeptDamaged):
-        if (before := read_kept(state_dir)) is not None:
-            names |= before.hierarchies
-    kept = KeptConfig(
+        if (previous := read_kept(state_dir)) is not None:
+            names |= previous.hierarchies
+    saved = KeptConfig(
         text=config.text, source=str(config.source), accepted_time=accepted_time, hierarchies=names
     )
-    replace_file(state_dir / NAME, msgspec.json.encode(kept))
+    replace_file(state_dir / NAME, msgspec.json.encode(saved))
 
 
 def forget(state_dir: Path) -> None:
-    """Begin without one the next time, as far as the disk lets us."""
+    """Delete the saved configuration, so that the next start uses the configuration file. Ignore errors."""
     with suppress(OSError):
         (state_dir / NAME).unlink()
 
 
 def replace_source(path: Path, text: str, in_force: str) -> tuple[Callable[[], None], Path | None]:
-    """Write the configuration's file, with the mode that it has.
+    """Overwrite the configuration file at `path` with `text`, preserving its permissions.
 
-    Returns what undoes that, and where that is now which stood there and wasn't in force. Both raise OSError.
+    If the file contains edits that match neither `text` nor `active_text`, first back it up with the suffix
+    `.replaced`. Return a function that restores the previous contents, and the path of the backup or None.
+    Both this function and the returned one can raise OSError.
     """
-    before, mode = path.read_bytes(), stat.S_IMODE(path.stat().st_mode)
-    edits = None
-    if before not in (text.encode(), in_force.encode()):
-        edits = path.with_name(f"{path.name}.replaced")
-        replace_file(edits, before, mode=mode)
+    previous, mode = path.read_bytes(), stat.S_IMODE(path.stat().st_mode)
+    backup = None
+    if previous not in (text.encode(), in_force.encode()):
+        backup = path.with_name(f"{path.name}.replaced")
+        replace_file(backup, previous, mode=mode)
     replace_file(path, text.encode(), mode=mode)
-    return lambda: replace_file(path, before, mode=mode), edits
+    return lambda: replace_file(path, previous, mode=mode), backup

@@ -1,8 +1,11 @@
-"""Another arbiter takes the place of the one before by one command.
+"""Replacement of the cluster's arbiter with a single `kage config apply`, by joint consensus.
 
-Keeps: the one before is asked, too, until every node asks the new one (`agent.core.authority.joint_arbiter`);
-the new one must work on every node before any asks it. The configuration itself says that the change is under
-way, so it ends whichever agents are killed meanwhile.
+Invariants:
+- Nodes consult both the former and the new arbiter until every node uses the new one
+  (`agent.core.authority.joint_arbiter`).
+- The new arbiter is validated on every node before any node uses it.
+- The configuration itself records that a migration is in progress, so the migration completes even if agents
+  are killed during it.
 """
 
 from __future__ import annotations
@@ -24,35 +27,46 @@ from agent.reconfig.validation import ChangeValidator, Refusal
 from agent.runtime.context import ServiceContext
 from agent.runtime.result import Rejection, Result, rejection_of
 
-TELL_AFTER_S = 60.0
-TRY_S = 7.0  # within what a node has for its answer
+TELL_AFTER_S = 60.0  # A warning is emitted if removing the former arbiter keeps failing for this long.
+TRY_S = 7.0  # the timeout for validating a new arbiter; shorter than the RPC timeout of that phase
 
 
 class ArbiterMigration:
-    """Seen from one agent."""
+    """Adds the former arbiter to a configuration that replaces it, and removes it after the migration."""
 
     def __init__(
         self, context: ServiceContext, judge: ChangeValidator, apply: Callable[[str], Awaitable[Result]]
     ) -> None:
-        """`apply`: to all nodes."""
+        """Initialize the migration. `apply` applies a configuration text to all nodes."""
         self._context, self._judge, self._apply = context, judge, apply
-        self._since_s: float | None = None  # it could have ended
-        self._told = ""
+        self._since_s: float | None = None  # the time at which the migration was first ready to complete
+        self._told = ""  # the last rejection that was reported
 
     async def with_former(self, text: str, name: str) -> str:
-        """What to apply instead, where another arbiter votes by that text; raises ConfigEditError."""
+        """Return `text` with the active arbiter added as the former arbiter, if `text` replaces it.
+
+        Otherwise return `text` unchanged. Raise ConfigEditError if the text cannot be edited.
+        """
         before = self._context.config
         try:
             cluster = (await self._judge.read(text, name)).cluster
-        except Refusal:  # it will be told
+        except Refusal:  # The validation phase reports the error.
             return text
-        known = before.cluster.arbiters
-        if not known or not cluster.arbiters or not set(known).isdisjoint(cluster.arbiters):
+        active_arbiters = before.cluster.arbiters
+        if (
+            not active_arbiters
+            or not cluster.arbiters
+            or not set(active_arbiters).isdisjoint(cluster.arbiters)
+        ):
             return text
         return await asyncio.to_thread(with_former_arbiter, text, before.text, before.aws.region)
 
     async def go_on(self, same: Mapping[NodeId, bool], at_s: float) -> None:
-        """Let the former arbiter go; `same`: which nodes are heard, and have this configuration."""
+        """Remove the former arbiter from the configuration once every node has the transitional one.
+
+        Only the first configured node does this. `matches` maps each reachable peer to whether its
+        configuration equals this node's.
+        """
         config = self._context.config
         first, *others = config.cluster.nodes
         if config.former_arbiter is None:
@@ -62,7 +76,7 @@ class ArbiterMigration:
             try:
                 text = await asyncio.to_thread(without_former_arbiter, config.text)
                 if self._context.config.text != config.text:
-                    return  # applying `text` would undo the change that was made meanwhile
+                    return  # Applying `text` would undo a change that was made in the meantime.
                 result = await self._apply(text)
             except ConfigEditError as error:
                 result = Result.rejected(str(error))
@@ -76,24 +90,26 @@ class ArbiterMigration:
 async def check_new_arbiters(before: Config, after: Config) -> Rejection | None:
     """Check that this node can use each arbiter that `after` adds."""
     new = [
-        each for each in after.arbiters if arbiter_mark(each, after.aws.region) not in before.cluster.arbiters
+        arbiter
+        for arbiter in after.arbiters
+        if arbiter_mark(arbiter, after.aws.region) not in before.cluster.arbiters
     ]
-    return next(filter(None, [await _check_arbiter(each, after) for each in new]), None)
+    return next(filter(None, [await _check_arbiter(arbiter, after) for arbiter in new]), None)
 
 
 async def _check_arbiter(arbiter: ArbiterParameters, config: Config) -> Rejection | None:
-    opened = open_arbiter(
+    client = open_arbiter(
         arbiter,
         config.cluster.name,
         region=config.aws.region,
         dead_after_ms=config.cluster.heartbeat.dead_after_ms,
     )
-    with closing(opened):
+    with closing(client):
         try:
             async with asyncio.timeout(TRY_S):
-                findings = await opened.validate()
+                findings = await client.validate()
         except TimeoutError:
             return Rejection(say("new-arbiter-timed-out", seconds=f"{TRY_S:g}"))
     return rejection_of(
-        *(say("new-arbiter-unusable", problem=each.problem, remedy=each.remedy) for each in findings)
+        *(say("new-arbiter-unusable", problem=finding.problem, remedy=finding.remedy) for finding in findings)
     )

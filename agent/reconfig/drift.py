@@ -1,11 +1,12 @@
-"""Detects lasting configuration drift between nodes, and the hierarchies that it makes unsafe to take over.
+"""Detection of lasting configuration drift, and of the hierarchies that it makes unsafe to take over.
 
 Invariants:
-- Of the nodes that can reach each other, one raises the alarm, once for each node that differs from it, and
-  clears it. No alarm is raised while a change is still being applied node by node.
-- This agent parses both configurations, so two agent versions find no difference where there is none.
-- A finding about a peer holds while that peer is away, until this node's own configuration changes.
-- A configuration that cannot be parsed blocks no takeover.
+- Among nodes that can reach each other, only one raises and clears the alarm, once for each node that differs
+  from it. No alarm is raised while a change is still being applied node by node.
+- This agent parses both configurations itself, so different agent versions cause no false differences.
+- A conflict with a peer remains recorded while that peer is unreachable, until this node's own configuration
+  changes.
+- A peer configuration that cannot be parsed blocks no takeover.
 """
 
 from __future__ import annotations
@@ -26,99 +27,122 @@ from agent.runtime.context import ServiceContext
 from agent.system.blocking import Disk
 from recovery_kits.registry import kits
 
-LASTS_S = 120.0  # a difference that people are told of
+LASTS_S = 120.0  # A difference between two nodes must last this long before it counts as drift.
 
 
 @dataclass(frozen=True)
 class InForce:
-    """What one node goes by."""
+    """The configuration version that is active on one node, and the time of its activation."""
 
     node: NodeId
-    number: int  # in its own history
+    number: int  # the version number in that node's own history
     text: str
     since_time: float
 
 
 class DriftDetector:
-    """As one node sees them."""
+    """Tracks how long each peer's configuration has differed from this node's, and which alarms are raised.
+
+    In every method, `matches` maps each reachable peer to whether its configuration equals this node's.
+    """
 
     def __init__(self, nodes: Sequence[NodeId], me: NodeId) -> None:
-        self._before_me = frozenset(nodes[: nodes.index(me)])  # if one of these is heard, it tells
+        # If one of these nodes is reachable, it raises the alarms instead of this node.
+        self._before_me = frozenset(nodes[: nodes.index(me)])
         self._since: dict[NodeId, float] = {}
         self._told = set[NodeId]()
 
     def lasting(self, same: Mapping[NodeId, bool], at_s: float) -> list[NodeId]:
-        """Who stays apart. `same`: has each peer that is heard this node's configuration?"""
+        """Update the drift timers, and return the peers that have differed for `DRIFT_AFTER_S`."""
         self._since = {peer: self._since.get(peer, at_s) for peer, is_same in same.items() if not is_same}
         return [peer for peer, since in self._since.items() if at_s - since >= LASTS_S]
 
     def is_mine_to_name(self, peer: NodeId, same: Mapping[NodeId, bool]) -> bool:
-        """Does nobody know it yet, nor another node tell it?"""
+        """Return whether this node should raise the drift alarm for `peer`.
+
+        It should if it has not done so yet and no node that precedes it in the configuration is reachable.
+        """
         return peer not in self._told and self._before_me.isdisjoint(same)
 
     def named(self, peer: NodeId) -> None:
-        """People know it."""
+        """Record that the drift alarm for `peer` has been raised."""
         self._told.add(peer)
 
     def over(self, same: Mapping[NodeId, bool]) -> list[NodeId]:
-        """Who was named and is like this node again."""
-        again = [peer for peer in sorted(self._told) if same.get(peer)]
-        self._told.difference_update(again)
-        return again
+        """Clear and return the peers that had a drift alarm and now have this node's configuration again."""
+        resolved = [peer for peer in sorted(self._told) if same.get(peer)]
+        self._told.difference_update(resolved)
+        return resolved
 
 
 def describe(mine: InForce, other: InForce, unlike: Sequence[HierarchyId]) -> Phrase:
-    """How they differ, what neither takes over from the other for that, and what ends it either way."""
+    """Build the alarm message for configuration drift between two nodes.
+
+    The message states how many lines differ, which hierarchies neither node will take over from the other,
+    and the commands that make either configuration the common one.
+    """
     # Counting lines takes linear time. A real diff of a large file would block the event loop for seconds.
-    here, there = Counter(mine.text.splitlines()), Counter(other.text.splitlines())
-    more, less = (there - here).total(), (here - there).total()
-    newer = max(mine, other, key=lambda each: each.since_time)
+    local_lines, remote_lines = Counter(mine.text.splitlines()), Counter(other.text.splitlines())
+    added, removed = (remote_lines - local_lines).total(), (local_lines - remote_lines).total()
+    newer = max(mine, other, key=lambda version: version.since_time)
     when = time.strftime("%Y-%m-%d %H:%M", time.localtime(newer.since_time))
-    how = say(
-        "config-differs", peer=other.node, node=mine.node, more=more, less=less, where=newer.node, when=when
+    summary = say(
+        "config-differs",
+        peer=other.node,
+        node=mine.node,
+        more=added,
+        less=removed,
+        where=newer.node,
+        when=when,
     )
-    how = say("config-unlike", first=how, hierarchies=list(unlike)) if unlike else how
-    return say("config-apart", first=how, peer=other.node, node=mine.node, mine=mine.number, its=other.number)
+    summary = say("config-unlike", first=summary, hierarchies=list(unlike)) if unlike else summary
+    return say(
+        "config-apart", first=summary, peer=other.node, node=mine.node, mine=mine.number, its=other.number
+    )
 
 
 READ_LIMIT_S = 5.0
 
 
 class Unlike:
-    """As one node sees its peers."""
+    """Finds the hierarchies that a peer defines differently from this node, and reports them to the core.
+
+    The core does not take such a hierarchy over from that peer, because it would start different resources.
+    """
 
     def __init__(self, context: ServiceContext, report: Callable[[PeerApart], None]) -> None:
         self._report = report
         self._context, self._disk = context, Disk(READ_LIMIT_S)
-        self._theirs = dict[NodeId, tuple[str, Config | None]]()  # with the digest that the peer gave it
+        # For each drifted peer: the digest that it reported, and its configuration (None if unparsable).
+        self._theirs = dict[NodeId, tuple[str, Config | None]]()
         self._told = dict[NodeId, tuple[HierarchyId, ...]]()
 
     def knows(self, peer: NodeId, digest: str) -> bool:
-        """Was that configuration of the peer's heard?"""
+        """Return whether the configuration of `peer` with this digest has already been recorded."""
         return peer in self._theirs and self._theirs[peer][0] == digest
 
     async def hear(self, peer: NodeId, digest: str, text: str) -> None:
-        """A peer that is apart has this one."""
-        source, borne = self._context.config.source, self._context.config.borne
+        """Parse and record the configuration of a peer that has drifted from this node."""
+        source, grandfathered = self._context.config.source, self._context.config.borne
         try:
-            theirs = await self._disk.do(lambda: parse(text, source, kits(), borne))
+            peer_config = await self._disk.do(lambda: parse(text, source, kits(), grandfathered))
         except (ConfigError, OSError):
-            theirs = None
-        self._theirs[peer] = digest, theirs
+            peer_config = None
+        self._theirs[peer] = digest, peer_config
 
     def forget(self, peer: NodeId) -> None:
-        """It has this node's configuration."""
+        """Discard the recorded configuration of `peer`, which matches this node's again."""
         self._theirs.pop(peer, None)
 
     def of(self, peer: NodeId) -> tuple[HierarchyId, ...]:
-        """By the configuration that is in force here."""
-        _, theirs = self._theirs.get(peer, ("", None))
-        return unlike(theirs.cluster, self._context.config.cluster) if theirs is not None else ()
+        """Return the hierarchies that `peer` defines differently from this node's active configuration."""
+        _, peer_config = self._theirs.get(peer, ("", None))
+        return unlike(peer_config.cluster, self._context.config.cluster) if peer_config is not None else ()
 
     def tell(self) -> None:
-        """Have the core know."""
+        """Send the core a `PeerApart` event for each peer whose conflicting hierarchies have changed."""
         for peer in sorted(self._told.keys() | self._theirs.keys()):
-            found = self.of(peer)
-            if found != self._told.get(peer, ()):
-                self._told[peer] = found
-                self._report(PeerApart(self._context.clock.boottime_ms(), peer, found))
+            hierarchies = self.of(peer)
+            if hierarchies != self._told.get(peer, ()):
+                self._told[peer] = hierarchies
+                self._report(PeerApart(self._context.clock.boottime_ms(), peer, hierarchies))

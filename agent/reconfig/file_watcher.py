@@ -1,9 +1,9 @@
-"""Noticing that the configuration or the key file was changed, by whatever way editors and tools write.
+"""Detection of changes to the configuration file or the key file, however an editor or tool writes them.
 
-What counts is what the path leads to: written in place, renamed over, in a folder that is another one since,
-or reached by another symbolic link than before (as tools do that switch a whole directory at once). So it is
-looked at by its path, again and again: what the kernel tells of a folder ends with that folder. A file that
-is away for a moment is being replaced.
+A file may be written in place or renamed over, its directory may be replaced, or a symbolic link on its path
+may be redirected, as some tools do to switch a whole directory at once. An inotify watch ends with the
+watched directory, so this module polls the path instead. A file that is briefly missing is assumed to be in
+the middle of a replacement.
 """
 
 from __future__ import annotations
@@ -17,14 +17,17 @@ from watchdog.events import FileSystemEvent, FileSystemEventHandler
 from watchdog.observers.polling import PollingObserverVFS
 
 LOOK_EVERY_S = 1.0
-QUIET_S = 0.5  # a file is read once nothing happened to it for so long
-AWAY_S = 10.0  # one that doesn't come back within that was deleted
+QUIET_S = 0.5  # A change is reported once the file has been unchanged for this long.
+AWAY_S = 10.0  # A file that is missing for this long counts as deleted.
 
-_AWAY = os.stat_result((0,) * 10)
+_AWAY = os.stat_result((0,) * 10)  # the placeholder status of a missing file
 
 
 class ConfigWatch(FileSystemEventHandler):
-    """Calls `changed` on the loop after the file came to rest, from entering to leaving."""
+    """Context manager that watches one file and calls `changed` in the event loop after each change.
+
+    The call is debounced: it happens only after the file has stopped changing.
+    """
 
     def __init__(self, path: Path, changed: Callable[[], None]) -> None:
         self._path, self._changed = path.absolute(), changed
@@ -39,12 +42,12 @@ class ConfigWatch(FileSystemEventHandler):
 
     def __exit__(self, *_: object) -> None:
         self._observer.stop()
-        self._observer.join(1.0)  # its disk may hang
+        self._observer.join(1.0)  # The join has a timeout because the thread may be stuck on a hung disk.
         if self._timer is not None:
             self._timer.cancel()
 
-    def on_any_event(self, event: FileSystemEvent) -> None:  # noqa: ARG002 - whatever it was
-        """Called in the observer's thread."""
+    def on_any_event(self, event: FileSystemEvent) -> None:  # noqa: ARG002 - all events are treated alike
+        """Restart the debounce timer after a change of the file. This runs in the observer's thread."""
         wait_s = AWAY_S if self._look() is _AWAY else QUIET_S
         self._loop.call_soon_threadsafe(self._wait, wait_s)
 
@@ -54,14 +57,14 @@ class ConfigWatch(FileSystemEventHandler):
         self._timer = self._loop.call_later(wait_s, self._changed)
 
     def _look(self, _folder: str = "") -> os.stat_result:
-        """The file's state, with when it changed in place of when it was written: a mode counts, too."""
+        """Return the file's status with ctime in place of mtime, to detect permission changes too."""
         try:
-            found = self._path.stat()
+            status = self._path.stat()
         except OSError:
             return _AWAY
-        return os.stat_result((*found[:10], found.st_atime, found.st_ctime, found.st_ctime))
+        return os.stat_result((*status[:10], status.st_atime, status.st_ctime, status.st_ctime))
 
 
 def _nothing_below(_folder: str | None) -> Iterator[os.DirEntry[str]]:
-    """The file alone is looked at."""
+    """Return an empty directory listing, so that the observer polls only the watched file."""
     return iter(())

@@ -1,8 +1,12 @@
-"""The configurations that were in force here, the newest last: to go back to, and to tell whose is older.
+"""The history of the configurations that have been active on this node, oldest first.
 
-Keeps: `MOST` of them at most, and no more than `MOST_BYTES`; nothing is written over what wasn't read yet, or
-can't be. Whoever finds another node's newest among its
-own earlier ones is ahead of that node, and not merely different.
+The history serves rollbacks, and shows which of two nodes is ahead: a node that finds a peer's latest version
+among its own earlier versions is ahead of that peer, and has not diverged from it.
+
+Invariants:
+- The history holds at most `MAX_VERSIONS` versions and `MAX_TOTAL_BYTES` of text. The latest version is
+  retained even if it is larger.
+- A history file that has not been read yet, or cannot be read, is never overwritten.
 """
 
 from __future__ import annotations
@@ -24,104 +28,114 @@ from agent.runtime.result import Rejection
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import Disk
 
-HISTORY = "configurations.json"  # in the state directory
-WAITING = "waiting.json"  # there, too: what was applied to all nodes and only the agent's next life takes up
+HISTORY = "configurations.json"  # the version history, in the state directory
+WAITING = "waiting.json"  # in the state directory: a version applied cluster-wide that awaits a restart
 MOST = 50
-MOST_BYTES = 4 << 20  # of their texts
+MOST_BYTES = 4 << 20  # the total size of all configuration texts in the history
 DISK_S, LOAD_AGAIN_S = 5.0, 5.0
-OPEN_S = 3.0  # for the earlier ones to be read, when somebody wants a change
+OPEN_S = 3.0  # the time that a configuration change waits for the history to load
 
 _log = logging.getLogger(__name__)
 
 
 class Version(msgspec.Struct, frozen=True, kw_only=True):
-    """One configuration, as it came into force."""
+    """One entry of the configuration history: a text, and when and where it was activated."""
 
-    number: int  # one more than any that was known where it was made
+    number: int  # one more than the highest number known to the node that created the version
     digest: str
     text: str
     time: float
-    node: str  # where it was made
-    applied: bool = False  # on all nodes; False: that node's own file was changed
+    node: str  # the node that created the version
+    # True if applied cluster-wide, False if it came from an edit of the node's own file
+    applied: bool = False
 
 
 class Versions:
-    """On this node. `load` and `save` block, and raise OSError."""
+    """This node's list of configuration versions, backed by a JSON file.
+
+    `load` and `save` perform blocking disk I/O and can raise OSError.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path, self.loaded = path, False
         self._all = list[Version]()
 
     def load(self) -> None:
-        """What an earlier life of the agent kept; what can't be understood is laid aside."""
+        """Read the version history from disk. If the file is damaged, rename it and start empty."""
         try:
             self._all = msgspec.json.decode(self.path.read_bytes(), type=list[Version])
         except FileNotFoundError:
             pass
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            aside = self.path.replace(self.path.with_name(f"{self.path.name}.damaged"))
-            _log.warning("%s is damaged, and is %s now: %s", self.path, aside, error)
+            backup = self.path.replace(self.path.with_name(f"{self.path.name}.damaged"))
+            _log.warning(
+                "The configuration history %s is damaged and was moved to %s: %s", self.path, backup, error
+            )
         self.loaded = True
 
     def save(self) -> None:
-        """Return when it is on disk."""
-        assert self.loaded, "it would be written over"
+        """Write the history to disk atomically and durably."""
+        assert self.loaded, "saving before loading would overwrite the history"
         replace_file(self.path, msgspec.json.encode(self._all))
 
     def all(self) -> tuple[Version, ...]:
-        """The oldest first."""
+        """Return all configuration versions, oldest first."""
         return tuple(self._all)
 
     @property
     def newest(self) -> Version | None:
-        """The one in force; None before the first."""
+        """Return the latest version, which is the active one, or None if the history is empty."""
         return self._all[-1] if self._all else None
 
     def find(self, number: int) -> Version | None:
-        """The last one of that number."""
-        return next((each for each in reversed(self._all) if each.number == number), None)
+        """Return the most recent version with this number, or None if there is none."""
+        return next((version for version in reversed(self._all) if version.number == number), None)
 
     def add(self, version: Version) -> None:
-        """It is in force from now on."""
+        """Append a newly activated version, and drop the oldest versions that exceed the size limits."""
         self._all.append(version)
-        room = MOST_BYTES
-        for at in range(len(self._all) - 1, -1, -1):
-            room -= len(self._all[at].text)
-            if room < 0 or len(self._all) - at > MOST:
-                del self._all[: at + 1]
+        bytes_left = MOST_BYTES
+        for index in range(len(self._all) - 1, -1, -1):
+            bytes_left -= len(self._all[index].text)
+            if bytes_left < 0 or len(self._all) - index > MOST:
+                del self._all[: index + 1]
                 break
-        if not self._all:  # one that is larger than all together may be
+        if not self._all:  # The new version is retained even if it alone exceeds the size limit.
             self._all.append(version)
 
 
 class Expected(NamedTuple):
-    """A version that is about to come into force here."""
+    """A version from a cluster-wide change that this node is about to activate."""
 
     version: Version
-    how: Words  # it was applied; in English on disk
+    how: Words  # a description of how the version was applied; stored on disk in English
 
 
 def await_restart(state_dir: Path, expected: Expected) -> None:
-    """An agent that is killed before its turn comes goes on with this; raises OSError."""
+    """Persist a version that awaits a rolling restart. Raise OSError if the write fails.
+
+    If the agent is killed before its turn to restart, its next run resumes waiting with this version.
+    """
     replace_file(state_dir / WAITING, msgspec.json.encode(expected._replace(how=in_english(expected.how))))
 
 
 def forget_restart(state_dir: Path) -> None:
-    """It has been taken up, or never will be; raises OSError."""
+    """Delete the record of a pending restart that has completed or been cancelled. May raise OSError."""
     (state_dir / WAITING).unlink(missing_ok=True)
 
 
 def awaited(state_dir: Path, text: str) -> Expected | None:
-    """What an earlier life was to take up, if it is this text."""
+    """Return the persisted version that awaits a rolling restart if its text is `text`, otherwise None."""
     try:
         expected = msgspec.json.decode((state_dir / WAITING).read_bytes(), type=Expected)
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):  # then people are told what waits
+    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+        # Without the record, the reload rejects the file and reports that it needs a restart.
         return None
     return expected if expected.version.text == text else None
 
 
 class ConfigHistory:
-    """Has each configuration that comes into force entered, and on disk soon after."""
+    """Records each activated configuration as a version, and saves the history in the background."""
 
     def __init__(self, path: Path, me: NodeId) -> None:
         self.versions = Versions(path)
@@ -129,18 +143,23 @@ class ConfigHistory:
         self._me, self._disk, self._open = me, Disk(DISK_S), asyncio.Event()
 
     async def open(self, config: Config) -> None:
-        """Return once the earlier ones are known, with the one that the agent began with."""
+        """Load the history, retrying until the file is readable, then record the startup configuration."""
         while not self.versions.loaded:
             try:
                 await self._disk.do(self.versions.load)
             except OSError as error:
-                _log.warning("%s can't be read yet: %s", self.versions.path, error)
+                _log.warning(
+                    "Cannot read the configuration history %s; retrying: %s", self.versions.path, error
+                )
                 await asyncio.sleep(LOAD_AGAIN_S)
         self.enter(config)
         self._open.set()
 
     async def check_loaded(self) -> Rejection | None:
-        """Wait briefly for the history to load. Until then, a change would overwrite it and is rejected."""
+        """Wait briefly for the history to load, and return a rejection if it is still not loaded.
+
+        A configuration change must not proceed until then, because it would overwrite the history.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(OPEN_S):
                 await self._open.wait()
@@ -149,14 +168,14 @@ class ConfigHistory:
         return Rejection(say("history-unreadable", path=str(self.versions.path)))
 
     def enter(self, config: Config) -> Words:
-        """It is in force; what to call it."""
+        """Record `config` as the active version unless it already is, and return a label for notices."""
         newest, expected = self.versions.newest, self.expected
         if not self.versions.loaded:
             return "a new configuration"
         if expected is not None and expected.version.text == config.text:
             self.expected = None
             version = msgspec.structs.replace(expected.version, digest=config.digest, time=time.time())
-            which = say("version-applied", number=version.number, node=version.node, how=expected.how)
+            label = say("version-applied", number=version.number, node=version.node, how=expected.how)
         elif newest is not None and newest.digest == config.digest:
             return say("version", number=newest.number)
         else:
@@ -167,13 +186,13 @@ class ConfigHistory:
                 time=time.time(),
                 node=self._me,
             )
-            which = say("version-from-file", number=version.number)
+            label = say("version-from-file", number=version.number)
         self.versions.add(version)
         self._saving = asyncio.create_task(self._save(), name="versions")
-        return which
+        return label
 
     async def _save(self) -> None:
         try:
             await self._disk.do(self.versions.save)
         except OSError as error:
-            _log.warning("earlier configurations can't be kept: %s", error)
+            _log.warning("Cannot save the configuration history: %s", error)

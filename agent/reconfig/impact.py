@@ -1,8 +1,10 @@
-"""Finds the running resources that a new configuration would stop, move or break. It changes nothing.
+"""Read-only analysis of which running resources a new configuration would stop, move or break.
 
 Invariants:
-- A configuration is rejected if its new check does not find a working resource healthy within its timeout.
-- A configuration is rejected if it sets a timeout below what that action has recently taken on this node.
+- A configuration is rejected if its new quick check does not find a working resource healthy within the new
+  timeout.
+- A configuration is rejected if it sets a timeout below the time that the action has recently taken on this
+  node.
 """
 
 from __future__ import annotations
@@ -25,8 +27,8 @@ from agent.core.state import Activity, Goal
 from recovery_kits.contract import Check, Kit, KitError, Unanswered
 from recovery_kits.linux.exhaustion import is_shortage
 
-LATELY = 3  # times that it was done: one that was slow long ago doesn't count for ever
-UNTRIED_MS = 1_000  # the least for what was never done here
+LATELY = 3  # Only this many recent runs of an action count, so that one slow run is eventually forgotten.
+UNTRIED_MS = 1_000  # the minimum timeout for an action that has never run on this node
 
 _KEYS = {Action.RESTORE: "restore", Action.REMOVE: "remove", Action.RECOVER: "recover"}
 
@@ -40,158 +42,183 @@ async def hurt_by(
     kits: Mapping[Tag, Kit[Any]],
     notices: Collection[Notice],
 ) -> list[str]:
-    """Why what is in service wouldn't go on as it does; `kits` are the new ones, `notices` this node's."""
-    served = {tag for each in in_service(node).values() for tag in each.tags}
-    tried, reasons = list[Resource](), list[str]()
-    for was, now in _pairs(before, after):
-        if was.tag in served:
-            reasons += _too_short(was, now, notices)
-        if works(node, was.tag):
-            if was.tag in retuned or _checks_otherwise(was, now):
-                tried.append(now)
-        elif was.tag in served and now.limits.check_ms < min(was.limits.check_ms, UNTRIED_MS):
-            limit, least = format_duration(now.limits.check_ms), format_duration(UNTRIED_MS)
+    """Return the reasons why the configuration `after` would disrupt resources that are in service.
+
+    Shortened timeouts are compared with the recent durations in `notices`, this node's event log. Working
+    resources that are `retuned` (have new parameters) or get a stricter check are checked once with `kits`,
+    the kits built from `after`.
+    """
+    in_service_tags = {tag for service in in_service(node).values() for tag in service.tags}
+    to_check, reasons = list[Resource](), list[str]()
+    for old, new in _pairs(before, after):
+        if old.tag in in_service_tags:
+            reasons += _too_short(old, new, notices)
+        if works(node, old.tag):
+            if old.tag in retuned or _checks_otherwise(old, new):
+                to_check.append(new)
+        elif old.tag in in_service_tags and new.limits.check_ms < min(old.limits.check_ms, UNTRIED_MS):
+            timeout, minimum = format_duration(new.limits.check_ms), format_duration(UNTRIED_MS)
             reasons.append(
-                f"{was.tag}: limits.quick_check would be {limit}, and that can't be tested here: write at "
-                f"least {least}"
+                f"{old.tag}: timeouts.quick_check would be {timeout}, which cannot be tested because the "
+                f"resource is not running normally on this node. Set it to at least {minimum}."
             )
-    return [*reasons, *await _disagreements(kits, tried, _doubted(node))]
+    return [*reasons, *await _disagreements(kits, to_check, _doubted(node))]
 
 
 def works(node: Node, tag: Tag) -> bool:
-    """Is it in service here, with all that was there before the last reload, and nothing known against it?
+    """Return whether a resource is active on this node, has no known failure, and is fully in service.
 
-    So is what a starting agent has found running and not taken up yet. What a mistake in force keeps from
-    coming up isn't protected from the configuration that fixes it.
+    Its hierarchy must have finished starting, apart from resources that the last reload added. A resource
+    that a starting agent has found running, but has not adopted yet, also counts. A hierarchy that cannot
+    start because of a mistake in the active configuration does not count, so the change that fixes the
+    mistake is not blocked.
     """
     return any(
         (
-            life.goal is Goal.PROBE
+            hierarchy.goal is Goal.PROBE
             or (
-                life.goal is Goal.UP and (life.arrived or any(each.added for each in life.resources.values()))
+                hierarchy.goal is Goal.UP
+                and (hierarchy.arrived or any(resource.added for resource in hierarchy.resources.values()))
             )
         )
-        and life.resources[tag].activity is Activity.ACTIVE
-        and not life.resources[tag].failed_why
-        for life in node.state.hierarchies.values()
-        if tag in life.resources
+        and hierarchy.resources[tag].activity is Activity.ACTIVE
+        and not hierarchy.resources[tag].failed_why
+        for hierarchy in node.state.hierarchies.values()
+        if tag in hierarchy.resources
     )
 
 
 def moved_by(node: Node, after: Cluster) -> list[str]:
-    """The hierarchies that run here and would go to another node, and don't by what is in force."""
-    found, at = list[str](), node.state.stepped_at
+    """Describe each hierarchy running on this node that `after` would move by automatic switchback.
+
+    Hierarchies that the active configuration would move anyway are omitted.
+    """
+    moves, at = list[str](), node.state.stepped_at
     for spec in after.hierarchies:
         machine = node.parts.machines.get(spec.name)
         if machine is None or machine.phase is not Phase.RUNNING or preferred(node.parts, machine.spec, at):
             continue
-        if (to := preferred(node.parts, spec, at)) is not None:
-            found.append(f"{spec.name} moves to {to} (switchback is automatic)")
-    return found
+        if (target := preferred(node.parts, spec, at)) is not None:
+            moves.append(f"{spec.name} moves to {target} (switchback is automatic)")
+    return moves
 
 
 def stranded_by(node: Node, after: Cluster) -> Iterator[str]:
-    """The hierarchies that would lose every node whose copy is in sync."""
+    """Yield an error for each hierarchy from which `after` removes every node with an in-sync replica."""
     for spec in after.hierarchies:
         if not spec.replicated or (machine := node.parts.machines.get(spec.name)) is None:
             continue
-        whole = [
-            each for each in node.parts.authority.register(spec.name).in_sync if each in machine.spec.nodes
+        in_sync = [
+            name for name in node.parts.authority.register(spec.name).in_sync if name in machine.spec.nodes
         ]
-        if whole and set(whole).isdisjoint(spec.nodes):
+        if in_sync and set(in_sync).isdisjoint(spec.nodes):
             yield (
-                f"{spec.name} would lose every copy that is in sync ({', '.join(whole)}): first let another "
-                "node get a copy. If that data is lost, kage mirror status says how to continue without it"
+                f"{spec.name} would lose all of its in-sync replicas ({', '.join(in_sync)}). Resync a "
+                "replica on another node first. If the data is lost, kage mirror status shows how to "
+                "continue without it."
             )
 
 
 def ended_by(before: Config, after: Config) -> list[str]:
-    """Where a pool may have an instance, and would have none any more."""
-    left = {each.name: each.nodes for each in after.pools}
-    ends = {
-        each.name: [node for node in each.nodes if node not in left.get(each.name, ())]
-        for each in before.pools
+    """Describe each managed pool that `after` removes from nodes on which it may have an instance."""
+    remaining = {pool.name: pool.nodes for pool in after.pools}
+    removed = {
+        pool.name: [node for node in pool.nodes if node not in remaining.get(pool.name, ())]
+        for pool in before.pools
     }
-    return [f"pool {name} ends on {', '.join(nodes)}" for name, nodes in ends.items() if nodes]
+    return [f"pool {name} will stop on {', '.join(nodes)}" for name, nodes in removed.items() if nodes]
 
 
 def altered(before: Config, after: Config) -> tuple[Tag, ...]:
-    """The resources that are looked after by other parameters or limits."""
+    """Return the tags of the resources whose parameters or timeouts differ between two configurations."""
     return tuple(
-        was.tag
-        for was, now in _pairs(before, after)
-        if was.limits != now.limits or before.resources[was.tag] != after.resources[now.tag]
+        old.tag
+        for old, new in _pairs(before, after)
+        if old.limits != new.limits or before.resources[old.tag] != after.resources[new.tag]
     )
 
 
 async def _disagreements(
     kits: Mapping[Tag, Kit[Any]], tried: Sequence[Resource], doubted: Collection[Tag]
 ) -> list[str]:
-    """Which of these, that work, wouldn't by their new checks; of `doubted` ones nobody can tell anyway."""
-    known = [each for each in tried if each.tag in kits and each.check_interval_ms]
-    checks = await asyncio.gather(*(_check(kits[each.tag], each.limits.check_ms) for each in known))
+    """Run the new quick checks on working `resources`, and return an error for each check that does not pass.
+
+    An unknown result is tolerated for resources in `already_unknown`, whose state the active configuration
+    cannot determine either.
+    """
+    checkable = [resource for resource in tried if resource.tag in kits and resource.check_interval_ms]
+    checks = await asyncio.gather(
+        *(_check(kits[resource.tag], resource.limits.check_ms) for resource in checkable)
+    )
     return [
-        f"{each.tag} works, and {_VERDICTS[check.health]}: {check.why}{_if_wrong(each.tag, check)}"
-        for each, check in zip(known, checks, strict=True)
-        if check.health is Health.FAILED or (check.health is Health.UNKNOWN and each.tag not in doubted)
+        f"{resource.tag} is working, but {_VERDICTS[check.health]}: {check.why}"
+        f"{_if_wrong(resource.tag, check)}"
+        for resource, check in zip(checkable, checks, strict=True)
+        if check.health is Health.FAILED or (check.health is Health.UNKNOWN and resource.tag not in doubted)
     ]
 
 
 def _if_wrong(tag: Tag, check: Check) -> str:
-    """The check in force may be the one that is mistaken: then the way to the new one."""
+    """Return advice to append to a failed check, or "" for any other result.
+
+    The new check may be right and the active one wrong, so the advice covers both cases.
+    """
     if check.health is not Health.FAILED:
         return ""
-    return f" (correct the check; if {tag} really doesn't work: kage stop {tag} --above, then try again)"
+    return f" (correct the check; or, if {tag} really is broken, run kage stop {tag} --above and retry)"
 
 
 def _too_short(before: Resource, after: Resource, notices: Collection[Notice]) -> Iterator[str]:
-    """The new time limits by which an action of this resource would be cut off."""
+    """Yield an error message for each shortened timeout that would interrupt an action of this resource."""
     for action, key in _KEYS.items():
-        limit = limit_ms(after.limits, action)
-        if limit >= limit_ms(before.limits, action):
+        timeout_ms = limit_ms(after.limits, action)
+        if timeout_ms >= limit_ms(before.limits, action):
             continue
-        took = _took_ms(after.tag, action, notices)
-        if limit < (UNTRIED_MS if took is None else took):
-            known = f"this action never ran here: write at least {format_duration(UNTRIED_MS)}"
-            if took is not None:
-                known = f"the action took {format_duration(took)} here recently"
-            yield f"{after.tag}: limits.{key} would be {format_duration(limit)}, and {known}"
+        took_ms = _took_ms(after.tag, action, notices)
+        if timeout_ms < (UNTRIED_MS if took_ms is None else took_ms):
+            reason = (
+                f"the action has never run on this node. Set it to at least {format_duration(UNTRIED_MS)}."
+            )
+            if took_ms is not None:
+                reason = f"the action recently took {format_duration(took_ms)} on this node"
+            yield f"{after.tag}: timeouts.{key} would be {format_duration(timeout_ms)}, but {reason}"
 
 
 def _doubted(node: Node) -> set[Tag]:
-    """Of which nobody can tell how they are."""
-    lives = [each.resources.items() for each in node.state.hierarchies.values()]
-    return {tag for each in lives for tag, life in each if life.unknown_why}
+    """Return the tags of the resources whose state on this node currently cannot be determined."""
+    by_hierarchy = [hierarchy.resources.items() for hierarchy in node.state.hierarchies.values()]
+    return {tag for resources in by_hierarchy for tag, record in resources if record.unknown_why}
 
 
 def _pairs(before: Config, after: Config) -> Iterator[tuple[Resource, Resource]]:
-    """Each resource that both have, as it is and as it would be."""
-    known = {each.tag: each for spec in before.cluster.hierarchies for each in spec.resources}
+    """Yield the old and the new definition of each resource that exists in both configurations."""
+    old = {resource.tag: resource for spec in before.cluster.hierarchies for resource in spec.resources}
     for spec in after.cluster.hierarchies:
-        yield from ((known[each.tag], each) for each in spec.resources if each.tag in known)
+        yield from ((old[resource.tag], resource) for resource in spec.resources if resource.tag in old)
 
 
 def _checks_otherwise(was: Resource, now: Resource) -> bool:
-    """Has the same check less time than before, or is it a new one?"""
+    """Return whether `new` shortens the timeout of a resource's quick check, or turns periodic checks on."""
     return now.limits.check_ms < was.limits.check_ms or bool(
         now.check_interval_ms and not was.check_interval_ms
     )
 
 
 _VERDICTS = {
-    Health.FAILED: "with its new parameters its check fails",
-    Health.UNKNOWN: "with its new parameters its state is unknown",
+    Health.FAILED: "its quick check fails with the new parameters",
+    Health.UNKNOWN: "its state cannot be determined with the new parameters",
 }
 
 
 def _took_ms(tag: Tag, action: Action, notices: Collection[Notice]) -> int | None:
-    """The longest of the last times that it was done; None: never."""
-    took = [
-        each.took_ms
-        for each in notices
-        if (each.outcome, each.tag, each.action) == (Outcome.OK, tag, action) and each.took_ms is not None
+    """Return the longest duration among the recent successful runs of an action, or None if it has none."""
+    durations = [
+        notice.took_ms
+        for notice in notices
+        if (notice.outcome, notice.tag, notice.action) == (Outcome.OK, tag, action)
+        and notice.took_ms is not None
     ]
-    return max(took[-LATELY:], default=None)
+    return max(durations[-LATELY:], default=None)
 
 
 async def _check(kit: Kit[Any], limit_ms: int) -> Check:
@@ -199,44 +226,50 @@ async def _check(kit: Kit[Any], limit_ms: int) -> Check:
         async with asyncio.timeout(limit_ms / 1_000):
             return await kit.quick_check()
     except TimeoutError:
-        return Check.failed(f"its check isn't done within {format_duration(limit_ms)} (limits.quick_check)")
+        return Check.failed(f"the check timed out after {format_duration(limit_ms)} (timeouts.quick_check)")
     except Unanswered as error:
         return Check.unknown(error.reason)
     except KitError as error:
         return Check.failed(error.reason)
-    except Exception as error:  # noqa: BLE001 (somebody else's code runs here: anything may come out)
-        why = f"{type(error).__name__}: {error}"
-        return Check.unknown(why) if is_shortage(error) else Check.failed(why)
+    except Exception as error:  # noqa: BLE001 (a third-party kit can raise any exception)
+        reason = f"{type(error).__name__}: {error}"
+        return Check.unknown(reason) if is_shortage(error) else Check.failed(reason)
 
 
 def in_service(node: Node) -> dict[HierarchyId, InService]:
-    """Every hierarchy of which something runs or may run, with the node where it does."""
-    found = {spec.name: _where(node, spec) for spec in node.state.cluster.hierarchies}
-    return {name: each for name, each in found.items() if each is not None}
+    """Return the node and the resources of every hierarchy that is or may be running in the cluster."""
+    locations = {spec.name: _where(node, spec) for spec in node.state.cluster.hierarchies}
+    return {name: service for name, service in locations.items() if service is not None}
 
 
 def _where(node: Node, spec: Hierarchy) -> InService | None:
+    """Return where a hierarchy is or may be running, checking this node, then the owner, then other peers."""
     me, parts = node.state.me, node.parts
-    here = [each.tag for each in spec.resources if parts.resource_is_active(each.tag)]
-    if here:
-        return InService(me, here)
+    local_tags = [resource.tag for resource in spec.resources if parts.resource_is_active(resource.tag)]
+    if local_tags:
+        return InService(me, local_tags)
     owner = parts.authority.register(spec.name).owner
     peers = [peer for peer in node.state.peers if peer != owner]
     if owner is not None and owner != me:
         peers.insert(0, owner)
-    return next((each for peer in peers if (each := _on_peer(node, spec, peer, owner)) is not None), None)
+    return next(
+        (service for peer in peers if (service := _on_peer(node, spec, peer, owner)) is not None), None
+    )
 
 
 def _on_peer(node: Node, spec: Hierarchy, peer: NodeId, owner: NodeId | None) -> InService | None:
-    """What a peer runs of it. An owner that isn't heard may run all; one that doesn't know it, nothing."""
+    """Return the resources of a hierarchy that are or may be running on `peer`, or None if there are none.
+
+    An unreachable owner is assumed to run all of them. A peer that does not report the hierarchy runs none.
+    """
     if peer not in node.state.peers:
         return None
-    every = [each.tag for each in spec.resources]
+    all_tags = [resource.tag for resource in spec.resources]
     state = node.state.peers[peer]
     if state.standing is not PeerStanding.ALIVE or state.report is None:
-        return InService(peer, every) if peer == owner else None
+        return InService(peer, all_tags) if peer == owner else None
     report = node.parts.reported(peer, spec.name)
     if report is None:
         return None
-    runs = [each.tag for each in report.resources if each.state in RUNS]
-    return InService(peer, runs) if runs or peer == owner else None
+    running = [resource.tag for resource in report.resources if resource.state in RUNS]
+    return InService(peer, running) if running or peer == owner else None

@@ -1,6 +1,7 @@
-"""Putting the keys of a changed key file in force, or saying why not; those before them then stay.
+"""Reloading of the cluster's key file. If the new keys are rejected, the previous keys stay active.
 
-Keeps: keys are on this node's disk for the next start before they are in force.
+Invariants:
+- New keys are saved in the state directory, for the next start, before they are activated.
 """
 
 from __future__ import annotations
@@ -19,46 +20,54 @@ from agent.system.blocking import Disk
 
 
 class KeyFile:
-    """Of one agent."""
+    """Reloads this node's key file and activates its keys for communication with peers."""
 
     def __init__(self, context: ServiceContext, comm: Comm, disk: Disk) -> None:
         self._context, self._comm, self._disk = context, comm, disk
-        self.refused: FileRefused | None = None  # as long as its keys aren't those in force
+        self.refused: FileRefused | None = None  # set while the current key file is rejected
 
     @property
     def active(self) -> Keyring:
-        """The keys in use."""
+        """Return the keys that currently protect communication with peers."""
         return self._comm.keyring
 
     async def reload(self, *, asked: bool) -> Result | None:
-        """What became of it, reported as well; None if it holds what is in force."""
+        """Reload the key file, emit a notice about the outcome, and return the result.
+
+        Return None if the file contains the keys that are already active. `explicit` means that an operator
+        requested the reload, in which case a rejection is reported even if it was reported before.
+        """
         try:
-            ring = await self._take()
-        except Refusal as refusal:
-            stays, why = say("keys-stay"), refusal.message
-            self.refused = tell_refused(self._context.emit, stays, why, self.refused, again=asked)
-            return Result.rejected(why)
+            keyring = await self._take()
+        except Refusal as error:
+            consequence, reason = say("keys-stay"), error.message
+            self.refused = tell_refused(self._context.emit, consequence, reason, self.refused, again=asked)
+            return Result.rejected(reason)
         self.refused = None
-        if ring is None:
+        if keyring is None:
             return None
-        self._context.emit(Kind.CONFIG_LOADED, Severity.INFO, say("keys-in-force", keys=str(ring)))
-        return Result.done(say("keys-activated", keys=str(ring)))
+        self._context.emit(Kind.CONFIG_LOADED, Severity.INFO, say("keys-in-force", keys=str(keyring)))
+        return Result.done(say("keys-activated", keys=str(keyring)))
 
     async def _take(self) -> Keyring | None:
-        """Put its keys in force; None if they are. Raises Refusal."""
-        comm, path, kept = self._comm, self._context.config.key_file, self._context.state_dir / KEYS
+        """Load, validate, save and activate the keys in the key file, and return them.
+
+        Return None if they are already active. Raise ConfigRejectedError if they cannot be used.
+        """
+        comm, path, saved_path = self._comm, self._context.config.key_file, self._context.state_dir / KEYS
         try:
-            ring = await self._disk.do(lambda: keys.load(path))
-            if ring.ids == comm.key_ids:
+            keyring = await self._disk.do(lambda: keys.load(path))
+            if keyring.ids == comm.key_ids:
                 return None
-            if reasons := comm.why_not(ring):
+            if reasons := comm.why_not(keyring):
                 raise Refusal(say("keys-unsafe", path=str(path), clauses=reasons))
-            await self._disk.do(lambda: ring.keep(kept))
+            await self._disk.do(lambda: keyring.keep(saved_path))
         except keys.KeyFileError as error:
-            if isinstance(error.__cause__, FileNotFoundError):  # other nodes have it: a new one isn't the way
-                raise Refusal(say("keys-missing", path=str(path), copy=str(kept))) from error
+            # Peers still use the missing key, so the message must not suggest generating a new one.
+            if isinstance(error.__cause__, FileNotFoundError):
+                raise Refusal(say("keys-missing", path=str(path), copy=str(saved_path))) from error
             raise Refusal(str(error)) from error
         except OSError as error:
             raise Refusal(say("about", what=str(path), why=str(error.strerror))) from error
-        comm.use_keys(ring)
-        return ring
+        comm.use_keys(keyring)
+        return keyring

@@ -1,4 +1,4 @@
-"""Record and report that a changed configuration or key file was rejected."""
+"""Recording and reporting of a changed configuration file or key file that was rejected."""
 
 from __future__ import annotations
 
@@ -13,19 +13,23 @@ from agent.runtime.context import Emit
 
 @dataclass(frozen=True)
 class FileRefused:
-    """The file isn't what is in force."""
+    """The reason why a configuration file or key file was rejected, and the time of the first rejection."""
 
     why: str
     since_time: float
-    digest: str = ""  # of what the file says, if it could be read
+    digest: str = ""  # the digest of the rejected configuration, or "" if it could not be parsed
 
 
 def tell_refused(
     emit: Emit, stays: Phrase, why: Words, before: FileRefused | None, *, again: bool
 ) -> FileRefused:
-    """Say why the file isn't in force, and what is instead; what is known already only if `again`."""
+    """Emit a warning that a file was rejected, and return the record of the rejection.
+
+    `consequence` states which configuration or keys remain active. If `previous` has the same reason, that
+    record is returned, and the warning is emitted only if `repeat` is set.
+    """
     text = in_english(why)
-    known = before is not None and before.why == text
-    if again or not known:
+    is_known = before is not None and before.why == text
+    if again or not is_known:
         emit(Kind.CONFIG_REFUSED, Severity.WARNING, say("about", what=stays, why=why))
-    return before if before is not None and known else FileRefused(text, time.time())
+    return before if before is not None and is_known else FileRefused(text, time.time())

@@ -1,9 +1,12 @@
-"""Which configuration and which keys a starting agent begins with.
+"""Selection of the configuration and the keys that a starting agent uses.
 
-Keeps: a file that was edited meanwhile comes into force as it does in a running agent: by a reload
-(agent.reconfig.reload), once the agent knows what runs in the cluster. Here is decided only about what a
-running agent can't take up, such as other comm paths, and where nothing was ever accepted. What the owner of
-all that runs goes by already is no mistake: this node was off while it changed.
+A file that was edited while the agent was down is normally activated as in a running agent: by a reload
+(`agent.reconfig.reload`), once the agent knows which resources run in the cluster. This module decides only
+about changes that require a restart, such as new comm paths, and about nodes that have no saved
+configuration.
+
+Such a change is accepted if the owners of all running hierarchies already use it, because that shows that
+this node was merely down while the cluster changed.
 """
 
 from __future__ import annotations
@@ -32,115 +35,124 @@ from agent.reconfig.history import awaited
 from agent.storage.state import Loaded, Store
 from recovery_kits.registry import kits
 
-OVERHEAR_INTERVALS = 3  # of heartbeats: a crashed agent's node can't wait long for it
+# The number of heartbeat intervals to listen for peers. It is small because the node of a crashed agent
+# cannot wait long for the restart.
+OVERHEAR_INTERVALS = 3
 
-Seen = Callable[
-    [Config], Config
-]  # as the agent of one node goes by it: `agent.config.resolve.workers.seen_by`
+# Converts a configuration to one node's view of it. See `agent.config.resolve.workers.seen_by`.
+Seen = Callable[[Config], Config]
 
 _log = logging.getLogger(__name__)
 
 
 class Contradiction(Exception):
-    """The file hasn't got what runs, and nothing else says how to go on with it."""
+    """The configuration file lacks a hierarchy that is in service, and no saved configuration is usable."""
 
 
 @dataclass(frozen=True)
 class StartupConfig:
-    """What to begin with."""
+    """The configuration that an agent starts with, and the reason if the file on disk was rejected."""
 
     config: Config
-    refused: str = ""  # why the file isn't it, where that is certain already
-    refused_digest: str = ""  # of that file, if it could be read
+    refused: str = ""  # the reason why the configuration file was rejected at startup, or ""
+    refused_digest: str = ""  # the digest of the rejected file, or "" if it could not be parsed
 
 
 def begin_with(
     path: Path, state_dir: Path, version: str, seen: Seen = lambda config: config
 ) -> StartupConfig:
-    """The configuration accepted last, or the file where it may be taken up at a start; as `seen` from here.
+    """Choose between the saved configuration and the configuration file for a starting agent.
 
-    Raises ConfigError, Contradiction, StoreError and OSError.
+    The file is used if there is no saved configuration, if it is equivalent to the saved one, or if it
+    contains a safe change that requires a restart. `localize` converts a configuration to this node's view.
+
+    Raise ConfigError, MissingHierarchyError, StoreError or OSError if the agent cannot start.
     """
-    known = _known(state_dir, version)
-    if known.by_the_first_release:  # which ran the file: what was accepted before that is out of date
+    stored = _known(state_dir, version)
+    # The first release always used the file, so a configuration saved before it ran is out of date.
+    if stored.by_the_first_release:
         forget(state_dir)
-    before = _accepted(path, state_dir, known, seen)
+    before = _accepted(path, state_dir, stored, seen)
     if before is None:
-        return StartupConfig(_first(path, known, seen))
+        return StartupConfig(_first(path, stored, seen))
     try:
         new = seen(load(path, kits(), before.borne))
     except ConfigError as error:
         return StartupConfig(before, str(error))
     if new.digest == before.digest:
         return StartupConfig(new)
-    alone = plan(before, new, {})
-    if not (alone.restarts or alone.stops) or awaited(state_dir, new.text):
-        return StartupConfig(before)  # the running agent takes it up, or ends for it when its turn comes
-    running = _owned(known.durable.registers, before)
+    idle_plan = plan(before, new, {})
+    if not (idle_plan.restarts or idle_plan.stops) or awaited(state_dir, new.text):
+        return StartupConfig(before)  # The running agent reloads the file, or restarts for it in its turn.
+    running = _owned(stored.durable.registers, before)
     reasons = [*harm_of_a_restart(before, new, running, _here(before)), *_voted_out(before, new, state_dir)]
     if running:
-        reasons = [*alone.stops, *reasons, *_unheard(before, new, state_dir)]
-    mistakes = [*cut_off_by(before, new), *exposed_by(new, before)]
-    owners = {each.node for each in running.values()}
-    if reasons and owners and not mistakes and _go_by(owners, new, state_dir):
+        reasons = [*idle_plan.stops, *reasons, *_unheard(before, new, state_dir)]
+    errors = [*cut_off_by(before, new), *exposed_by(new, before)]
+    owners = {service.node for service in running.values()}
+    if reasons and owners and not errors and _go_by(owners, new, state_dir):
         reasons.clear()
-    if reasons := [*reasons, *mistakes]:
+    if reasons := [*reasons, *errors]:
         return StartupConfig(before, "\n".join(reasons), new.digest)
     return StartupConfig(new)
 
 
 def begin_with_keys(config: Config, state_dir: Path) -> Keyring:
-    """The key file's keys; those accepted last where it is damaged, or where peers speak by them alone.
+    """Return the keys that a starting agent uses, which are normally those in the key file.
 
-    Raises KeyFileError where there are neither.
+    Fall back to the saved keys if the key file is unusable, or if it shares no key with them while peers
+    still use them. Raise KeyFileError if neither source is usable.
     """
     try:
-        kept = keys.load(state_dir / KEYS)
+        saved = keys.load(state_dir / KEYS)
     except keys.KeyFileError:
         return keys.load(config.key_file)
     try:
-        ring = keys.load(config.key_file)
+        from_file = keys.load(config.key_file)
     except keys.KeyFileError as error:
-        _log.warning("starting with the keys that were accepted last: %s", error)
-        return kept
-    return kept if set(ring.ids).isdisjoint(kept.ids) and _overhear(config, kept) else ring
+        _log.warning("Cannot use the key file; starting with the last accepted keys: %s", error)
+        return saved
+    return saved if set(from_file.ids).isdisjoint(saved.ids) and _overhear(config, saved) else from_file
 
 
 def _voted_out(before: Config, new: Config, state_dir: Path) -> Iterator[str]:
-    """Nodes that go by the voters before could have a majority beside those that go by the new ones.
+    """Yield an error message if `new` changes the set of voters while a running peer does not use `new`.
 
-    Where nothing is in service by this node's word, too: something may be by now, or soon.
+    Nodes with the old and the new set of voters could form two separate majorities. The check applies even if
+    this node knows of no hierarchy in service, because one may have started since or may start soon.
     """
-    by_vote = Quorum.MAJORITY in (before.cluster.quorum, new.cluster.quorum)
-    if not by_vote or before.cluster.voters_mark == new.cluster.voters_mark:
+    uses_majority = Quorum.MAJORITY in (before.cluster.quorum, new.cluster.quorum)
+    if not uses_majority or before.cluster.voters_mark == new.cluster.voters_mark:
         return
     digests = {new.digest, new.text_digest}
     try:
-        heard = _overhear(before, begin_with_keys(before, state_dir))
-    except keys.KeyFileError:  # without one no agent starts
+        heartbeats = _overhear(before, begin_with_keys(before, state_dir))
+    except keys.KeyFileError:  # The agent cannot start without keys anyway.
         return
-    if others := ", ".join(sorted(each for each, said in heard.items() if said.config_digest not in digests)):
+    if others := ", ".join(
+        sorted(peer for peer, frame in heartbeats.items() if frame.config_digest not in digests)
+    ):
         yield (
-            f"its voters differ from those that {others} uses: "
-            f"kage config apply {new.source} changes them on "
-            "all nodes. Or end the agents of all nodes before you start one with the new file"
+            f"the file's set of voters differs from the one in use on {others}. "
+            f"Run kage config apply {new.source} to change it on "
+            "all nodes, or stop the agents on all nodes before you start one with the new file."
         )
 
 
 def _go_by(owners: set[NodeId], config: Config, state_dir: Path) -> bool:
-    """Do these nodes, none of them this one, say that they go by this configuration?"""
+    """Return whether all `owners` are other nodes whose heartbeats show that they use `config`."""
     if owners & _here(config):
         return False
     try:
-        heard = _overhear(config, begin_with_keys(config, state_dir))
+        heartbeats = _overhear(config, begin_with_keys(config, state_dir))
     except keys.KeyFileError:
         return False
     digests = {config.digest, config.text_digest}
-    return all(owner in heard and heard[owner].config_digest in digests for owner in owners)
+    return all(owner in heartbeats and heartbeats[owner].config_digest in digests for owner in owners)
 
 
 def _overhear(config: Config, keyring: Keyring) -> Mapping[NodeId, HeartbeatFrame]:
-    """Who speaks to this machine as one of the configuration's nodes."""
+    """Listen passively on the comm paths of `config`, and return a heartbeat of each peer that sends one."""
     me = _here(config)
     if len(me) != 1:
         return {}
@@ -152,60 +164,70 @@ def _long_enough_s(config: Config) -> float:
 
 
 def _here(config: Config) -> set[NodeId]:
-    """The nodes of which this machine has an address."""
+    """Return the configured nodes that have a comm path address on this host."""
     return {node for path in config.paths for node, address in path.addresses.items() if is_local(address)}
 
 
 def _accepted(path: Path, state_dir: Path, known: Loaded, seen: Seen) -> Config | None:
-    """What was accepted last; None where there is nothing that this agent can use.
+    """Return the saved configuration, or None if it is missing, unusable or out of date.
 
-    It is out of date if somebody owns a hierarchy that was never accepted: an agent that kept nothing ran it.
-    One that was deleted while it was down may still name an owner.
+    It is out of date if a hierarchy has an owner but was never part of a saved configuration, which means
+    that an agent version that saves no configuration has run since. A hierarchy that was saved earlier is no
+    such evidence, because its register may still name an owner after it was stopped and deleted.
     """
     try:
-        if (kept := read_kept(state_dir)) is not None:
-            config = seen(parse(kept.text, path, kits(), None))
-            if all(each.hierarchy in kept.hierarchies for each in _lacking(config, known)):
+        if (saved := read_kept(state_dir)) is not None:
+            config = seen(parse(saved.text, path, kits(), None))
+            if all(register.hierarchy in saved.hierarchies for register in _lacking(config, known)):
                 return config
     except KeptDamaged as error:
-        _log.warning("%s: starting with %s", error, path)
-    except ConfigError as error:  # of a version or a kit that isn't here any more
+        _log.warning("Cannot read the last accepted configuration: %s. Starting with %s.", error, path)
+    except ConfigError as error:  # It may need an agent version or a kit that is no longer installed.
         _log.warning(
-            "starting with %s; the configuration that was accepted last can't be used here: %s", path, error
+            "Starting with %s because the last accepted configuration is not valid on this host: %s",
+            path,
+            error,
         )
     return None
 
 
 def _first(path: Path, known: Loaded, seen: Seen) -> Config:
-    """The file as it is, unless it contradicts what is known of the owners."""
+    """Load the configuration file on a node that has no usable saved configuration.
+
+    Raise MissingHierarchyError if the file lacks a hierarchy that has an owner. Raise ConfigError if it is
+    invalid or, on a new node, if other users can read a fencing secret.
+    """
     is_new = not known.boot_id
-    config = seen(load(path, kits(), () if is_new else None))  # what was in force before is borne
-    if lacking := _lacking(config, known):
-        raise Contradiction("\n".join(_missing(path, each) for each in lacking))
-    if is_new and (open_to_all := exposed_by(config, None)):
-        raise ConfigError(path, [Problem(0, "fencing", each) for each in open_to_all])
+    # On a node that has run before, existing violations are grandfathered.
+    config = seen(load(path, kits(), () if is_new else None))
+    if orphaned := _lacking(config, known):
+        raise Contradiction("\n".join(_missing(path, register) for register in orphaned))
+    if is_new and (exposed := exposed_by(config, None)):
+        raise ConfigError(path, [Problem(0, "fencing", problem) for problem in exposed])
     return config
 
 
 def _lacking(config: Config, known: Loaded) -> list[Register]:
-    """The registers of hierarchies that somebody owns and the configuration hasn't got."""
-    names = {each.name for each in config.cluster.hierarchies}
+    """Return the registers (ownership records) of hierarchies that have an owner but are not in `config`."""
+    names = {hierarchy.name for hierarchy in config.cluster.hierarchies}
     return [
-        each for each in known.durable.registers if each.owner is not None and each.hierarchy not in names
+        register
+        for register in known.durable.registers
+        if register.owner is not None and register.hierarchy not in names
     ]
 
 
 def _missing(path: Path, register: Register) -> str:
     name, owner = register.hierarchy, register.owner
     return (
-        f"{path}: there is no hierarchy {name}, and as far as this node knows it is in service on {owner}: "
-        "add it again under that name and start the agent. Before you delete or rename it: kage "
-        f"out-of-service {name}"
+        f"{path}: hierarchy {name} is missing, but was last known to be in service on {owner}. "
+        "Add it again under the same name and start the agent. Before you delete or rename it, run kage "
+        f"out-of-service {name}."
     )
 
 
 def _known(state_dir: Path, version: str) -> Loaded:
-    """What an earlier life of the agent wrote down."""
+    """Load the durable state that the agent's previous run left in `state.db`."""
 
     async def read() -> Loaded:
         store = Store(state_dir / "state.db", version)
@@ -218,73 +240,82 @@ def _known(state_dir: Path, version: str) -> Loaded:
 
 
 def _owned(registers: tuple[Register, ...], config: Config) -> dict[HierarchyId, InService]:
-    """The hierarchies that somebody owns: nothing says that they don't run."""
-    owners = {each.hierarchy: each.owner for each in registers}
+    """Return the hierarchies that have an owner, assuming that all of their resources are in service."""
+    owners = {register.hierarchy: register.owner for register in registers}
     return {
-        each.name: InService(owner, [resource.tag for resource in each.resources])
-        for each in config.cluster.hierarchies
-        if (owner := owners.get(each.name)) is not None
+        hierarchy.name: InService(owner, [resource.tag for resource in hierarchy.resources])
+        for hierarchy in config.cluster.hierarchies
+        if (owner := owners.get(hierarchy.name)) is not None
     }
 
 
 def harm_of_a_restart(
     before: Config, new: Config, running: Mapping[HierarchyId, InService], here: Collection[NodeId]
 ) -> Iterator[str]:
-    """What it would do to what is in service, if this machine's agent began with `new`."""
+    """Yield the reasons why restarting this host's agent with `new` would disrupt the `running` hierarchies.
+
+    `local_nodes` contains the node name of this host.
+    """
     yield from plan(before, new, running).refusals
-    ours = {name: each for name, each in running.items() if each.node in here}
-    found, old = plan(before, new, ours), before.resources
+    local = {name: service for name, service in running.items() if service.node in here}
+    local_plan, old = plan(before, new, local), before.resources
     added = [
-        each.tag
+        resource.tag
         for spec in new.cluster.hierarchies
-        for each in spec.resources
-        if spec.name in ours and each.tag not in old
+        for resource in spec.resources
+        if spec.name in local and resource.tag not in old
     ]
-    if touched := [*found.removed, *found.changed, *added]:
+    if touched := [*local_plan.removed, *local_plan.changed, *added]:
         yield (
-            f"{', '.join(touched)} would change while in service, and only a running agent can check that "
-            "first: make this change separately from those that need a restart"
+            f"{', '.join(touched)} would change while in service, which only a running agent can validate. "
+            "Apply this change separately from the changes that require a restart."
         )
 
 
 def _unheard(before: Config, new: Config, state_dir: Path) -> Iterator[str]:
-    """Nodes that hear each other on no path could both run the same: one on which they do stays as it is.
+    """Yield an error message if the comm paths of `new` would disconnect this node from its peers.
 
-    Where no node is heard at all, nothing tells which one that is.
+    Nodes that share no comm path could both run the same hierarchy (split-brain), so a working path must
+    remain. If no peer is reachable at all, the working paths are unknown, and at least one path must stay
+    unchanged.
     """
     old = [(path.port, path.addresses) for path in before.paths]
-    same = [path for path in new.paths if (path.port, path.addresses) in old]
-    if len(same) == len(new.paths) == len(old):
+    unchanged = [path for path in new.paths if (path.port, path.addresses) in old]
+    if len(unchanged) == len(new.paths) == len(old):
         return
-    by_old, by_new = _audible(before, new, state_dir)
-    if lost := ", ".join(sorted(by_old - by_new)):
+    reachable_before, reachable_after = _audible(before, new, state_dir)
+    if lost := ", ".join(sorted(reachable_before - reachable_after)):
         yield (
-            f"the comm paths changed, and {lost} would be heard on none of them: correct the addresses, or "
-            "change one path at a time and wait until kage status shows that it is up"
+            f"the comm paths changed, and {lost} would be unreachable on all of them. Correct the addresses, "
+            "or change one path at a time and wait until kage status shows that it is up."
         )
-    elif not same and not by_new:
+    elif not unchanged and not reachable_after:
         yield (
-            "every comm path changed while something is in service, and no other node would be heard on "
-            "them: change one, restart all agents, then the others; if the other nodes have them already, "
-            "restart this agent while one of those runs"
+            "every comm path changed while a hierarchy is in service, and no other node is reachable on the "
+            "new paths. Change one path, restart all agents, then change the others. If the other nodes "
+            "already use the new paths, restart this agent while one of them is running."
         )
 
 
 def _audible(before: Config, new: Config, state_dir: Path) -> list[set[NodeId]]:
-    """The nodes that this machine hears by the comm paths of each."""
-    me, choices = _here(before), (before.paths, new.paths)
+    """Return two sets of peers: those whose heartbeats arrive on the old comm paths, and on the new ones."""
+    me, path_sets = _here(before), (before.paths, new.paths)
     if len(me) != 1:
         return [set(), set()]
     try:
         keyring = begin_with_keys(before, state_dir)
-        return heard_by(me.pop(), choices, keyring, _long_enough_s(before))
+        return heard_by(me.pop(), path_sets, keyring, _long_enough_s(before))
     except (keys.KeyFileError, OSError) as error:
-        _log.warning("it is unknown which comm paths work: %s", error)
+        _log.warning("Cannot determine which comm paths work: %s", error)
         return [set(), set()]
 
 
 def cut_off_by(before: Config, new: Config) -> Iterator[str]:
-    """What would keep this machine from being heard, and isn't so now; reads the new key file."""
+    """Yield an error message for each change in `new` that would stop this host from reaching its peers.
+
+    These are an unusable new key file, a new address that this host does not have, and a new port that cannot
+    be bound. Performs blocking I/O.
+    """
     if new.key_file != before.key_file:
         try:
             keys.load(new.key_file)
@@ -296,10 +327,10 @@ def cut_off_by(before: Config, new: Config) -> Iterator[str]:
         for node, address in path.addresses.items():
             old = old_paths.get(path.name, {}).get(node)
             if old is not None and old != address and is_local(old) and not is_local(address):
-                yield f"comm_path.{path.name}.{node}: this machine has {old}, and not {address}"
+                yield f"comm_path.{path.name}.{node}: this host has the address {old}, not {address}"
             elif (path.port, address) not in known and is_local(address):
                 try:
                     try_port(address, path.port)
                 except OSError as error:
-                    why = f"{error.strerror}: choose another one"
-                    yield f"comm_path.{path.name}: port {path.port} of {address} can't be used: {why}"
+                    reason = f"{error.strerror}. Choose another port."
+                    yield f"comm_path.{path.name}: cannot use port {path.port} on {address}: {reason}"

@@ -1,4 +1,4 @@
-"""Whether a configuration may take the place of the one in force, and what that takes; nothing is changed."""
+"""Read-only validation of whether a new configuration can replace the active one, and with what effects."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ from agent.system.blocking import Disk
 from recovery_kits.contract import Kit
 from recovery_kits.registry import kits
 
-LOOKS = 3  # at what runs, until it stands still
-AGREE_S = 5.0  # for a node that was reloaded just before to be heard of it
+LOOKS = 3  # Validation is repeated up to this many times if resources start or stop during it.
+AGREE_S = 5.0  # the time to wait for the heartbeat of a peer that has only just reloaded
 
 
 class Refusal(Exception):
-    """The configuration stays as it is; says why."""
+    """A configuration or key change was rejected, and the active one remains. `message` is the reason."""
 
     def __init__(self, message: Words) -> None:
         super().__init__(in_english(message))
@@ -42,19 +42,24 @@ class Refusal(Exception):
 
 
 class NeedsRestart(Refusal):
-    """Only a starting agent can take it up."""
+    """The new configuration cannot be activated without restarting the agent."""
 
     def __init__(self, why: Words, config: Config, touched: Collection[Tag], harm: Sequence[str]) -> None:
-        """`touched`: resources that it changes as well, which only a running agent can do.
+        """Initialize the error.
 
-        `harm`: what it would do to what is in service, with a restart or without; then the way out.
+        Args:
+            reason: The settings that require a restart, and the steps to take.
+            config: The new configuration.
+            changed_resources: The resources that it also changes, which only a running agent can do.
+            disruptions: The ways in which it would disrupt running resources, with or without a restart,
+                followed by advice on how to proceed.
         """
         super().__init__(why)
         self.config, self.touched, self.harm = config, touched, harm
 
 
 class ChangeValidator:
-    """Holds configurations against the one in force, this host, and what runs anywhere."""
+    """Validates a new configuration against the active one, this host and all running resources."""
 
     def __init__(
         self,
@@ -70,12 +75,16 @@ class ChangeValidator:
         self._build_kits, self._notices = build_kits, notices
 
     async def read(self, text: str | None = None, name: str = "") -> Config:
-        """The file, or a text that could stand there, from a file of that name; raises Refusal."""
-        borne = self._context.config.borne
+        """Parse the configuration file, or `text` if it is given, and return this node's view of it.
+
+        `name` replaces the path of the configuration file, for example in error messages. Raise
+        ConfigRejectedError if the configuration is unreadable or invalid, or does not list this node.
+        """
+        grandfathered = self._context.config.borne
         source = Path(name) if name else self._context.config.source
 
         def load() -> Config:
-            config = parse(read_text(source) if text is None else text, source, kits(), borne)
+            config = parse(read_text(source) if text is None else text, source, kits(), grandfathered)
             return seen_by(self._context.me, config)
 
         try:
@@ -84,54 +93,60 @@ class ChangeValidator:
             raise Refusal(str(error)) from error
         except OSError as error:
             raise Refusal(say("about", what=str(source), why=str(error.strerror))) from error
-        if self._context.me not in config.cluster.nodes:  # alone: all else that differs comes of it
+        # This error is reported on its own, because any other difference would follow from it.
+        if self._context.me not in config.cluster.nodes:
             me, nodes = self._context.me, sorted(config.cluster.nodes)
             raise Refusal(say("config-lacks-node", source=str(source), node=me, nodes=nodes))
         return config
 
     async def examine(self, config: Config) -> tuple[Plan, Mapping[Tag, Kit[Any]]]:
-        """What it takes to put it in force, and its kits; raises Refusal."""
-        for _ in range(LOOKS):  # something may be started or stopped meanwhile, as by the change before
-            found, made = await self._examine(config)
-            if self.plan(config) == found:
-                return found, made
+        """Validate `config`, and return the plan for activating it and the kits built from it.
+
+        Raise RestartRequiredError if it needs a restart of the agent, or ConfigRejectedError if it is
+        rejected.
+        """
+        for _ in range(LOOKS):  # Resources may start or stop meanwhile, for example after an earlier change.
+            change_plan, new_kits = await self._examine(config)
+            if self.plan(config) == change_plan:
+                return change_plan, new_kits
         raise Refusal(say("config-unsettled"))
 
     async def _examine(self, config: Config) -> tuple[Plan, Mapping[Tag, Kit[Any]]]:
-        before, beginning = self._context.config, self._beginning
+        before, startup = self._context.config, self._beginning
         await self._refuse_open_secrets(config)
         if stranded := "\n".join(stranded_by(self._node, config.cluster)):
             raise Refusal(stranded)
-        found = self.plan(config)
-        if reasons := [*found.restarts, *found.stops]:
+        change_plan = self.plan(config)
+        if reasons := [*change_plan.restarts, *change_plan.stops]:
             try:
-                mistakes = await self._disk.do(lambda: list(cut_off_by(before, config)))
+                errors = await self._disk.do(lambda: list(cut_off_by(before, config)))
             except OSError as error:
                 raise Refusal(say("about", what=str(config.key_file), why=str(error.strerror))) from error
-            if mistakes:
-                raise Refusal("\n".join(mistakes))  # alone: a restart would be refused for them
+            if errors:
+                # Do not suggest a restart, because a starting agent would reject these errors too.
+                raise Refusal("\n".join(errors))
             if owners := self._owners_that_go_by(config):
                 raise NeedsRestart(say("config-used-by-owners", nodes=owners), config, (), ())
             added = [tag for tag in config.resources if tag not in before.resources]
-            touched = [*found.removed, *found.changed, *added] if self.active() else []
-            why = "\n".join([*reasons, *found.refusals])
-            if beginning is not None and beginning.refused_digest == config.digest:
-                why = beginning.refused  # a restart alone was tried already
-            raise NeedsRestart(why, config, touched, found.refusals)
+            touched = [*change_plan.removed, *change_plan.changed, *added] if self.active() else []
+            reason = "\n".join([*reasons, *change_plan.refusals])
+            if startup is not None and startup.refused_digest == config.digest:
+                reason = startup.refused  # A plain restart has already rejected this file.
+            raise NeedsRestart(reason, config, touched, change_plan.refusals)
         try:
-            made = self._build_kits(config)
+            new_kits = self._build_kits(config)
         except KitBroken as error:
             raise Refusal(str(error)) from error
         active = self.active()
-        others = [tag for tag in made if before.resources.get(tag) != config.resources[tag]]
-        if reasons := await objections(config.cluster, made, others, active):
-            raise Refusal("\n".join(reasons))  # alone: a way to do it all the same would lead nowhere
-        if reasons := [*found.refusals, *await self._against(config, found, made)]:
+        changed_tags = [tag for tag in new_kits if before.resources.get(tag) != config.resources[tag]]
+        if reasons := await objections(config.cluster, new_kits, changed_tags, active):
+            raise Refusal("\n".join(reasons))  # Omit the advice below, which cannot resolve these errors.
+        if reasons := [*change_plan.refusals, *await self._against(config, change_plan, new_kits)]:
             raise Refusal("\n".join(reasons))
-        return found, made
+        return change_plan, new_kits
 
     def would(self, found: Plan, config: Config) -> Words:
-        """What putting it in force would do here: one line for each thing that becomes of resources."""
+        """Describe the effects of activating `config` on this node, with one line per kind of effect."""
         before, active = self._context.config, self.active()
         moves = moved_by(self._node, config.cluster)
         replaced, removed, retuned, grown = (
@@ -152,70 +167,81 @@ class ChangeValidator:
         return join_lines(title, effects or say("would-change-nothing-running"))
 
     async def incident(self, text: str, name: str) -> ConfigReplaced:
-        """What a text that may come into force is to the core, on every node; raises LookupError."""
+        """Build the incident with which `kage plan` simulates activating `text` on every node.
+
+        Raise LookupError if the configuration is invalid.
+        """
         try:
             config = await self.read(text, name)
-        except Refusal as refusal:
-            raise LookupError(str(refusal)) from None
-        found = self.plan(config)
+        except Refusal as error:
+            raise LookupError(str(error)) from None
+        change_plan = self.plan(config)
         return ConfigReplaced(
             cluster=config.cluster,
-            replaced=found.replaced,
-            removed=found.removed,
-            grown=found.grown,
+            replaced=change_plan.replaced,
+            removed=change_plan.removed,
+            grown=change_plan.grown,
             altered=altered(self._context.config, config),
         )
 
     async def after_others(self, config: Config, tags: Collection[Tag]) -> None:
-        """Forget nothing that another node still runs as it was: what it touches could be started here, too.
+        """Wait until no peer runs any of the resources in `tags` under a configuration other than `config`.
 
-        Raises Refusal.
+        If this node dropped the old definition of such a resource, it could start the same managed object a
+        second time. Raise ConfigRejectedError after `PEER_RELOAD_TIMEOUT_S`.
         """
-        until = self._context.clock.monotonic() + AGREE_S
-        while behind := self._behind(config, tags):
-            if self._context.clock.monotonic() > until:
-                where = [say("resources-on", tags=list(each.tags), node=each.node) for each in behind]
-                raise Refusal(say("config-peer-behind", clauses=where))
+        deadline = self._context.clock.monotonic() + AGREE_S
+        while outdated := self._behind(config, tags):
+            if self._context.clock.monotonic() > deadline:
+                locations = [
+                    say("resources-on", tags=list(service.tags), node=service.node) for service in outdated
+                ]
+                raise Refusal(say("config-peer-behind", clauses=locations))
             await asyncio.sleep(AGREE_S / 20)
 
     def active(self) -> set[Tag]:
-        """What runs here, or may."""
+        """Return the tags of the resources that are or may be running on this node."""
         return {tag for tag in self._context.config.resources if self._node.parts.resource_is_active(tag)}
 
     def plan(self, config: Config) -> Plan:
+        """Compare `config` with the active configuration, given the resources that are now in service."""
         return plan(self._context.config, config, in_service(self._node))
 
     async def _refuse_open_secrets(self, config: Config) -> None:
-        """Take no fencing secret into force that other users can read; raises Refusal."""
+        """Raise ConfigRejectedError if `config` introduces a fencing secret that other users can read."""
         before = self._context.config
         try:
             exposed = await self._disk.do(lambda: exposed_by(config, before))
         except OSError as error:
             raise Refusal(say("secrets-unreadable", why=str(error.strerror))) from error
         if exposed:
-            raise Refusal(join_lines(*(say("about", what="fencing", why=str(each)) for each in exposed)))
+            raise Refusal(
+                join_lines(*(say("about", what="fencing", why=str(problem)) for problem in exposed))
+            )
 
     async def _against(self, config: Config, found: Plan, made: Mapping[Tag, Kit[Any]]) -> list[str]:
-        """Why what is in service wouldn't go on as it does."""
-        notices = [each.notice for each in self._notices()]
+        """Return the reasons why `config` would disrupt resources that are in service."""
+        notices = [entry.notice for entry in self._notices()]
         return await hurt_by(
             self._node, self._context.config, config, retuned=found.retuned, kits=made, notices=notices
         )
 
     def _owners_that_go_by(self, config: Config) -> list[NodeId]:
-        """The owners of all that runs, where these are other nodes, and have this configuration in force."""
-        known = self._context.cluster.peer_info()
-        owners = sorted({each.node for each in in_service(self._node).values()})
-        agreed = all(each in known and known[each].config_digest == config.digest for each in owners)
+        """Return the nodes that run hierarchies if all are peers that already use `config`, or []."""
+        peer_info = self._context.cluster.peer_info()
+        owners = sorted({service.node for service in in_service(self._node).values()})
+        agreed = all(
+            owner in peer_info and peer_info[owner].config_digest == config.digest for owner in owners
+        )
         return owners if agreed else []
 
     def _behind(self, config: Config, tags: Collection[Tag]) -> list[InService]:
-        """Other nodes that run some of these and don't go by this configuration yet."""
-        known = {name: each.config_digest for name, each in self._context.cluster.peer_info().items()}
-        new = {config.digest, config.text_digest}
-        there = [
-            InService(each.node, sorted(set(each.tags).intersection(tags)))
-            for each in in_service(self._node).values()
-            if each.node != self._context.me and known.get(each.node) not in new
+        """Return the peers that run any of `tags` and do not use `config` yet, each with those resources."""
+        digests = {name: info.config_digest for name, info in self._context.cluster.peer_info().items()}
+        new_digests = {config.digest, config.text_digest}
+        outdated = [
+            InService(service.node, sorted(set(service.tags).intersection(tags)))
+            for service in in_service(self._node).values()
+            if service.node != self._context.me and digests.get(service.node) not in new_digests
         ]
-        return [each for each in there if each.tags]
+        return [service for service in outdated if service.tags]

@@ -1,1 +1,1 @@
-"""Acts: feeds the core events, performs its effects, runs kit actions, keeps the durable store."""
+"""The agent's runtime, which feeds events to the pure core and executes the effects that it returns."""

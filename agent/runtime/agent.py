@@ -1,9 +1,10 @@
-"""The running agent: feeds the core what happens, and performs what it answers.
+"""The running agent, which connects the core to the network, the disk, the recovery kits and fencing.
 
-Keeps:
-- effects of a step in the order of the step;
-- the loop is never blocked: disks, AWS and processes are waited for in threads and children;
-- a critical task or a step that breaks ends the agent, loudly; the applications it looks after go on.
+Invariants:
+- The effects of a step are executed in the order in which the core returned them.
+- The event loop is never blocked. Disk I/O, AWS calls and commands run in threads or child processes.
+- A failure of a critical task or of a core step terminates the agent with an error. The applications that it
+  manages keep running.
 """
 
 from __future__ import annotations
@@ -71,8 +72,8 @@ from agent.storage.state import Loaded, StateWriter, Store, StoreError
 from agent.system.clock import Clock, boot_id, boottime_ms, tell_time
 from recovery_kits.contract import Kit
 
-LEAVE_LIMIT_S = 4.0  # for actions in progress to end when the agent stops
-OVERDUE_INTERVALS = 10  # without a step for so many heartbeat intervals the agent doesn't work any more
+LEAVE_LIMIT_S = 4.0  # the time that a stopping agent waits for running kit actions to finish
+OVERDUE_INTERVALS = 10  # The agent counts as hung after this many heartbeat intervals without a step.
 
 _log = logging.getLogger(__name__)
 
@@ -83,17 +84,20 @@ class _Stored(NamedTuple):
     store: Store
     loaded: Loaded
     notices: NoticeLog
-    ran_until: float | None  # end of the previous run, in seconds since the epoch
+    ran_until: float | None  # the Unix time at which the previous run ended, or None if it is unknown
 
 
 class Agent:
-    """One node's agent. Construct it with `open`, then call `run`."""
+    """One node's agent: the core and its I/O components. Construct it with `open`, then call `run`."""
 
     @classmethod
     async def open(
         cls, me: NodeId, config: Config, keyring: Keyring, *, state_dir: Path, runtime_dir: Path, version: str
     ) -> Agent:
-        """Load the state of the previous run and construct the agent. Raise StoreError or KitBroken."""
+        """Load the state of the previous run and construct the agent.
+
+        Raise StoreError if the state cannot be loaded, or KitBroken if a recovery kit cannot be instantiated.
+        """
         store, notices = Store(state_dir / "state.db", version), NoticeLog(state_dir / "events.jsonl", me)
         loaded = await store.load()
         await notices.load()
@@ -101,7 +105,8 @@ class Agent:
         agent = cls(
             me, config, keyring, stored, state_dir=state_dir, runtime_dir=runtime_dir, version=version
         )
-        if loaded.by_the_first_release:  # from now on a configuration is kept beside it
+        # Rewrite the first release's state file, so that the next start trusts the saved configuration.
+        if loaded.by_the_first_release:
             with suppress(StoreError):
                 await store.save(loaded.durable, loaded.boot_id)
         return agent
@@ -126,12 +131,12 @@ class Agent:
         self.colleagues = PeerRpc(self.comm, self.supervisor.report)
         self.history = History(
             me,
-            [each for each in config.cluster.nodes if each != me],
+            [node for node in config.cluster.nodes if node != me],
             self.notices,
             colleagues=self.colleagues,
             path=state_dir / "events-of-others.jsonl",
         )
-        self._notifier: Notifier | None = None  # while it runs
+        self._notifier: Notifier | None = None  # set while the notifier task runs
         self.notices.on_add = self._noticed
         self.pretences = FaultInjector()
         self._agreements = Agreements(self.feed, boottime_ms)
@@ -146,7 +151,7 @@ class Agent:
         self.running, self._stop, self._goodbye = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._keeper = StateWriter(self._store, self._boot_id, boottime_ms, self.feed)
         self._requests = Requests(f"{me}-{self.comm.incarnation:x}", self.feed)
-        self._work: KitExecutor | None = None  # while it runs
+        self._work: KitExecutor | None = None  # set by `run`
         self.consumption = Consumption(
             lambda: self._kits.made, lambda: self._work.actions.checked_ms if self._work is not None else {}
         )
@@ -154,7 +159,8 @@ class Agent:
         self._fencing: asyncio.Task[None] | None = None
         self._before_goodbye: Callable[[], Awaitable[None]] | None = None
         self._kits.make(config)
-        self.node = Node.starting(  # after the slow steps, which the core would report as a pause
+        # The core is created after the slow steps above, which it would otherwise report as a pause.
+        self.node = Node.starting(
             me,
             config.cluster,
             stored.loaded.durable,
@@ -220,21 +226,24 @@ class Agent:
         )
 
     async def run(self) -> None:
-        """Run until `stop` is called; raises OSError (in a group) if a comm path's port is taken."""
+        """Run the agent until `stop` is called.
+
+        Raise an ExceptionGroup that contains an OSError if the port of a comm path is in use.
+        """
         try:
             self.feed(await self.lifeline.start())
             async with asyncio.TaskGroup() as group:
                 self._tasks = group
                 warn = partial(self._warn_of, Kind.DUTY_BROKE)
-                self._work = work = KitExecutor(
+                self._work = executor = KitExecutor(
                     group, self.feed, warn, self._standbys, pretences=self.pretences
                 )
-                work.use(self._kits.made)
-                work.duties.withdraw_removed(self._standbys.removed_kits(self.me, self._kits))
+                executor.use(self._kits.made)
+                executor.duties.withdraw_removed(self._standbys.removed_kits(self.me, self._kits))
                 self._steps.begin(self.node)
-                workers = self.supervisor.start(group, *self._jobs())
-                await asyncio.sleep(0)  # comm has its ports by now, or has failed
-                if not workers[0].done():
+                tasks = self.supervisor.start(group, *self._jobs())
+                await asyncio.sleep(0)  # Let the comm task bind its ports or fail.
+                if not tasks[0].done():
                     self.notices.add(downtime.started(self.version, self._ran_until))
                     self.running.set()
                 self.feed(Tick(boottime_ms()))
@@ -242,8 +251,8 @@ class Agent:
                 if self._steps.defect is not None:
                     raise self._steps.defect
                 await self._leave()
-                work.abandon()
-                for task in (*workers, self._fencing):
+                executor.abandon()
+                for task in (*tasks, self._fencing):
                     if task is not None:
                         task.cancel()
         finally:
@@ -257,14 +266,14 @@ class Agent:
             self._kits.close()
 
     def _jobs(self) -> tuple[Job, ...]:
-        """Return the agent's own tasks. `run` relies on comm being the first."""
+        """Return the agent's own long-lived tasks. `run` relies on the comm task being the first."""
         return (
             critical("comm", self.comm.run),
             critical("addresses", partial(watch_addresses, self.me, self.config, self.feed)),
             critical("clock", partial(tell_time, self.feed)),
             critical("store", self._keeper.run),
-            critical("rpc", self.colleagues.run),  # a failing handler costs only its request
-            critical("lifeline", self.lifeline.run),
+            critical("rpc", self.colleagues.run),  # A failing handler affects only its own request.
+            critical("self-fence timers", self.lifeline.run),
             restartable("notices", self.notices.run),
             restartable("notify", self._notify),
             restartable("history", self.history.run),
@@ -274,7 +283,10 @@ class Agent:
         )
 
     async def _notify(self) -> None:
-        """Deliver notices. A notifier cannot run twice, so a restart makes a new one."""
+        """Deliver notices to the notification destinations.
+
+        A notifier cannot run twice, so each restart of this task creates a new one.
+        """
         self._notifier = Notifier(
             self.me,
             self.config,
@@ -289,36 +301,46 @@ class Agent:
             self._notifier = None
 
     def stop(self) -> None:
-        """End cleanly; what runs goes on running."""
+        """Request a clean shutdown of the agent. Resources that are in service keep running."""
         self._stop.set()
 
     def abort(self, defect: Exception) -> None:
-        """End the agent as a failed step of the core does: `run` raises `defect` and says no goodbye."""
+        """Terminate the agent as after a failed core step: `run` raises `defect` without notifying peers."""
         self._steps.abort(defect)
 
     def stop_with_others(self, before_goodbye: Callable[[], Awaitable[None]]) -> None:
-        """The same, and it votes until that is over. Its core doesn't hear the others leave after it."""
+        """Request a clean shutdown, but keep voting until `before_goodbye` returns.
+
+        The core processes no events after that, so it does not react to peers that stop in the same joint
+        restart.
+        """
         self._before_goodbye = before_goodbye
         self.stop()
 
     @property
     def works(self) -> bool:
-        """Is the core stepped as often as it must be? If not, a watchdog should end this."""
+        """Return whether the core was stepped recently. If not, systemd's watchdog should kill the agent."""
         overdue_ms = OVERDUE_INTERVALS * self.config.cluster.heartbeat.interval_ms
         return boottime_ms() < self.node.state.stepped_at + overdue_ms
 
-    # What happens
+    # Inputs to the core
 
     def feed(self, event: Event) -> None:
-        """Give the core an event; its effects are performed before this returns."""
+        """Pass an event to the core and execute the resulting effects.
+
+        An event that is fed during another step is queued and processed right after that step.
+        """
         self._steps.feed(event)
 
     async def command(self, command: Command, user: str = "") -> Answer:
-        """Ask the core; it answers each command, within its own limit. `user`: who wants it."""
+        """Submit `command` to the core on behalf of `user`, and wait for the response.
+
+        The core responds to every command within its own timeout.
+        """
         return await self._requests.ask(command, user)
 
     def try_on(self, config: Config) -> Mapping[Tag, Kit[Any]]:
-        """The kits that a configuration would have here; raises KitBroken."""
+        """Instantiate the recovery kits of `config` without activating them. Raise KitBroken on failure."""
         return self._kits.build(config)
 
     def adopt(
@@ -330,9 +352,11 @@ class Agent:
         grown: tuple[Tag, ...] = (),
         altered: tuple[Tag, ...] = (),
     ) -> None:
-        """Put a checked configuration in force; agent.reconfig.reload says what becomes of resources.
+        """Activate a validated configuration in the core and in all components.
 
-        Without the `kits` of `try_on` it may raise KitBroken; then the one before stays.
+        `agent.reconfig.reload` decides which resources are affected; see `ConfigLoaded` for `changed`,
+        `grown` and `altered`. If `kits` from `build_kits` are not given, they are built first. That may raise
+        KitBroken, in which case the previous configuration stays active.
         """
         self._kits.use(kits if kits is not None else self.try_on(config))
         if self._work is not None:
@@ -348,25 +372,28 @@ class Agent:
                 self.supervisor.report("notify", error)
 
     def reword(self, config: Config) -> None:
-        """Keep the text of a configuration that says the same as the one in force."""
+        """Replace the active configuration's text with one that differs only in comments or layout."""
         self.config = replace(
             self.config, text=config.text, text_digest=config.text_digest, notes=config.notes
         )
         self.comm.text_digest = config.text_digest
 
     async def run_program(self, *argv: str, env: Mapping[str, str]) -> str:
-        """As a kit's command is run; raises CommandFailed and OSError."""
+        """Run a program in the same way as a kit's command, and return its output.
+
+        Raise CommandFailed if the program fails, or OSError if it cannot be started.
+        """
         return await self._kits.run(*argv, env=env)
 
     def tell(self, kind: Kind, severity: Severity, says: Words, tag: Tag | None = None) -> None:
-        """A notice of the runtime's own."""
+        """Add a notice that originates outside the core to this node's event log."""
         self.notices.add(notify(boottime_ms(), kind, severity, says, tag=tag).notice)
 
     def fence_this_node(self, reason: str) -> None:
-        """Make it harmless at once; it doesn't come back from that."""
+        """Start to self-fence this node immediately. This cannot be cancelled."""
         if self._fencing is None and self._tasks is not None:
             fence = fence_myself(reason, self.config.self_fence)
-            self._fencing = self._tasks.create_task(fence, name="fence myself")
+            self._fencing = self._tasks.create_task(fence, name="self-fence")
 
     def _noticed(self) -> None:
         if self._notifier is not None:
@@ -374,10 +401,11 @@ class Agent:
         self.history.noticed()
 
     def log_line(self, tag: str, line: str) -> None:
-        """A line that a kit or its script printed."""
+        """Log a line of output from the kit or script of the resource `tag`."""
         _log.info("%s: %s", tag, line)
 
     def _stepped(self, parts: NodeContext, effects: list[Effect]) -> None:
+        """Pass the core's new state and deadlines to the components, then execute the step's effects."""
         assert self._work is not None
         self._say_how_long(parts)
         self._work.see(parts)
@@ -386,13 +414,16 @@ class Agent:
             self._perform(effect)
 
     def _say_how_long(self, parts: NodeContext) -> None:
-        """Before anything is done: by when this node must be harmless, and until when its kits may act."""
+        """Update the self-fence deadline, and the time until which each hierarchy's kits may act.
+
+        This must happen before any effect of the step is executed.
+        """
         self.lifeline.follow(parts)
         for name in parts.machines:
             self._may_act_until[name] = parts.may_act_until(name, parts.state.stepped_at)
 
     def _warn_of(self, kind: Kind, tag: Tag, text: str) -> None:
-        """What a kit says between two checks."""
+        """Emit a warning that a resource's kit raised between two quick checks."""
         self.tell(kind, Severity.WARNING, text, tag)
 
     def _progressed(self, tag: Tag, text: str) -> None:
@@ -400,13 +431,13 @@ class Agent:
             self._work.actions.progressed(tag, text)
 
     def progress_of(self, tag: Tag) -> str:
-        """How far the action in progress for this resource is, as its kit tells; "" if it doesn't."""
+        """Return the progress that a resource's kit last reported for its current action, or "" if none."""
         return self._work.actions.progress_of(tag) if self._work is not None else ""
 
     def _time_left_ms(self, hierarchy: HierarchyId) -> int:
         return self._may_act_until.get(hierarchy, NEVER) - boottime_ms()
 
-    # What is done
+    # Execution of the core's effects
 
     def _perform(self, effect: Effect) -> None:  # noqa: C901, PLR0912 (one line for each kind of effect)
         assert self._work is not None
@@ -424,7 +455,7 @@ class Agent:
             case Fence(node):
                 self.outside.fence(node)
             case SayGoodbye():
-                self._goodbye.set()  # `_leave` says it
+                self._goodbye.set()  # `_shut_down` sends the goodbye.
             case StartAction():
                 self._work.actions.start(effect)
             case CancelAction(action):
@@ -439,7 +470,10 @@ class Agent:
                 self.notices.add(notice)
 
     async def _leave(self) -> None:
-        """Say goodbye, and end what is in progress; it is done again by the next life."""
+        """Announce the shutdown to peers, wait briefly for running kit actions, and flush the event logs.
+
+        The next run of the agent repeats any action that is interrupted.
+        """
         assert self._work is not None
         self.feed(Stopping(boottime_ms()))
         try:
@@ -451,12 +485,16 @@ class Agent:
             if self._before_goodbye is not None:
                 await self._before_goodbye()
                 self._steps.end()
-            if self._fencing is None:  # a reboot ends the agent: peers must see it die, not leave
+            # The reboot of a self-fence also stops the agent. Peers must see that as a failure.
+            if self._fencing is None:
                 await self.comm.goodbye()
         try:
             async with asyncio.timeout(LEAVE_LIMIT_S):
                 await self._work.actions.idle()
         except TimeoutError:
-            _log.warning("some actions didn't end within %g s, and are still running", LEAVE_LIMIT_S)
+            _log.warning(
+                "Some resource actions are still running after %g s; stopping the agent anyway.",
+                LEAVE_LIMIT_S,
+            )
         await self.notices.flush()
         await self.history.flush()

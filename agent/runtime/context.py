@@ -1,7 +1,7 @@
-"""The part of the agent that every service may use.
+"""The interface to the running agent that every service may use.
 
-Anything that can do harm, such as activating a configuration, stopping the agent or fencing this node, is
-not in the context. The composition root passes such a capability to the service that needs it.
+Capabilities that can do harm, such as activating a configuration, stopping the agent or fencing this node,
+are not in the context. The composition root passes each of them only to the service that needs it.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ Emit = Callable[[Kind, Severity, Words], None]
 
 
 class Submit(Protocol):
-    """Passes an operator command to the core, which validates it and answers within its own timeout."""
+    """Passes an operator command to the core, which validates it and responds within its own timeout."""
 
     def __call__(self, command: Command, user: str = "", /) -> Coroutine[Any, Any, Answer]:
-        """Submit `command` on behalf of `user`."""
+        """Submit `command` on behalf of `user`, and return the core's response."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ServiceContext:
-    """Identity, configuration, clock, peer RPC and cluster state of one node."""
+    """The identity, configuration, clock, peer RPC and cluster state that an agent gives its services."""
 
     me: NodeId
     state_dir: Path
@@ -45,10 +45,10 @@ class ServiceContext:
 
     @property
     def config(self) -> Config:
-        """The active configuration. It may change at any `await`."""
+        """Return the active configuration, which may change at any `await`."""
         return self.get_config()
 
     @property
     def peers(self) -> list[NodeId]:
-        """The other configured voters, reachable or not."""
+        """Return the other configured voters, whether or not they are reachable."""
         return [node for node in self.config.cluster.nodes if node != self.me]

@@ -1,4 +1,4 @@
-"""How long no agent ran on this node, and so nobody watched what runs here: a starting agent says it."""
+"""The startup notice, which reports how long this node's resources went unmonitored without an agent."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from agent.system.clock import boottime_ms
 
 
 async def ran_until(journal: Path) -> float | None:
-    """When the agent before this one last lived, in seconds since the epoch; None: nobody can tell."""
+    """Return the Unix time at which the previous agent last wrote its journal, or None if it is unknown."""
     try:
         return await Disk(DISK_LIMIT_S).do(lambda: last_written(journal))
     except OSError:
@@ -22,7 +22,10 @@ async def ran_until(journal: Path) -> float | None:
 
 
 def started(version: str, before: float | None) -> Notice:
-    """What a starting agent says; `before` as `ran_until` found it."""
+    """Build the notice that the agent has started, including the downtime if `previous_end` is known.
+
+    `previous_end` is the Unix time at which the previous run ended.
+    """
     text, took_ms = say("started", version=version), None
     if before is not None:
         since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(before))

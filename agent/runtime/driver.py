@@ -1,4 +1,4 @@
-"""Feeds events and operator commands to the core, and dispatches the resulting effects.
+"""The driver that feeds events and operator commands to the core and dispatches the resulting effects.
 
 Invariants:
 - Events are processed one at a time, in order of arrival. A step's effects start before the next step.
@@ -22,11 +22,12 @@ from agent.core.node import Node
 from agent.storage.journal import Journal
 from agent.system.clock import boottime_ms
 
-AGREE_LIMIT_S = 2.0  # for peers to know what stays in service here when the agent stops
+# The time that a stopping agent waits for a majority to record the hierarchies that it leaves running.
+AGREE_LIMIT_S = 2.0
 
 
 class CoreDriver:
-    """Gives the core of one agent what happens, and passes on what it answers."""
+    """Steps the core with queued events and timer ticks, journals each step and dispatches its effects."""
 
     def __init__(
         self,
@@ -43,11 +44,15 @@ class CoreDriver:
         self.defect: Exception | None = None
 
     def begin(self, node: Node) -> None:
-        """From the next event on; what came before waits until then."""
+        """Attach the core. Events that were queued earlier are processed with the next call of `feed`."""
         self._node = node
 
     def feed(self, event: Event) -> None:
-        """Give the core an event; its effects are performed before this returns."""
+        """Queue an event for the core, and process the queue.
+
+        The event's effects have been dispatched when this returns, unless the call is made during another
+        step or no core is attached.
+        """
         self._queue.append(event)
         if self._feeding or self._node is None:
             return
@@ -55,41 +60,42 @@ class CoreDriver:
         try:
             while self._queue:
                 self._step(self._node, self._queue.popleft())
-        except Exception as defect:  # noqa: BLE001 (the agent raises it; whoever fed the event isn't to blame)
+        except Exception as defect:  # noqa: BLE001 (`Agent.run` raises it, not the unrelated caller)
             self.abort(defect)
             return
         self._feeding = False
         self._set_timer(self._node)
 
     def abort(self, defect: Exception) -> None:
-        """Stop stepping the core, and have the agent raise the first `defect`."""
+        """Stop stepping the core, and make the agent raise the first `defect` that was reported."""
         self.defect = self.defect or defect
         self.end()
         self._broken()
 
     def end(self) -> None:
-        """No more steps: the agent is about to end."""
+        """Detach the core, so that no more events are processed while the agent shuts down."""
         self._node = None
 
     def close(self) -> None:
-        """No more ticks."""
+        """Cancel the timer for the core's next tick."""
         if self._timer is not None:
             self._timer.cancel()
 
     def _step(self, node: Node, event: Event) -> None:
-        if event.at < node.state.stepped_at:  # stamped before an event that was queued earlier
+        if event.at < node.state.stepped_at:  # Time must not go backwards for the core.
             event = replace(event, at=node.state.stepped_at)
         if isinstance(event, ActionFinished) and event.more and event.at >= node.parts.deadlines.next_at:
-            event = replace(event, more=False)  # what is due waits for no other action's end
+            event = replace(event, more=False)  # Do not defer an expired deadline to the end of the batch.
         self._journal.before(node.state)
         effects = node.step(event)
         self._journal.after(event, effects)
         self._perform(node.parts, effects)
 
     def _set_timer(self, node: Node) -> None:
-        """A tick no later than the core's next deadline, unless something else happens before.
+        """Schedule a tick no later than the core's next deadline.
 
-        A timer that rings sooner is good enough as long as a heartbeat, which sets it anew, comes first.
+        An existing timer that fires earlier is left in place if it is more than one heartbeat interval away,
+        because the next heartbeat will then reschedule it first.
         """
         due, now = node.next_deadline(), boottime_ms()
         if later(now, node.state.cluster.heartbeat.interval_ms) < self._rings_at <= due:
@@ -105,29 +111,29 @@ class CoreDriver:
 
 
 class Requests:
-    """Commands that the core has yet to answer; it answers each, within its own limit."""
+    """Tracks the operator commands that await a response from the core, which always responds."""
 
     def __init__(self, prefix: str, feed: Callable[[CommandGiven], None]) -> None:
         self._prefix, self._feed, self._numbers = prefix, feed, count(1)
         self._waiting: dict[RequestId, asyncio.Future[Answer]] = {}
 
     def __len__(self) -> int:
-        """How many."""
+        """Return the number of commands that await a response."""
         return len(self._waiting)
 
     async def ask(self, command: Command, user: str) -> Answer:
-        """Give it to the core, and wait; `user`: who wants it."""
+        """Submit `command` to the core on behalf of `user`, and wait for the response."""
         request = RequestId(f"{self._prefix}-{next(self._numbers)}")
-        answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        self._waiting[request] = answer
+        response: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        self._waiting[request] = response
         try:
             self._feed(CommandGiven(boottime_ms(), request, command, user))
-            return await answer
+            return await response
         finally:
             del self._waiting[request]
 
     def answered(self, answer: Answer) -> None:
-        """The core's word; nobody may wait for it any more."""
+        """Deliver the core's response to the waiting caller, or drop it if the caller has stopped waiting."""
         waiting = self._waiting.get(answer.request)
         if waiting is not None and not waiting.done():
             waiting.set_result(answer)

@@ -1,7 +1,9 @@
-"""What the core asks of the world outside the cluster: a vote, evidence, a sign of life.
+"""Execution of the core's requests to external systems: arbiter votes, fencing and isolation probes.
 
-Keeps: each question is answered once, within a limit, by an event; none is repeated here, for whether to
-ask again is the core's to decide; nobody waits for the answer.
+Invariants:
+- Each request produces exactly one result event, within a timeout.
+- This module never retries a request, because the core decides whether to retry.
+- Requests run as background tasks, so the caller never waits for a result.
 """
 
 from __future__ import annotations
@@ -35,57 +37,61 @@ _log = logging.getLogger(__name__)
 
 
 class Outside:
-    """Asks on behalf of one agent; make it in the event loop's thread."""
+    """Runs the core's arbiter, fencing and probe requests in the background, and feeds back their results.
+
+    Construct it in the event loop's thread.
+    """
 
     def __init__(
         self, me: NodeId, config: Config, clock_ms: Callable[[], Instant], feed: Callable[[Event], None]
     ) -> None:
         self._me, self._config, self._clock_ms, self._feed = me, config, clock_ms, feed
         self._arbiters = _open_arbiters(config, config.cluster.heartbeat.dead_after_ms)
-        # Who holds a vote for long has time for slow answers: given up in haste, none would ever count.
+        # The holder of an extended lease has time for slow responses, so it uses clients with a longer
+        # timeout. With the normal timeout, it could never renew the lease at a slow arbiter.
         self._patient = _open_arbiters(config, config.cluster.alone_ms)
         self._held_long = set[HierarchyId]()
-        self._aws = AwsSession(config.aws.region)  # its own: fencing doesn't wait for a kit's calls
+        self._aws = AwsSession(config.aws.region)  # A separate session keeps fencing from waiting for kits.
         self._levels = open_levels(config.fencing_levels, me, self._aws.ec2)
-        self.warm = asyncio.Event()  # the first questions wait for what `warm_up` loads
+        self.warm = asyncio.Event()  # Arbiter requests wait until `warm_up` sets this.
         self._tasks = set[asyncio.Task[None]]()
 
     @property
     def arbiter(self) -> Arbiter | None:
-        """The one that stays, of two; None: there is none."""
+        """Return the configured arbiter (the new one during a migration), or None if there is none."""
         return self._arbiters[-1] if self._arbiters else None
 
     async def warm_up(self) -> None:
-        """Load what the first question needs, before it is urgent."""
+        """Initialize the arbiter clients in advance, so that the first vote request is not delayed."""
         try:
             for arbiter in self._arbiters:
                 await arbiter.warm_up()
         except (ArbiterUnanswered, ArbiterRefused, AwsError) as error:
-            _log.warning("the arbiter can't be used yet: %s", error)
+            _log.warning("The arbiter is not available yet: %s", error)
         finally:
             self.warm.set()
 
     def use(self, config: Config) -> None:
-        """A reload changed which addresses are probed; the rest needs a restart."""
+        """Use the isolation check addresses of a reloaded configuration. Other settings require a restart."""
         self._config = config
 
     def ask_arbiter(self, question: AskArbiter) -> None:
-        """`ArbiterAnswered(question.request)` comes back."""
+        """Start an arbiter read or write. The core receives the result as an `ArbiterAnswered` event."""
         is_long = question.write is not None and question.write.long
         arbiters = self._patient if is_long and question.hierarchy in self._held_long else self._arbiters
         assert arbiters, question
         self._begin(self._ask(arbiters, question), f"arbiter {question.request}")
 
     def probe(self) -> None:
-        """`OutsideProbed` comes back."""
+        """Start to probe the isolation check addresses. The core receives an `OutsideProbed` event."""
         self._begin(self._probe(self._config.isolation_check), "isolation check")
 
     def fence(self, node: NodeId) -> None:
-        """`FencingEnded(node)` comes back."""
+        """Start to fence `node`. The core receives the result as a `FencingEnded` event."""
         self._begin(self._fence(node), f"fence {node}")
 
     async def close(self) -> None:
-        """Ask nothing more, and let go of threads and connections."""
+        """Cancel all running requests, and release the threads and connections of the clients."""
         for task in self._tasks:
             task.cancel()
         for arbiter in (*self._arbiters, *self._patient):
@@ -100,23 +106,23 @@ class Outside:
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            raise error  # a defect of ours: the loop's handler tells it
+            raise error  # This is a bug in the agent. The event loop's exception handler logs it.
 
     async def _ask(self, arbiters: Sequence[Arbiter], question: AskArbiter) -> None:
         await self.warm.wait()
-        outcome, record, version, why = await _answer_of_all(arbiters, question, self._me)
+        outcome, record, version, reason = await _answer_of_all(arbiters, question, self._me)
         if outcome in {ArbiterOutcome.OK, ArbiterOutcome.CONFLICT}:
             holds = record is not None and record.long and record.candidate == self._me
             (self._held_long.add if holds else self._held_long.discard)(question.hierarchy)
         self._feed(
             ArbiterAnswered(
-                self._clock_ms(), question.request, outcome, record=record, version=version, why=why
+                self._clock_ms(), question.request, outcome, record=record, version=version, why=reason
             )
         )
 
     async def _probe(self, addresses: tuple[HostPort, ...]) -> None:
-        answers = await asyncio.gather(*(reaches(each) for each in addresses))
-        self._feed(OutsideProbed(self._clock_ms(), sum(answers), len(answers)))
+        results = await asyncio.gather(*(reaches(address) for address in addresses))
+        self._feed(OutsideProbed(self._clock_ms(), sum(results), len(results)))
 
     async def _fence(self, node: NodeId) -> None:
         try:
@@ -127,18 +133,18 @@ class Outside:
 
 
 async def reaches(address: HostPort) -> bool:
-    """Does a TCP connection to it come about within PROBE_LIMIT_S?"""
+    """Return whether a TCP connection to `address` succeeds within `PROBE_TIMEOUT_S`."""
     try:
         async with asyncio.timeout(PROBE_LIMIT_S):
             _, writer = await asyncio.open_connection(address.host, address.port)
-    except OSError:  # TimeoutError is one
+    except OSError:  # This includes TimeoutError.
         return False
     writer.transport.abort()
     return True
 
 
 class _Answer(NamedTuple):
-    """As the core hears it."""
+    """The result of an arbiter request, in the core's types."""
 
     outcome: ArbiterOutcome
     record: ArbiterRecord | None = None
@@ -147,24 +153,31 @@ class _Answer(NamedTuple):
 
 
 async def _answer_of_all(arbiters: Sequence[Arbiter], question: AskArbiter, me: NodeId) -> _Answer:
-    """One after the other: where one holds something else, the next ones are only read."""
-    found, refused = list[Held](), _Answer(ArbiterOutcome.OK)
+    """Send a request to each arbiter in turn, and merge the results as if there were a single arbiter.
+
+    There are two arbiters during an arbiter migration. After a compare-and-swap conflict at one, the
+    remaining arbiters are only read. If any arbiter fails, its failure is the result.
+    """
+    records, conflict = list[Held](), _Answer(ArbiterOutcome.OK)
     for arbiter, expected in zip(arbiters, parted(question.expected, len(arbiters)), strict=True):
-        write = question.write if refused.outcome is ArbiterOutcome.OK else None
-        answer = await _answer(arbiter, replace(question, write=write, expected=expected))
-        if answer.outcome in {ArbiterOutcome.UNANSWERED, ArbiterOutcome.REFUSED}:
-            return answer
-        if answer.outcome is ArbiterOutcome.CONFLICT:
-            refused = answer
-        found.append((answer.record, answer.version))
-    return _Answer(refused.outcome, *joined(found, me), refused.why)
+        write = question.write if conflict.outcome is ArbiterOutcome.OK else None
+        result = await _answer(arbiter, replace(question, write=write, expected=expected))
+        if result.outcome in {ArbiterOutcome.UNANSWERED, ArbiterOutcome.REFUSED}:
+            return result
+        if result.outcome is ArbiterOutcome.CONFLICT:
+            conflict = result
+        records.append((result.record, result.version))
+    return _Answer(conflict.outcome, *joined(records, me), conflict.why)
 
 
 async def _answer(arbiter: Arbiter, question: AskArbiter) -> _Answer:
+    """Perform a read or a compare-and-swap write at one arbiter, and convert its errors into outcomes."""
     try:
         if question.write is None:
-            held = await arbiter.read(question.hierarchy)
-            return _Answer(ArbiterOutcome.OK, *((_core_record(held[0]), held[1]) if held else (None, None)))
+            stored = await arbiter.read(question.hierarchy)
+            return _Answer(
+                ArbiterOutcome.OK, *((_core_record(stored[0]), stored[1]) if stored else (None, None))
+            )
         record = Record(
             register=question.write.register,
             voted_for=question.write.candidate,
@@ -179,8 +192,8 @@ async def _answer(arbiter: Arbiter, question: AskArbiter) -> _Answer:
         version = await arbiter.write(question.hierarchy, record, expected)
         return _Answer(ArbiterOutcome.OK, _core_record(record), version)
     except Conflict as conflict:
-        record_there = None if conflict.record is None else _core_record(conflict.record)
-        return _Answer(ArbiterOutcome.CONFLICT, record_there, conflict.version, str(conflict))
+        current = None if conflict.record is None else _core_record(conflict.record)
+        return _Answer(ArbiterOutcome.CONFLICT, current, conflict.version, str(conflict))
     except ArbiterUnanswered as error:
         return _Answer(ArbiterOutcome.UNANSWERED, why=str(error))
     except ArbiterRefused as error:
@@ -200,14 +213,17 @@ def _core_record(record: Record) -> ArbiterRecord:
 
 
 def _open_arbiters(config: Config, lasts_ms: int) -> tuple[Arbiter, ...]:
-    """`lasts_ms`: for how long a vote is held, of which the answers of all may take a part."""
+    """Open a client for each configured arbiter, with timeouts derived from the lease duration `lease_ms`.
+
+    The arbiters are called in sequence, so the duration is divided among them.
+    """
     return tuple(
         open_arbiter(
-            each,
+            parameters,
             config.cluster.name,
             region=config.aws.region,
             dead_after_ms=lasts_ms // len(config.arbiters),
             precede=precede,
         )
-        for each in config.arbiters
+        for parameters in config.arbiters
     )

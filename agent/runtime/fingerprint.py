@@ -1,6 +1,10 @@
-"""What something that must be the same on every node is on this one: a version, a digest, a number.
+"""Fingerprints of the files, programs, users and groups that must be identical on every node.
 
-Keeps: disks and user databases are asked in threads, and never hold up the event loop; nothing is changed.
+A fingerprint is a short text such as a package version, a content digest or a numeric id.
+
+Invariants:
+- Disks and user databases are read in worker threads, so they never block the event loop.
+- Nothing on the host is modified.
 """
 
 from __future__ import annotations
@@ -18,29 +22,29 @@ from recovery_kits.contract import CommandFailed, Run, Same
 
 ABSENT = "absent"
 KINDS = ("file", "program", "user", "group")
-LARGEST_BYTES = 64 * 1024 * 1024  # of a file; a larger one counts by its size
+LARGEST_BYTES = 64 * 1024 * 1024  # A larger file is compared by its size instead of its digest.
 _LARGEST_PEM = 1024 * 1024
 _LIMIT_S = 3.0
 
 
 class HostFacts:
-    """Looks things up on this host."""
+    """Computes the fingerprints of files, programs, users and groups on this host."""
 
     def __init__(self, run: Run) -> None:
         self._run, self._blocking = run, Blocking("the disk", limit_s=_LIMIT_S)
 
     async def of(self, things: Iterable[Same]) -> Mapping[Same, str]:
-        """What each is here; without those that nobody can tell."""
-        found = dict[Same, str]()
-        for each in dict.fromkeys(things):
+        """Return the fingerprint of each item on this host, omitting items that cannot be read."""
+        values = dict[Same, str]()
+        for item in dict.fromkeys(things):
             try:
-                found[each] = await (self._program(each.name) if each.kind == "program" else self._ask(each))
+                values[item] = await (self._program(item.name) if item.kind == "program" else self._ask(item))
             except OSError:
                 continue
-        return found
+        return values
 
     async def stays(self, thing: Same) -> bool:
-        """Whether it certainly belongs to this machine, and not to a disk that moves."""
+        """Return whether an item certainly belongs to this host, not to a disk that moves on failover."""
         if thing.kind in {"user", "group"}:
             return True
         try:
@@ -49,17 +53,17 @@ class HostFacts:
             return False
 
     async def _ask(self, thing: Same) -> str:
-        look = {"file": _contents, "user": _user, "group": _group}[thing.kind]
-        return await self._blocking.do(lambda: look(thing.name))
+        compute = {"file": _contents, "user": _user, "group": _group}[thing.kind]
+        return await self._blocking.do(lambda: compute(thing.name))
 
     async def _program(self, path: str) -> str:
-        """Its package's version; of what no package has, the contents."""
+        """Return the package name and version of a program, or its file fingerprint if no package owns it."""
         if (contents := await self._blocking.do(lambda: _contents(path))) == ABSENT:
             return ABSENT
         try:
             if find_program("dpkg-query"):
-                owner = (await self._run("dpkg-query", "--search", path)).partition(":")[0]
-                return await self._run("dpkg-query", "--show", "--showformat=${Package} ${Version}", owner)
+                package = (await self._run("dpkg-query", "--search", path)).partition(":")[0]
+                return await self._run("dpkg-query", "--show", "--showformat=${Package} ${Version}", package)
             if find_program("rpm"):
                 return await self._run("rpm", "-qf", "--queryformat=%{NAME} %{VERSION}-%{RELEASE}", path)
         except CommandFailed:
@@ -68,50 +72,51 @@ class HostFacts:
 
 
 def _on_system_disk(path: str) -> bool:
-    return Path(path).stat().st_dev in {Path(each).stat().st_dev for each in ("/", "/usr", "/etc")}
+    return Path(path).stat().st_dev in {Path(directory).stat().st_dev for directory in ("/", "/usr", "/etc")}
 
 
 def _contents(path: str) -> str:
+    """Return a file's fingerprint: normally a digest, but a large file's size or a certificate's expiry."""
     file = Path(path)
     if not file.is_file():
         return ABSENT
     if (size := file.stat().st_size) > LARGEST_BYTES:
         return f"{size} bytes"
-    if (end := _certificate_end(file)) is not None:  # each node may have its own
-        return f"valid until {end:%Y-%m-%d}"
+    if (expiry := _certificate_end(file)) is not None:  # Each node may have its own certificate.
+        return f"valid until {expiry:%Y-%m-%d}"
     with file.open("rb") as opened:
         return f"contents {hashlib.file_digest(opened, 'sha256').hexdigest()[:12]}"
 
 
 def days_left(path: Path) -> int | None:
-    """For how many days a certificate is valid; None where there is none."""
+    """Return the days until the certificate in `path` expires, or None without a readable certificate."""
     try:
-        end = _certificate_end(path)
+        expiry = _certificate_end(path)
     except OSError:
         return None
-    return None if end is None else (end - datetime.now(UTC)).days
+    return None if expiry is None else (expiry - datetime.now(UTC)).days
 
 
 def _certificate_end(path: Path) -> datetime | None:
-    """Of the first to end in a PEM file."""
+    """Return the earliest expiry of the certificates in a PEM file, or None if none can be parsed."""
     with path.open("rb") as opened:
         text = opened.read(_LARGEST_PEM)
     if b"-----BEGIN CERTIFICATE-----" not in text:
         return None
-    from cryptography import x509  # noqa: PLC0415 (few have certificates compared)
+    from cryptography import x509  # noqa: PLC0415 (few clusters compare certificates)
 
     try:
-        return min(each.not_valid_after_utc for each in x509.load_pem_x509_certificates(text))
+        return min(certificate.not_valid_after_utc for certificate in x509.load_pem_x509_certificates(text))
     except ValueError:
         return None
 
 
 def _user(name: str) -> str:
     try:
-        found = pwd.getpwnam(name)
+        entry = pwd.getpwnam(name)
     except KeyError:
         return ABSENT
-    return f"uid {found.pw_uid}"
+    return f"uid {entry.pw_uid}"
 
 
 def _group(name: str) -> str:

@@ -1,4 +1,4 @@
-"""What a running node sees, in the few figures that are kept outside the cluster."""
+"""The gauges that a node derives from the core's state and publishes to CloudWatch."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from agent.notify.cloudwatch import NodeFigures
 
 
 def figures(node: Node) -> NodeFigures:
-    """Return the current values."""
+    """Return the number of live nodes, and whether each hierarchy is in service on this node."""
     alive = sum(peer.standing is PeerStanding.ALIVE for peer in node.state.peers.values())
     running = {name: machine.phase is Phase.RUNNING for name, machine in node.parts.machines.items()}
-    return NodeFigures(nodes_alive=1 + alive, in_service={str(name): yes for name, yes in running.items()})
+    return NodeFigures(
+        nodes_alive=1 + alive, in_service={str(name): is_running for name, is_running in running.items()}
+    )

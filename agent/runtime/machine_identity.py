@@ -1,4 +1,4 @@
-"""Which machine this is, whatever it is called and whatever disk it was started from."""
+"""Identification of the host independently of its name and its boot disk, to detect cloned nodes."""
 
 from __future__ import annotations
 
@@ -16,30 +16,33 @@ from agent.system.clock import boottime_ms
 
 _DMI = Path("/sys/class/dmi/id")
 _ID_FILES = (
-    _DMI / "board_asset_tag",  # EC2: the instance's id; on other hosts often nothing, or the same everywhere
+    _DMI / "board_asset_tag",  # the instance ID on EC2; often empty or not unique on other hosts
     _DMI / "product_uuid",
 )
 
 
 def machine_id() -> str:
-    """Such as "i-0abc…" on EC2, else the firmware's UUID; UNKNOWN_MACHINE where there is neither.
+    """Return the EC2 instance ID, or the firmware's UUID on other hosts, or UNKNOWN_MACHINE without either.
 
-    Not /etc/machine-id: that is a file, and a copy of a disk has it too.
+    /etc/machine-id is not used, because a clone of the disk has the same file.
     """
     tag, uuid = (_read(path) for path in _ID_FILES)
     return tag if tag.startswith("i-") else uuid or UNKNOWN_MACHINE
 
 
 async def watch_addresses(me: NodeId, config: Config, feed: Callable[[Addressed], None]) -> None:
-    """Tell the core whether this machine has an address on a comm path; a copy of a node hasn't."""
-    known, mine = True, [path.addresses[me] for path in config.paths]
+    """Notify the core whenever this host loses all of the node's comm path addresses, or regains one.
+
+    A host without any of these addresses may be a clone of the node. Runs until cancelled.
+    """
+    had_address, addresses = True, [path.addresses[me] for path in config.paths]
     while True:
-        own = known
-        with suppress(OSError):  # nobody can tell: it is as it was
-            own = any(map(is_local, mine))
-        if own is not known:
-            feed(Addressed(boottime_ms(), own))
-        known = own
+        has_address = had_address
+        with suppress(OSError):  # If the check fails, assume that nothing has changed.
+            has_address = any(map(is_local, addresses))
+        if has_address is not had_address:
+            feed(Addressed(boottime_ms(), has_address))
+        had_address = has_address
         await asyncio.sleep(config.cluster.heartbeat.dead_after_ms / 2_000)
 
 

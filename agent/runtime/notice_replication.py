@@ -1,12 +1,14 @@
-"""What happened on every node: this node's own notices, and copies of what the others told.
+"""Replication of the event log (notices) between nodes, so that each node has the history of all.
 
-Each agent asks every peer for what came after the last notice that it has of it; the peer answers when there
-is something. Of a node that isn't heard, others are asked for what they have. So is, at first, what this node
-itself told in an earlier life: a power cut or a kill takes the newest from its own file.
+Each agent long-polls every peer for the notices that follow the last one it has from that peer. It fetches
+the notices of an unreachable node from the other peers. After a start, it also fetches its own notices from
+previous runs, because a power failure or a kill can lose the latest entries of its file.
 
-Keeps: copies have no gaps, but for the oldest, which are dropped: a node is always asked for what follows; a
-letter is short enough to hold up no vote; a peer that is silent costs a question `FRESH_WITHIN_S` and hides
-nothing of the others.
+Invariants:
+- A replicated log has no gaps, because a node always requests the notices that follow its last one. Only the
+  oldest notices are dropped.
+- A response is small enough not to delay a vote.
+- An unresponsive peer delays a query by at most `REFRESH_TIMEOUT_S`, and does not hide other nodes' notices.
 """
 
 from __future__ import annotations
@@ -24,25 +26,25 @@ from agent.comm.rpc import DECODE_ERRORS, Method, PeerRpc, PeerUnavailableError,
 from agent.core.ids import NodeId
 from agent.storage.notice_log import LoggedNotice, NoticeLog, decode_notice, encode_notice
 
-FRESH_WITHIN_S = 1.0  # for all peers together to tell what is new
-MOST_BYTES = 12_000  # of notices in a letter: it goes out in one round trip
-WAIT_S = 10.0  # for news, before a peer answers that there is none
-GATHER_S = 0.1  # what is told at the same time goes into one letter
-PAUSE_S = 0.05  # between two letters of a long story
-RETRY_S = 2.0  # after a peer was silent
+FRESH_WITHIN_S = 1.0  # the total time for fetching the latest notices from all peers
+MOST_BYTES = 12_000  # the size of the notices in one response, which then takes a single round trip
+WAIT_S = 10.0  # the time that a peer waits for a new notice before it sends an empty response
+GATHER_S = 0.1  # Notices that are emitted within this time are batched into one response.
+PAUSE_S = 0.05  # the pause between two requests to the same peer
+RETRY_S = 2.0  # the delay after a peer failed to respond
 
 
 class _AskedEvents(msgspec.Struct, frozen=True):
-    """What came after these ids, by node?"""
+    """An RPC request for the notices that follow the given notice id of each node."""
 
     after: dict[str, int]
-    wait_ms: int = 0  # for the answering node to tell something, if there is nothing yet
+    wait_ms: int = 0  # the long-poll timeout, which applies if there are no such notices yet
 
 
 class _News(msgspec.Struct, frozen=True):
-    """The next notices of those nodes, each node's in order."""
+    """An RPC response with the next batch of the requested notices, in order for each node."""
 
-    time: float  # on the answering node's wall
+    time: float  # the responder's wall-clock time
     notices: list[msgspec.Raw]
     more: bool = False
 
@@ -52,15 +54,15 @@ EVENTS = Method("events", json_of(_AskedEvents), json_of(_News), WAIT_S + FRESH_
 
 @dataclass(frozen=True)
 class NodeSource:
-    """What stands behind the notices of one node."""
+    """The replication status of one node's notices, and the offset of that node's clock."""
 
     node: NodeId
-    trouble: str = ""  # why there may be newer ones than are known here
-    ahead_s: float | None = None  # its clock before this node's; None: it wasn't asked
+    trouble: str = ""  # the reason why newer notices may be missing, or ""
+    ahead_s: float | None = None  # the lead of that node's clock over this node's; None if not measured
 
 
 class History:
-    """The notices of all nodes, as far as this one can know them."""
+    """The cluster-wide event history: this node's own notices, and replicas of its peers' notices."""
 
     def __init__(
         self, me: NodeId, peers: Iterable[NodeId], own: NoticeLog, *, colleagues: PeerRpc, path: Path
@@ -68,48 +70,50 @@ class History:
         self._me, self._peers, self._own, self._colleagues = me, tuple(peers), own, colleagues
         self._copies = NoticeLog(path, me)
         self._is_loaded = False
-        self._last = dict.fromkeys(
-            (me, *self._peers), 0
-        )  # the newest id known of each; of `me` in earlier lives
-        self._unasked = set(self._peers)  # who may know more of this node's earlier lives
-        self._told = asyncio.Event()  # set, and replaced, with this node's next notice
+        # The latest known notice id of each node. For this node, only previous runs count.
+        self._last = dict.fromkeys((me, *self._peers), 0)
+        self._unasked = set(self._peers)  # peers that may have more notices from this node's previous runs
+        self._told = asyncio.Event()  # set and replaced whenever this node emits a notice
         colleagues.register(EVENTS, self._tell)
 
     def noticed(self) -> None:
-        """This node told something."""
+        """Wake the peers' long-poll requests, because this node has emitted a notice."""
         self._told.set()
         self._told = asyncio.Event()
 
     async def run(self) -> None:
-        """Follow the peers until cancelled."""
-        if not self._is_loaded:  # `run` is called again after a failure
+        """Load the replicated notices from disk, then fetch new notices from all peers until cancelled."""
+        if not self._is_loaded:  # `run` is called again after a failure.
             await self._copies.load()
             self._last[self._me], self._is_loaded = self._own.loaded_id, True
-        for each in self._copies.all():
-            if each.node in self._last:
-                self._last[each.node] = max(self._last[each.node], each.id)
+        for notice in self._copies.all():
+            if notice.node in self._last:
+                self._last[notice.node] = max(self._last[notice.node], notice.id)
         async with asyncio.TaskGroup() as group:
             group.create_task(self._copies.run())
             for peer in self._peers:
                 group.create_task(self._follow(peer))
 
     def known(self) -> Mapping[str, Sequence[LoggedNotice]]:
-        """What each node told, oldest first."""
+        """Return all known notices, grouped by the node that emitted them and sorted oldest first."""
         by_node = defaultdict[str, dict[int, LoggedNotice]](dict)
-        for each in self._copies.all():
-            if each.node in self._last:
-                by_node[each.node][each.id] = each
-        for each in self._own.all():
-            by_node[self._me][each.id] = each
-        return {node: [told[number] for number in sorted(told)] for node, told in by_node.items()}
+        for notice in self._copies.all():
+            if notice.node in self._last:
+                by_node[notice.node][notice.id] = notice
+        for notice in self._own.all():
+            by_node[self._me][notice.id] = notice
+        return {node: [by_id[number] for number in sorted(by_id)] for node, by_id in by_node.items()}
 
     async def refresh(self) -> list[NodeSource]:
-        """Ask every peer for what is new; returns within `FRESH_WITHIN_S`."""
-        asked = [asyncio.create_task(self._catch_up(peer)) for peer in self._peers]
-        return [NodeSource(self._me), *await asyncio.gather(*asked)]
+        """Fetch the latest notices from all peers, and return the replication status of every node.
+
+        The call takes at most `REFRESH_TIMEOUT_S`.
+        """
+        tasks = [asyncio.create_task(self._catch_up(peer)) for peer in self._peers]
+        return [NodeSource(self._me), *await asyncio.gather(*tasks)]
 
     async def flush(self) -> None:
-        """Write what was copied."""
+        """Write the replicated notices to disk."""
         await self._copies.flush()
 
     async def _follow(self, peer: NodeId) -> None:
@@ -122,45 +126,48 @@ class History:
                 await asyncio.sleep(PAUSE_S)
 
     async def _catch_up(self, peer: NodeId) -> NodeSource:
-        ahead_s, until = None, time.monotonic() + FRESH_WITHIN_S
+        ahead_s, deadline = None, time.monotonic() + FRESH_WITHIN_S
         try:
             while True:
-                news, ahead_s = await self._fetch(peer, wait_s=0, within_s=until - time.monotonic())
-                if not news.more:
+                response, ahead_s = await self._fetch(peer, wait_s=0, within_s=deadline - time.monotonic())
+                if not response.more:
                     return NodeSource(peer, ahead_s=ahead_s)
-        except PeerUnavailableError as silent:
+        except PeerUnavailableError as error:
             return NodeSource(
-                peer, trouble=str(silent) if ahead_s is None else "some events haven't arrived yet"
+                peer,
+                trouble=str(error) if ahead_s is None else "some of its events have not been received yet",
             )
 
     async def _fetch(self, peer: NodeId, *, wait_s: float, within_s: float) -> tuple[_News, float]:
-        """Take the next letter of news; how far the peer's clock is ahead, to half a round trip."""
-        others = [each for each in self._peers if each == peer or self._colleagues.why_silent(each)]
+        """Fetch and store one batch of notices from `peer`.
+
+        Return the response, and the number of seconds by which the peer's clock is ahead of this node's. The
+        offset is accurate to half a round trip.
+        """
+        nodes = [node for node in self._peers if node == peer or self._colleagues.why_silent(node)]
         if peer in self._unasked:
-            others.append(self._me)
-        asked = _AskedEvents({each: self._last[each] for each in others}, wait_ms=round(wait_s * 1_000))
+            nodes.append(self._me)
+        request = _AskedEvents({node: self._last[node] for node in nodes}, wait_ms=round(wait_s * 1_000))
         sent = time.time()
-        news = await self._colleagues.call(peer, EVENTS, asked, timeout_s=within_s)
-        middle = (sent + time.time()) / 2
+        response = await self._colleagues.call(peer, EVENTS, request, timeout_s=within_s)
+        midpoint = (sent + time.time()) / 2
         try:
-            notices = [decode_notice(each) for each in news.notices]
+            notices = [decode_notice(raw) for raw in response.notices]
         except DECODE_ERRORS as error:
             raise UnreadableReplyError(error) from None
-        earlier_lives_told = not news.more
-        for each in notices:
-            if each.node == self._me and each.id >= self._own.first_id:
-                earlier_lives_told = True
-            elif each.id > self._last.get(
-                each.node, each.id
-            ):  # else another letter brought it, or it is nobody's
-                self._last[each.node] = each.id
-                self._copies.take(each)
-        if earlier_lives_told:
+        own_history_complete = not response.more
+        for notice in notices:
+            if notice.node == self._me and notice.id >= self._own.first_id:
+                own_history_complete = True
+            elif notice.id > self._last.get(notice.node, notice.id):  # Skip duplicates and unknown nodes.
+                self._last[notice.node] = notice.id
+                self._copies.take(notice)
+        if own_history_complete:
             self._unasked.discard(peer)
-        return news, news.time - middle
+        return response, response.time - midpoint
 
     async def _tell(self, asked: _AskedEvents) -> _News:
-        """A peer asks."""
+        """Handle a peer's request for notices, waiting up to its long-poll timeout if there are none yet."""
         if asked.wait_ms > 0 and not self._after(asked):
             try:
                 async with asyncio.timeout(min(asked.wait_ms / 1_000, WAIT_S)):
@@ -168,18 +175,23 @@ class History:
                 await asyncio.sleep(GATHER_S)
             except TimeoutError:
                 pass
-        lines, room = list[msgspec.Raw](), MOST_BYTES
-        for each in (found := self._after(asked)):
-            line = encode_notice(each)
-            room -= len(line)
-            if room < 0 and lines:
+        lines, bytes_left = list[msgspec.Raw](), MOST_BYTES
+        for notice in (pending := self._after(asked)):
+            line = encode_notice(notice)
+            bytes_left -= len(line)
+            if bytes_left < 0 and lines:
                 break
             lines.append(msgspec.Raw(line))
-        return _News(time.time(), lines, more=len(lines) < len(found))
+        return _News(time.time(), lines, more=len(lines) < len(pending))
 
     def _after(self, asked: _AskedEvents) -> list[LoggedNotice]:
-        known = [each for each in self._own.all() if each.id > asked.after.get(each.node, each.id)]
+        """Return the local and replicated notices that follow the ids in `request`."""
+        notices = [
+            notice for notice in self._own.all() if notice.id > asked.after.get(notice.node, notice.id)
+        ]
         if asked.after.keys() != {self._me}:
-            copied = (each for each in self._copies.all() if each.id > asked.after.get(each.node, each.id))
-            known += sorted(copied, key=lambda each: (each.node, each.id))
-        return known
+            replicated = (
+                notice for notice in self._copies.all() if notice.id > asked.after.get(notice.node, notice.id)
+            )
+            notices += sorted(replicated, key=lambda notice: (notice.node, notice.id))
+        return notices

@@ -1,8 +1,12 @@
-"""Is this node a standby as good as the owner? Looked at all the time, and told before it matters.
+"""Periodic checks of whether this node, as a standby, could run a hierarchy as well as its owner.
 
-A standby asks the owner what its kits rely on there, and looks for the same here. Keeps: nothing is changed
-and nothing decided by it; a look costs the owner one question and runs once in `EVERY_S`, unless an operator
-asks; what can't be compared isn't called equal.
+The standby fetches fingerprints of the files, programs, users and groups that the owner's kits rely on, and
+compares them with its own. Differences are reported before a failover would expose them.
+
+Invariants:
+- A check changes nothing, and no failover decision depends on its result.
+- A check costs the owner one request. It runs every `CHECK_INTERVAL_S`, and when an operator requests it.
+- Items that cannot be compared are never reported as equal.
 """
 
 from __future__ import annotations
@@ -31,15 +35,15 @@ from agent.system.clock import boottime_ms
 from recovery_kits.contract import CommandFailed, Kit, KitError, Run, Same
 
 EVERY_S = 300.0
-FIRST_S = 60.0  # after the start
-FRESH_S = 5.0  # an operator who asks again so soon gets the same answer
-CERTIFICATE_DAYS = 14  # one that ends sooner is told
-OWNER_WITHIN_S = 4.0  # for it to look up what its kits rely on
+FIRST_S = 60.0  # the delay between the agent's start and the first check
+FRESH_S = 5.0  # A request within this time of the last check gets the cached result.
+CERTIFICATE_DAYS = 14  # A certificate that expires within this many days is reported.
+OWNER_WITHIN_S = 4.0  # the time for the owner to return the fingerprints of its kits' dependencies
 KIT_WITHIN_S = 2.0
-ANSWER_WITHIN_S = 9.0  # for another node's look, begun for an operator
-LEAST_FREE = 0.05  # of a disk; a gigabyte is enough
+ANSWER_WITHIN_S = 9.0  # the time for a peer to run its checks at an operator's request
+LEAST_FREE = 0.05  # A disk is nearly full if less than this fraction and less than 1 GiB are free.
 ENOUGH_BYTES = 1 << 30
-COMPARE = "compare"  # the key of the file that names more
+COMPARE = "compare"  # the configuration key that lists additional files to compare
 
 _log = logging.getLogger(__name__)
 
@@ -47,56 +51,57 @@ Kits = Callable[[], Mapping[Tag, Kit[Any]]]
 
 
 class Shortfall(msgspec.Struct, frozen=True):
-    """What would make this node a worse owner."""
+    """A problem that would impair a standby after a failover, with a suggested fix."""
 
-    about: str  # a resource's tag, or what it is
+    about: str  # a resource's tag, or a topic such as "disk" or "network"
     problem: str
     remedy: str
 
 
 NO_ARBITER = Shortfall(
     "arbiter",
-    "the arbiter is unavailable here: if the owner dies, this node gets no majority",
-    "kage check on this node says why",
+    "this standby cannot use the arbiter, so it will not have quorum if the owner fails",
+    "run kage check on the standby to find the cause",
 )
 
 
 class StandbyLook(msgspec.Struct, frozen=True):
-    """What was found on a standby."""
+    """The result of a standby's readiness check for one hierarchy."""
 
     hierarchy: str
     time: float
     shortfalls: list[Shortfall]
-    compared_with: str = ""  # the owner; "": nothing could be compared
-    why_not: str = ""
+    compared_with: str = ""  # the owner, or "" if no comparison was possible
+    why_not: str = ""  # the reason why no comparison was possible
 
 
 class _Fact(msgspec.Struct, frozen=True):
-    """What something is on the owner."""
+    """The fingerprint of a file, program, user or group on the owner of a hierarchy."""
 
-    about: str  # the resource that relies on it, or the key of the file that names it
+    about: str  # the tag of the resource that relies on the item, or the configuration key that lists it
     kind: str
     name: str
     value: str
-    stays: bool = False  # it is that machine's own, so it doesn't come with a disk
+    stays: bool = False  # whether the item belongs to the host, rather than to a disk that moves on failover
 
     def same(self) -> Same:
-        """What to look for here."""
+        """Return the item that this fingerprint describes, so that the standby can compute its own."""
         return msgspec.convert({"kind": self.kind, "name": self.name}, Same)
 
 
-RELIED_ON = Method("relied-on", json_of(str), json_of(list[_Fact]), OWNER_WITHIN_S)  # of a hierarchy
+# The request is the name of a hierarchy.
+RELIED_ON = Method("relied-on", json_of(str), json_of(list[_Fact]), OWNER_WITHIN_S)
 LOOKED = Method("readiness", EMPTY, json_of(list[StandbyLook]), ANSWER_WITHIN_S)
 
 
 class Readiness:
-    """This node's own looks at itself."""
+    """Checks this node's readiness as a standby, and serves fingerprints to other standbys."""
 
     def __init__(
         self,
         node: Node,
         kits: Kits,
-        files: Callable[[HierarchyId], Sequence[Path]],  # that the configuration wants compared
+        files: Callable[[HierarchyId], Sequence[Path]],  # returns the configured files to compare
         *,
         run: Run,
         colleagues: PeerRpc,
@@ -113,112 +118,133 @@ class Readiness:
         colleagues.register(LOOKED, self._answer)
 
     async def run(self) -> None:
-        """Look now and then, until cancelled."""
+        """Run the readiness checks every `CHECK_INTERVAL_S` until cancelled."""
         await asyncio.sleep(FIRST_S)
         while True:
             await self.look()
             await asyncio.sleep(EVERY_S)
 
     async def look(self) -> list[StandbyLook]:
-        """What is found now, for each hierarchy that this node may run and doesn't."""
+        """Check and return this node's readiness for each hierarchy of which it is a standby.
+
+        Results are cached for `CACHE_TTL_S`. A notice is emitted when the problems of a hierarchy change.
+        """
         async with self._one_at_a_time:
             node = self._node
             if time.monotonic() - self._looked_at > FRESH_S:
-                owners = [(each, self._owner(node, each)) for each in node.state.cluster.hierarchies]
+                owners = [(spec, self._owner(node, spec)) for spec in node.state.cluster.hierarchies]
                 standby = [
-                    (each, owner)
-                    for each, owner in owners
-                    if node.state.me in each.nodes and owner != node.state.me
+                    (spec, owner)
+                    for spec, owner in owners
+                    if node.state.me in spec.nodes and owner != node.state.me
                 ]
-                looks = await asyncio.gather(*(self._look(node, *each) for each in standby))
-                self._looks = {each.name: look for (each, _), look in zip(standby, looks, strict=True)}
+                results = await asyncio.gather(*(self._look(node, *pair) for pair in standby))
+                self._looks = {spec.name: result for (spec, _), result in zip(standby, results, strict=True)}
                 self._looked_at = time.monotonic()
-                for name, look in self._looks.items():
-                    self._tell_change(name, look)
+                for name, result in self._looks.items():
+                    self._tell_change(name, result)
             return list(self._looks.values())
 
     async def ask(self, node: NodeId) -> list[StandbyLook]:
-        """What another node finds on itself; raises PeerUnavailableError."""
+        """Return the results of a peer's readiness checks, or raise PeerUnavailableError."""
         return await self._colleagues.call(node, LOOKED, None)
 
     async def _look(self, node: Node, spec: Hierarchy, owner: NodeId | None) -> StandbyLook:
-        """Beside that owner; meanwhile this node may become it."""
+        """Check this node's readiness for one hierarchy, and compare its dependencies with those on `owner`.
+
+        The caller passes `owner` in, because this node may itself become the owner during the check.
+        """
         cluster, kits, files = node.state.cluster, self._kits(), self._files(spec.name)
-        tags = [each.tag for each in spec.resources if each.tag in kits]
+        tags = [resource.tag for resource in spec.resources if resource.tag in kits]
         active = {tag for tag in kits if node.parts.resource_is_active(tag)}
         found = await findings(cluster, kits, tags, active)
-        shortfalls = [Shortfall(tag, each.problem, each.remedy) for tag, each in found]
+        shortfalls = [Shortfall(tag, finding.problem, finding.remedy) for tag, finding in found]
         shortfalls += await asyncio.to_thread(
             lambda: [*_full(Path("/var"), self._state_dir), *_ending(files)]
         )
         if cluster.needs_arbiter and spec.name in arbiter_troubles(node.state):
             shortfalls.append(NO_ARBITER)
         if owner is None:
-            why_not = "no node owns it, so there is nothing to compare with"
-            return StandbyLook(spec.name, time.time(), shortfalls, why_not=why_not)
+            reason = "the hierarchy has no owner to compare this standby with"
+            return StandbyLook(spec.name, time.time(), shortfalls, why_not=reason)
         if reachability.lead(node.parts, spec.name, owner) > 0:
-            less = reachability.difference(node.parts, spec.name, owner)
+            difference = reachability.difference(node.parts, spec.name, owner)
             shortfalls.append(
-                Shortfall("network", less, "repair the connection from this node to what doesn't answer")
+                Shortfall(
+                    "network", difference, "repair the connection from the standby to the unreachable targets"
+                )
             )
 
         def elsewhere(about: str) -> bool:
-            """What lies on a disk that is in service elsewhere can't be compared, and needn't be."""
+            """Return whether a resource's files may be missing because their disk is mounted on the owner."""
             return about in tags and "files" in absent(cluster, kits, Tag(about), active)
 
         try:
             shortfalls += await self._compare(owner, spec.name, elsewhere)
-        except PeerUnavailableError as silent:
-            why_not = f"nothing could be compared with {owner}: {silent}"
-            return StandbyLook(spec.name, time.time(), shortfalls, why_not=why_not)
+        except PeerUnavailableError as error:
+            reason = f"cannot compare this standby with {owner}: {error}"
+            return StandbyLook(spec.name, time.time(), shortfalls, why_not=reason)
         return StandbyLook(spec.name, time.time(), shortfalls, compared_with=owner)
 
     async def _compare(
         self, owner: NodeId, name: HierarchyId, elsewhere: Callable[[str], bool]
     ) -> list[Shortfall]:
-        there = await self._ask_owner(owner, name)
-        here = await self._facts.of(each.same() for each in there)
+        owner_facts = await self._ask_owner(owner, name)
+        local_values = await self._facts.of(fact.same() for fact in owner_facts)
         return [
             _differs(fact, value, owner)
-            for fact in there
-            if (value := here.get(fact.same(), fact.value)) != fact.value
+            for fact in owner_facts
+            if (value := local_values.get(fact.same(), fact.value)) != fact.value
             and not (value == ABSENT and elsewhere(fact.about) and not fact.stays)
         ]
 
     async def _ask_owner(self, owner: NodeId, name: HierarchyId) -> list[_Fact]:
         facts = await self._colleagues.call(owner, RELIED_ON, name)
-        return [each for each in facts if each.kind in KINDS]  # a later version may compare more
+        return [fact for fact in facts if fact.kind in KINDS]  # A newer agent may send unknown kinds.
 
     async def _relied_on(self, name: str) -> list[_Fact]:
-        """A standby asks what this node's kits rely on."""
+        """Handle a standby's request for fingerprints of the items that the hierarchy `name` relies on."""
         node, kits = self._node, self._kits()
         hierarchies = node.state.cluster.hierarchies
         tags = [
-            one.tag for each in hierarchies if each.name == name for one in each.resources if one.tag in kits
+            resource.tag
+            for spec in hierarchies
+            if spec.name == name
+            for resource in spec.resources
+            if resource.tag in kits
         ]
-        things = [(COMPARE, Same("file", str(path))) for path in self._files(HierarchyId(name))]
-        for tag, its in zip(tags, await asyncio.gather(*(_things(kits[tag]) for tag in tags)), strict=True):
-            things += [(tag, each) for each in its]
-        values = await self._facts.of(each for _, each in things)
+        items = [(COMPARE, Same("file", str(path))) for path in self._files(HierarchyId(name))]
+        for tag, kit_items in zip(
+            tags, await asyncio.gather(*(_things(kits[tag]) for tag in tags)), strict=True
+        ):
+            items += [(tag, item) for item in kit_items]
+        values = await self._facts.of(item for _, item in items)
         return [
-            _Fact(tag, each.kind, each.name, values[each], await self._facts.stays(each))
-            for tag, each in things
-            if each in values
+            _Fact(tag, item.kind, item.name, values[item], await self._facts.stays(item))
+            for tag, item in items
+            if item in values
         ]
 
     async def _answer(self, _request: None) -> list[StandbyLook]:
-        """An operator asks on another node."""
+        """Handle a peer's request to run the readiness checks, which it makes on behalf of an operator."""
         return await self.look()
 
     def _tell_change(self, name: HierarchyId, look: StandbyLook) -> None:
-        """Once for each change; where nothing could be compared, nothing is known to be fixed."""
-        shortfalls = [each for each in look.shortfalls if each != NO_ARBITER]  # that has an alarm of its own
-        before, now = self._told.get(name, frozenset()), frozenset(each.problem for each in shortfalls)
-        if now == before or (not look.compared_with and now <= before):
+        """Emit a notice if the readiness problems of a hierarchy have changed since the last notice.
+
+        A check that could not compare with the owner is no evidence that a problem has been fixed.
+        """
+        # An unavailable arbiter has an alarm of its own.
+        shortfalls = [shortfall for shortfall in look.shortfalls if shortfall != NO_ARBITER]
+        previous, current = (
+            self._told.get(name, frozenset()),
+            frozenset(shortfall.problem for shortfall in shortfalls),
+        )
+        if current == previous or (not look.compared_with and current <= previous):
             return
-        self._told[name] = now
+        self._told[name] = current
         kind, severity, text = Kind.STANDBY_READY, Severity.INFO, say("ready")
-        if now:
+        if current:
             kind, severity = Kind.STANDBY_NOT_READY, Severity.WARNING
             first, *others = shortfalls
             text = say("about", what=first.about, why=first.problem)
@@ -231,21 +257,24 @@ class Readiness:
 
 
 async def _things(kit: Kit[Any]) -> Iterable[Same]:
+    """Return the files, programs, users and groups that a kit relies on, or nothing if the kit fails."""
     try:
         async with asyncio.timeout(KIT_WITHIN_S):
             return await kit.relies_on()
     except (KitError, CommandFailed, TimeoutError) as error:
-        _log.info("%s can't list what it relies on: %s", kit.tools.tag, str(error) or "it took too long")
-    except Exception as error:  # noqa: BLE001 (somebody else's code runs here: anything may come out)
-        _log.warning("%s can't list what it relies on: %s: %s", kit.tools.tag, type(error).__name__, error)
+        _log.info("Cannot list the host dependencies of %s: %s", kit.tools.tag, str(error) or "timed out")
+    except Exception as error:  # noqa: BLE001 (a third-party kit can raise any exception)
+        _log.warning(
+            "Cannot list the host dependencies of %s: %s: %s", kit.tools.tag, type(error).__name__, error
+        )
     return ()
 
 
 def _differs(fact: _Fact, here: str, owner: NodeId) -> Shortfall:
     if here == ABSENT:
-        problem = f"the {fact.kind} {fact.name} isn't here; on {owner}: {fact.value}"
+        problem = f"the {fact.kind} {fact.name} is missing on this standby ({owner} has {fact.value})"
     else:
-        problem = f"the {fact.kind} {fact.name} isn't the same as on {owner}: {here} here, {fact.value} there"
+        problem = f"the {fact.kind} {fact.name} differs: {here} on this standby, {fact.value} on {owner}"
     return Shortfall(fact.about, problem, _remedy(fact, here, owner))
 
 
@@ -253,18 +282,18 @@ def _remedy(fact: _Fact, here: str, owner: NodeId) -> str:
     number = fact.value.rpartition(" ")[2]
     match fact.kind:
         case "file":
-            return f"make it the same on both nodes: scp -p {owner}:{fact.name} {fact.name}"
+            return f"copy the file from the owner: scp -p {owner}:{fact.name} {fact.name}"
         case "program":
             return f"install the same version on both nodes: {fact.value}"
         case "user" | "group":
-            verb, option = ("add", "--") if here == ABSENT else ("mod", "--")
-            return f"{fact.kind}{verb} {option}{fact.kind[0]}id {number} {fact.name}"
+            suffix, option = ("add", "--") if here == ABSENT else ("mod", "--")
+            return f"{fact.kind}{suffix} {option}{fact.kind[0]}id {number} {fact.name}"
         case _:
             return "make it the same on both nodes"
 
 
 def _full(*paths: Path) -> Iterator[Shortfall]:
-    """Disks with too little room for an application to start."""
+    """Yield a problem for each filesystem of `paths` with too little space to start an application."""
     seen = set[int]()
     for path in sorted(paths):
         try:
@@ -273,14 +302,16 @@ def _full(*paths: Path) -> Iterator[Shortfall]:
             continue
         if device not in seen and usage.free < min(ENOUGH_BYTES, LEAST_FREE * usage.total):
             yield Shortfall(
-                "disk", f"{path} is nearly full", f"df -h {path}; delete or move what isn't needed"
+                "disk", f"{path} is nearly full", f"check df -h {path}, then delete or move unneeded files"
             )
         seen.add(device)
 
 
 def _ending(files: Iterable[Path]) -> Iterator[Shortfall]:
-    """Certificates that end soon, or have ended."""
+    """Yield a problem for each certificate in `files` that has expired or expires soon."""
     for path in files:
         if (days := days_left(path)) is not None and days < CERTIFICATE_DAYS:
-            ends = f"expires in {days} days" if days > 0 else "has expired, or expires today"
-            yield Shortfall(COMPARE, f"the certificate {path} {ends}", "renew it, on every node")
+            expiry = f"expires in {days} days" if days > 0 else "has expired, or expires today"
+            yield Shortfall(
+                COMPARE, f"the certificate {path} {expiry}", "renew the certificate on every node"
+            )

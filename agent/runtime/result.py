@@ -1,7 +1,8 @@
 """Typed outcomes of configuration changes and service commands.
 
-A message is a phrase: an id in the message catalogue, and its values. A plain string is text from elsewhere,
-such as a parser, a kit, the core or a peer. The API and the RPC send `accepted` and the English text.
+A message is either a phrase, which is an id in the message catalogue with its values, or a plain string from
+another source, such as a parser, a kit, the core or a peer. The API and the RPC transmit only `accepted` and
+the English text.
 """
 
 from __future__ import annotations
@@ -18,17 +19,17 @@ from agent.i18n import in_english
 
 @dataclass(frozen=True)
 class Rejection:
-    """The reason why a precondition does not hold. A check returns None if it holds."""
+    """The reason why a precondition does not hold. Checks return None instead if it holds."""
 
     message: Words
 
     def __str__(self) -> str:
-        """Return the English text."""
+        """Return the reason for the rejection in English."""
         return in_english(self.message)
 
 
 class Status(Enum):
-    """The outcome of a request."""
+    """The outcome of a request: done, pending or rejected."""
 
     DONE = "done"
     PENDING = "pending"  # accepted, and still in progress
@@ -55,22 +56,22 @@ class Result:
 
     @classmethod
     def from_answer(cls, accepted: bool, text: str) -> Result:
-        """Convert an answer of the core or a peer, neither of which distinguishes done from pending."""
+        """Build a result from a core or peer response, which does not distinguish done from pending."""
         return cls(Status.DONE if accepted else Status.REJECTED, text)
 
     @property
     def accepted(self) -> bool:
-        """Whether the request is done or pending."""
+        """Return whether the request was accepted, which means that it is done or pending."""
         return self.status is not Status.REJECTED
 
     @property
     def text(self) -> str:
-        """The message in English."""
+        """Return the result's message in English."""
         return in_english(self.message)
 
     @property
     def all_text(self) -> str:
-        """The message in English, followed by one line per warning."""
+        """Return the result's message in English, followed by one line per warning."""
         return "\n".join([self.text, *(f"warning: {warning}" for warning in self.warnings)])
 
 
@@ -79,7 +80,7 @@ def join_lines(*messages: Words) -> Words:
     present = [message for message in messages if message]
     if len(present) <= 1:
         return present[0] if present else ""
-    middle = len(present) // 2  # halving keeps the nesting shallow
+    middle = len(present) // 2  # Splitting in half keeps the nesting of phrases shallow.
     return say("lines", first=join_lines(*present[:middle]), rest=join_lines(*present[middle:]))
 
 

@@ -1,12 +1,12 @@
-"""The guardian process and the watchdog device, which fence this node when its agent cannot.
+"""Control of the guardian process and the watchdog device, which fence this node when its agent cannot.
 
-Hierarchies that were left running without a lease (`policy/shutdown.py`) are recorded for the next agent.
-That file is in the runtime directory, a tmpfs, so writing it waits for no disk and a reboot discards it.
-Without the file, the next agent needs a majority before its watchdog fires.
+Hierarchies that were left running without a lease (`policy/shutdown.py`) are recorded in a file for the
+agent's next run. The file is in the runtime directory, a tmpfs, so writing it never waits for a disk and a
+reboot discards it. Without the file, the restarted agent must obtain a majority before its watchdog fires.
 
 Invariants:
-- After every step of the core, both timers get the self-fence deadline, which is never later than the end of
-  this node's authority. If the authority is not renewed, the last deadline expires.
+- After every step of the core, both timers receive the self-fence deadline, which is never later than the end
+  of this node's authority. If the authority is not renewed, the last deadline expires.
 - A lost guardian or watchdog raises an alarm, and is replaced as soon as possible.
 """
 
@@ -41,7 +41,10 @@ _log = logging.getLogger(__name__)
 
 
 class SelfFenceTimers:
-    """The guardian and the watchdog of one agent; in mode `none` there is neither."""
+    """The guardian process and the watchdog device that enforce this node's self-fence deadline.
+
+    Quorum mode `none` uses neither.
+    """
 
     def __init__(
         self,
@@ -63,11 +66,15 @@ class SelfFenceTimers:
 
     @property
     def troubles(self) -> list[str]:
-        """What doesn't protect this node though it should."""
+        """Return a description of each self-fencing mechanism that should protect this node but does not."""
         return list(self._troubles.values())
 
     async def start(self) -> LifelineReady:
-        """Have both ready before the first restore, as far as they can be had."""
+        """Start the guardian, open the watchdog, and return an event that reports their state.
+
+        Call this before any resource is restored. A mechanism that is unavailable raises an alarm, but does
+        not prevent the start.
+        """
         self._look_at_reach()
         await self._start_guard()
         await self._open_watchdog()
@@ -77,13 +84,13 @@ class SelfFenceTimers:
         return LifelineReady(self._clock_ms(), is_counting, self._left.read(), watchdog_ms)
 
     async def run(self) -> None:
-        """Replace what is lost."""
+        """Restart the guardian and reopen the watchdog whenever they fail, until cancelled."""
         while True:
             if self._guard is not None and self._guard.alive:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(AGAIN_S):
                         await self._guard.died()
-                    self._report("guardian", "it has ended")
+                    self._report("guardian", "the guardian process has exited")
             else:
                 await asyncio.sleep(AGAIN_S)
             await self._start_guard()
@@ -91,32 +98,39 @@ class SelfFenceTimers:
                 await self._open_watchdog()
 
     def follow(self, parts: NodeContext) -> None:
-        """After each step, before its effects."""
+        """Update both timers and the record of unattended hierarchies from the core's state.
+
+        Call this after each step of the core, before its effects are executed.
+        """
         self.set(parts.harmless_by(), remembers=parts.state.quorum.learning is None)
         self._left.note(left_running(parts) if self._guard is not None else ())
 
     def set(self, harmless_by: Instant, *, remembers: bool = True) -> None:
-        """`harmless_by` of the core's parts; never waits. An instant in the past is told to nobody.
+        """Set the self-fence deadline on the guardian and the watchdog, without blocking.
 
-        Not `remembers`: this node's state is lost, and with it what an earlier life ran here. A guardian that
-        was told an instant by that life isn't called off.
+        FOREVER means that there is no deadline. A deadline in the past is not passed on, so the timers expire
+        as they were last set.
+
+        `state_known` is False if this node has lost its state, and so cannot know what its previous run left
+        in service. A guardian deadline from that run is then not cancelled.
         """
         self._harmless_by, self._is_idle = harmless_by, harmless_by >= FOREVER and remembers
         self._stop_feeding()
         if harmless_by <= self._clock_ms():
             return
-        by = None if harmless_by >= FOREVER else harmless_by
-        if self._guard is not None and (remembers or by is not None):
-            # It needs a moment to act, and shares the margin's second half.
+        expires_at = None if harmless_by >= FOREVER else harmless_by
+        if self._guard is not None and (remembers or expires_at is not None):
+            # The guardian needs time to act, so it fires early, in the second half of the takeover margin.
             early_ms = self._config.cluster.takeover_margin_ms // 4
-            self._guard.set(by if by is None else later(by, -early_ms))
-        self._feed(by)
+            self._guard.set(expires_at if expires_at is None else later(expires_at, -early_ms))
+        self._feed(expires_at)
 
     def _feed(self, by: Instant | None) -> None:
-        """Now, again before its shortest timeout could end, and last when that only just ends in time.
+        """Feed the watchdog now, and schedule further feeds so that it fires just before `deadline`.
 
-        The core's steps may be further apart than that timeout. And a watchdog that fires a step's distance
-        early leaves no time for the vote that replaces a lost one.
+        Feeds repeat within the watchdog's shortest timeout, because the core's steps may be further apart
+        than that. The last feed happens at the latest moment at which that timeout still ends by the
+        deadline. A watchdog that fired one step interval early would leave no time to replace a lost vote.
         """
         if self._watchdog is None:
             return
@@ -127,7 +141,7 @@ class SelfFenceTimers:
 
     @property
     def _last_feed_ms(self) -> int:
-        """So long before an instant the watchdog can still be set to it."""
+        """Return how long before a deadline the last feed must happen for the watchdog to fire in time."""
         return (self._watchdog.shortest_ms if self._watchdog is not None else SHORTEST_MS) + SLACK_MS // 2
 
     def _stop_feeding(self) -> None:
@@ -135,9 +149,10 @@ class SelfFenceTimers:
             self._feeding.cancel()
 
     async def close(self, *, disarm: bool) -> None:
-        """Let go of both; they end this node unless another agent takes them up in time.
+        """Release the guardian and the watchdog.
 
-        Not with `disarm`, and not if they were last told that nothing has to end.
+        They stay armed, and fence this node unless a new agent takes them over in time. They are disarmed
+        instead if `disarm` is set or there is no self-fence deadline.
         """
         disarm = disarm or self._is_idle
         try:
@@ -153,12 +168,13 @@ class SelfFenceTimers:
             _log.critical("%s", error)
 
     def _look_at_reach(self) -> None:
-        found = reset_scope.look(self._config.self_fence)
-        if found.wrong:
-            self._troubles["reach"] = found.value
-            self._tell(Kind.UNGUARDED, Severity.ALARM, found.value)
-        elif found is ResetScope.UNKNOWN:
-            _log.warning("%s", found.value)
+        """Check what a self-fence would reset on this host, and report if that is inadequate or unknown."""
+        scope = reset_scope.look(self._config.self_fence)
+        if scope.wrong:
+            self._troubles["reach"] = scope.value
+            self._tell(Kind.UNGUARDED, Severity.ALARM, scope.value)
+        elif scope is ResetScope.UNKNOWN:
+            _log.warning("%s", scope.value)
 
     async def _start_guard(self) -> None:
         if self._guard is None or self._guard.alive:
@@ -168,22 +184,22 @@ class SelfFenceTimers:
         except GuardFailed as error:
             self._report("guardian", str(error))
         else:
-            _log.info("guarded by %s", started)
+            _log.info("The guardian is running: %s", started)
             self._report("guardian", "")
 
     async def _open_watchdog(self) -> None:
         setup, cluster = self._config.watchdog, self._config.cluster
         if setup is None:
             return
-        if (timeouts := timeouts_for(cluster)) is None:  # the configuration's notes say so
+        if (timeouts := timeouts_for(cluster)) is None:  # A configuration warning already reports this.
             return
-        by = None if self._harmless_by >= FOREVER else self._harmless_by
-        watchdog, former = Watchdog(setup.device, timeouts, self._clock_ms), self._watchdog
+        deadline = None if self._harmless_by >= FOREVER else self._harmless_by
+        watchdog, previous = Watchdog(setup.device, timeouts, self._clock_ms), self._watchdog
         try:
-            if former is not None:
+            if previous is not None:
                 self._watchdog = None
-                await former.close(disarm=by is None)
-            _log.info("watchdog: %s", await watchdog.open(by))
+                await previous.close(disarm=deadline is None)
+            _log.info("Opened the watchdog: %s", await watchdog.open(deadline))
         except WatchdogFailed as error:
             self._report("watchdog", str(error))
         else:
@@ -191,13 +207,16 @@ class SelfFenceTimers:
             self._report("watchdog", "")
 
     def _report(self, what: str, trouble: str) -> None:
-        """An alarm at the first trouble, a word at its end."""
-        known = self._troubles.pop(what, "")
+        """Record the state of the guardian or the watchdog, where an empty `problem` means that it works.
+
+        Raise an alarm when the mechanism first fails, and emit a notice when it recovers.
+        """
+        previous = self._troubles.pop(what, "")
         if trouble:
             self._troubles[what] = f"{what}: {trouble}"
-        if trouble and not known:
+        if trouble and not previous:
             self._tell(Kind.UNGUARDED, Severity.ALARM, say("unguarded", what=what, why=trouble))
-        elif known and not trouble:
+        elif previous and not trouble:
             self._tell(Kind.UNGUARDED, Severity.INFO, say("guarded", what=what))
 
 
@@ -205,21 +224,24 @@ _log = logging.getLogger(__name__)
 
 
 class LeftRunning:
-    """That file."""
+    """The file that tells the agent's next run which hierarchies were left running without a lease."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._noted: tuple[Register, ...] | None = None  # by this life
+        self._noted: tuple[Register, ...] | None = None  # the registers that this run last wrote
 
     def read(self) -> tuple[Register, ...]:
-        """Nothing, if it is missing or damaged."""
+        """Return the registers of the hierarchies left running, or () if the file is missing or damaged."""
         try:
             return msgspec.json.decode(self._path.read_bytes(), type=tuple[Register, ...])
         except (OSError, ValueError, msgspec.DecodeError):
             return ()
 
     def note(self, registers: tuple[Register, ...]) -> None:
-        """What it said before is gone, also where there is no room for this."""
+        """Record the registers of the hierarchies left running, if they have changed.
+
+        The old file is deleted first, so no stale record survives even if the filesystem is full.
+        """
         if registers == self._noted:
             return
         self._noted = registers
@@ -228,4 +250,4 @@ class LeftRunning:
             if registers:
                 self._path.write_bytes(msgspec.json.encode(registers))
         except OSError as error:
-            _log.warning("the next agent can't be told what is left running: %s", error)
+            _log.warning("Cannot record the hierarchies left running for the agent's next start: %s", error)

@@ -1,7 +1,7 @@
-"""Run the agent's long-lived tasks, and decide what a failure of each means.
+"""Supervision of the agent's long-lived tasks, each of which is either critical or restartable.
 
 Invariants:
-- A failure of a critical task propagates, which ends the process.
+- A failure of a critical task propagates, which terminates the process.
 - A failure of a restartable task affects no other task. The task is restarted with backoff.
 - A series of failures of one task raises one alarm.
 """
@@ -19,9 +19,9 @@ from agent.core.effects import Kind, Severity
 from agent.core.phrases import say
 from agent.runtime.context import Emit
 
-BACKOFF_S = (1.0, 2.0, 5.0, 15.0, 60.0)  # the last delay repeats
-SERIES_GAP_S = 600.0  # a failure after this long without one starts a new series
-STABLE_S = 60.0  # a restarted task counts as failing until it has run for this long
+BACKOFF_S = (1.0, 2.0, 5.0, 15.0, 60.0)  # the delays before successive restarts; the last one repeats
+SERIES_GAP_S = 600.0  # A failure starts a new series if the previous failure is older than this.
+STABLE_S = 60.0  # A restarted task counts as failing until it has run for this long.
 MAX_ERROR_LENGTH = 200
 
 Run = Callable[[], Coroutine[Any, Any, None]]
@@ -30,12 +30,15 @@ _log = logging.getLogger(__name__)
 
 
 class FatalError(Exception):
-    """A failure that is already ending the agent, so no alarm may claim that services continue."""
+    """A failure that is already terminating the agent.
+
+    The supervisor raises no alarm for it, because that alarm would claim that the agent continues to run.
+    """
 
 
 @dataclass(frozen=True)
 class Job:
-    """A long-lived task. It is finished when `run` returns."""
+    """A long-lived task for the supervisor to run. The job is finished when `run` returns."""
 
     name: str
     run: Run
@@ -43,22 +46,24 @@ class Job:
 
 
 def critical(name: str, run: Run) -> Job:
-    """Declare a task without which the agent must not continue."""
+    """Declare a job whose failure terminates the agent."""
     return Job(name, run, is_critical=True)
 
 
 def restartable(name: str, run: Run) -> Job:
-    """Declare a task whose `run` can be called again after it has raised an exception."""
+    """Declare a job that is restarted after a failure. It must be safe to call `run` again."""
     return Job(name, run, is_critical=False)
 
 
 class Supervisor:
-    """Starts the jobs of one agent and reports their failures."""
+    """Starts the agent's long-lived tasks, restarts the restartable ones, and reports their failures."""
 
     def __init__(self, emit: Emit) -> None:
         self._emit = emit
-        self._failures: dict[str, tuple[int, float]] = {}  # length of the series, and time of the last one
-        self._failing: dict[str, tuple[str, float]] = {}  # the cause, and when the job counts as recovered
+        # For each job: the number of failures in the current series, and the time of the last one.
+        self._failures: dict[str, tuple[int, float]] = {}
+        # For each job: its last error, and the time at which it counts as recovered.
+        self._failing: dict[str, tuple[str, float]] = {}
 
     def start(self, group: asyncio.TaskGroup, *jobs: Job) -> list[asyncio.Task[None]]:
         """Start `jobs` in `group`, in order, and return their tasks."""
@@ -67,13 +72,17 @@ class Supervisor:
     def _start(self, group: asyncio.TaskGroup, job: Job) -> asyncio.Task[None]:
         if job.is_critical:
             return group.create_task(job.run(), name=job.name)
-        first = asyncio.create_task(job.run(), name=job.name)  # now, to keep the order of the jobs
+        first = asyncio.create_task(job.run(), name=job.name)  # Start it now, to preserve the jobs' order.
         supervising = group.create_task(self._keep_running(job, first), name=f"supervise {job.name}")
-        supervising.add_done_callback(lambda _: first.cancel())  # in case it is cancelled before it runs
+        # The supervising task may be cancelled before it runs.
+        supervising.add_done_callback(lambda _: first.cancel())
         return supervising
 
     def report(self, name: str, error: Exception) -> int:
-        """Log a failure, raise an alarm if it starts a series, and return the number of earlier failures."""
+        """Log a task's failure, and raise an alarm if it is the first of a series.
+
+        Return the number of earlier failures in the series.
+        """
         if isinstance(error, FatalError):
             return 0
         now = time.monotonic()
@@ -82,21 +91,21 @@ class Supervisor:
             earlier = 0
         self._failures[name] = earlier + 1, now
         cause = _describe(error)
-        _log.error("the task %s failed: %s", name, cause, exc_info=None if earlier else error)
+        _log.error("The task %s failed: %s", name, cause, exc_info=None if earlier else error)
         if not earlier:
             self._emit(Kind.DUTY_BROKE, Severity.ALARM, say("task-failed", task=name, why=cause))
         return earlier
 
     def failing(self) -> dict[str, str]:
-        """Return the last error of each job that awaits its restart or has not run for `STABLE_S` since."""
+        """Return the last error of each job that awaits a restart or restarted within `STABLE_S`."""
         now = time.monotonic()
         return {name: cause for name, (cause, until) in self._failing.items() if now < until}
 
     async def _keep_running(self, job: Job, attempt: asyncio.Task[None]) -> None:
-        """Restart `job` until it returns.
+        """Restart `job` with backoff after each failure, until it returns normally.
 
-        Each attempt is a task of its own, because in Python 3.11 a failed TaskGroup can leave its parent
-        marked as being cancelled.
+        Each attempt is a separate task, because in Python 3.11 a failed TaskGroup can leave its parent marked
+        as being cancelled.
         """
         supervising = asyncio.current_task()
         assert supervising is not None
@@ -108,7 +117,7 @@ class Supervisor:
             else:
                 self._failing.pop(job.name, None)
                 return
-            if supervising.cancelling():  # the job failed while it was being cancelled
+            if supervising.cancelling():  # The job failed while it was being cancelled.
                 raise asyncio.CancelledError
             delay_s = BACKOFF_S[min(earlier, len(BACKOFF_S) - 1)]
             self._failing[job.name] = cause, time.monotonic() + delay_s + STABLE_S

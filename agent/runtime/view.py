@@ -27,21 +27,21 @@ from agent.core.policy.reconcile import why_no_restart
 
 @dataclass(frozen=True, kw_only=True)
 class LocalHierarchy:
-    """Snapshot of one hierarchy on this node."""
+    """A snapshot of the state of one hierarchy on this node."""
 
     spec: Hierarchy
     phase: Phase
-    held: bool  # an operator keeps it out of service
-    since: Instant  # when its goal (up or down) last changed
-    in_service: bool = False  # it finished starting, and at least one resource is active
+    held: bool  # whether an operator keeps the hierarchy out of service
+    since: Instant  # the time at which its goal (up or down) last changed
+    in_service: bool = False  # whether it has finished starting and at least one resource is active
     all_active: bool = False
-    has_stopped_resource: bool = False  # an operator stopped a single resource
+    has_stopped_resource: bool = False  # whether an operator has stopped an individual resource
     is_leaving: bool = False
-    failure: str = ""  # the failed resource and the cause
+    failure: str = ""  # the failed resource and the cause, or ""
 
 
 class ClusterView:
-    """The cluster as this node currently sees it."""
+    """A read-only view of the cluster's state as this node currently knows it."""
 
     def __init__(self, node: Node, peer_info: Callable[[], Mapping[NodeId, PeerInfo]]) -> None:
         self._node, self._peer_info = node, peer_info
@@ -51,15 +51,15 @@ class ClusterView:
         return self._node.parts
 
     def peer_status(self, node: NodeId) -> PeerStanding | None:
-        """Return the liveness of `node`, or None for this node."""
+        """Return the liveness status of the peer `node`, or None if `node` is this node."""
         return self._parts.standing_of(node)
 
     def alive_peers(self) -> list[NodeId]:
-        """Return the peers whose heartbeats arrive."""
+        """Return the peers from which this node currently receives heartbeats."""
         return [peer for peer in self._parts.state.peers if self.peer_status(peer) is PeerStanding.ALIVE]
 
     def peer_info(self) -> Mapping[NodeId, PeerInfo]:
-        """Return the version and configuration digest of each peer that this agent has heard."""
+        """Return the agent version and configuration digest of each peer that has sent a heartbeat."""
         return self._peer_info()
 
     def protocol_version(self, peer: NodeId) -> int:
@@ -67,7 +67,7 @@ class ClusterView:
         return self._parts.state.peers[peer].vocabulary
 
     def has_majority(self, at: Instant) -> bool:
-        """Return whether the unreachable nodes cannot form a majority without this node."""
+        """Return whether this node has quorum, so that the unreachable nodes cannot form a majority."""
         return self._parts.has_majority(at)
 
     def register(self, name: HierarchyId) -> Register | None:
@@ -75,7 +75,7 @@ class ClusterView:
         return self._parts.authority.register(name) if name in self._parts.machines else None
 
     def owner_of(self, name: HierarchyId) -> NodeId | None:
-        """Return the owner of a hierarchy, if it has one."""
+        """Return the node that owns a hierarchy, or None if it has no owner or is not configured."""
         register = self.register(name)
         return None if register is None else register.owner
 
@@ -108,27 +108,27 @@ class ClusterView:
                 all_active=machine.all_active,
                 has_stopped_resource=any(resource.stopped for resource in machine.life.resources.values()),
                 is_leaving=machine.life.leaving is not None,
-                failure="" if (trouble := machine.life.trouble) is None else f"{trouble.tag}: {trouble.why}",
+                failure="" if (failure := machine.life.trouble) is None else f"{failure.tag}: {failure.why}",
             )
             for name, machine in self._parts.machines.items()
         }
 
     def node_maintenance(self, node: NodeId) -> Maintenance | None:
-        """Return the active maintenance record of a node."""
+        """Return the maintenance record of a node, or None if the node is not in maintenance."""
         return maintenance.of_node(self._parts.state, node)
 
     def hierarchy_maintenance(self, name: HierarchyId) -> Maintenance | None:
-        """Return the active maintenance record of a hierarchy."""
+        """Return the maintenance record of a hierarchy, or None if the hierarchy is not in maintenance."""
         return maintenance.of_hierarchy(self._parts.state, name)
 
     def pending_confirmations(self) -> dict[HierarchyId, preconditions.OpenConfirmation]:
         """Return the takeovers by this node that wait for an operator's confirmation."""
         return {
-            name: question._replace(asked=copy(question.asked))
+            name: confirmation._replace(asked=copy(confirmation.asked))
             for name, machine in self._parts.machines.items()
             if machine.life.candidacy.waits_for is Reason.CONFIRMING
-            and (question := preconditions.question(self._parts, name)) is not None
-            and question.asked.answer is None
+            and (confirmation := preconditions.question(self._parts, name)) is not None
+            and confirmation.asked.answer is None
         }
 
     def explain(self, name: HierarchyId, at: Instant) -> NodeAnswer | None:
@@ -136,11 +136,11 @@ class ClusterView:
         return explain(self._parts, name, at) if name in self._parts.machines else None
 
     def restart_blocker(self, name: HierarchyId, at: Instant) -> str | None:
-        """Return the core's reason against restarting a hierarchy in place, if it has one."""
+        """Return the reason why a hierarchy cannot be restarted on this node now, or None if it can."""
         return why_no_restart(self._parts, name, at) or None
 
     def switchover_target(self, name: HierarchyId, at: Instant) -> NodeId | None:
-        """Return the node that would take a hierarchy over from this node."""
+        """Return the node that would take a hierarchy over from this node, or None if no node is eligible."""
         return next_node(self._parts, name, at)
 
     def encoded_state(self) -> msgspec.Raw:
