@@ -1,123 +1,124 @@
-// Puts the pages together: signs in, follows the agent, draws what it reports. It decides nothing.
+// Entry point of the web console: signs in, subscribes to an agent and renders its reports.
+// All cluster decisions are made by the agents.
 import { html, render } from "./vendor/htm-preact-3.1.1.js";
 import { Live } from "./live.js";
 import { Overview, title } from "./overview.js";
 import { Pools, hasPools } from "./pools.js";
 import { Data, History, Nodes } from "./screens.js";
-import { mark, shape } from "./shapes.js";
-import { SignIn, session } from "./sign-in.js";
-import { LANGUAGES, firstLanguage, span, speak, t, words } from "./words.js";
+import { updateTab, shape } from "./shapes.js";
+import { SignIn, loadSession } from "./sign-in.js";
+import { LANGUAGES, initialLanguage, duration, loadLanguage, t, catalogue } from "./words.js";
 
 const SCREENS = { overview: Overview, history: History, data: Data, pools: Pools, nodes: Nodes };
-// What a screen shows beside the status.
-const ASKED = { overview: ["instances", "tasks"], data: ["mirrors"], pools: ["instances", "pools"], nodes: ["instances"] };
-const SOON_MS = 300; // several events come at once
-const ASKED_EVERY_MS = 5000;
-const KEPT = 1000;
+// The reports that each screen polls in addition to the streamed status.
+const SCREEN_REPORTS = { overview: ["instances", "tasks"], data: ["mirrors"], pools: ["instances", "pools"], nodes: ["instances"] };
+const DEBOUNCE_MS = 300; // Events arrive in bursts.
+const POLL_INTERVAL_MS = 5000;
+const MAX_EVENTS = 1000;
 
-let forgetting;
+let clearResultTimer;
 const model = {
   live: null, screen: "overview", service: null, events: [], timelines: [], drills: [], mirrors: null, pools: null, instances: null, tasks: [],
-  onlyTrouble: false, dialog: null, said: "", done: null, signedOut: false,
+  onlyProblems: false, dialog: null, result: "", done: null, signedOut: false,
   get status() { return this.live?.status; },
   get stale() { return this.live?.stale ?? false; },
-  get mayAct() { return this.live.session.role !== "guest"; },
-  get mayStop() { return this.live.session.role === "administrator"; },
+  get canOperate() { return this.live.session.role !== "guest"; },
+  get isAdmin() { return this.live.session.role === "administrator"; },
   set(changes) { Object.assign(this, changes); draw(); },
-  /** Ask for something once. Without an answer it isn't asked again: nobody knows whether it has begun.
-   * What was answered stands there for a while, or until `done` finds in a status that it is over. */
-  async order(target, body, { withinMs, done = null, not } = {}) {
-    clearTimeout(forgetting);
-    this.set({ said: t("asked"), done: null });
+  /** Send a command and show the response for 15 s, or until the predicate `done` is true for a new status.
+   * A command that gets no response is not retried, because it may already have started. */
+  async sendCommand(target, body, { timeoutMs, done = null, avoidNode } = {}) {
+    clearTimeout(clearResultTimer);
+    this.set({ result: t("asked"), done: null });
     try {
-      const response = await this.live.ask(target, body, withinMs, not);
-      const answer = await response.json();
-      this.set({ said: answer.text ?? `${answer.error}. ${answer.hint}`, done: response.ok ? done : null });
+      const response = await this.live.request(target, body, timeoutMs, avoidNode);
+      const result = await response.json();
+      this.set({ result: result.text ?? `${result.error}. ${result.hint}`, done: response.ok ? done : null });
     } catch {
-      this.set({ said: t("unanswered") });
+      this.set({ result: t("unanswered") });
     }
-    clearTimeout(forgetting);
-    forgetting = setTimeout(() => this.set({ said: "", done: null }), 15000);
+    clearTimeout(clearResultTimer);
+    clearResultTimer = setTimeout(() => this.set({ result: "", done: null }), 15000);
   },
 };
 
-function Top() {
+function Header() {
   const { live, status, stale } = model;
-  const other = words.language === "en" ? "ja" : "en";
-  const change = async () => { localStorage.setItem("language", other); await speak(other); draw(); };
+  const other = catalogue.language === "en" ? "ja" : "en";
+  const switchLanguage = async () => { localStorage.setItem("language", other); await loadLanguage(other); draw(); };
   return html`<header class="top"><div class="wide"><a class="brand" href="#/"><svg viewBox="0 0 25 16" aria-hidden="true"><circle cx="17" cy="8" r="6.9" fill="none" stroke="currentColor" stroke-width="1.7"/><circle cx="8" cy="8" r="7.8" fill="currentColor"/></svg>${status?.cluster ?? "Kagemusha"}</a>
-    ${status && html`<nav aria-label=${t("screens")}><ul>${Object.keys(SCREENS).filter((each) => each !== "pools" || hasPools(model)).map((each) => html`<li key=${each}><a href="#/${each}" aria-current=${each === model.screen ? "page" : undefined}>${t(each)}</a></li>`)}</ul></nav>
-    <p class="seen">${stale ? html`<span class="osf">${shape("osf")}${t("silent-for", { length: span(live.silentMs()) })}</span>` : html`${shape("isp")}${t("live", { node: status.node })}`}</p>`}
-    <button type="button" class="plain" lang=${other} onClick=${change}>${LANGUAGES[other]}</button>
-    ${live && html`<p class="who">${live.session.user}${t("comma")}${t(live.session.role)}</p>`}</div></header>`;
+    ${status && html`<nav aria-label=${t("screens")}><ul>${Object.keys(SCREENS).filter((screen) => screen !== "pools" || hasPools(model)).map((screen) => html`<li key=${screen}><a href="#/${screen}" aria-current=${screen === model.screen ? "page" : undefined}>${t(screen)}</a></li>`)}</ul></nav>
+    <p class="connection">${stale ? html`<span class="osf">${shape("osf")}${t("silent-for", { length: duration(live.silentMs()) })}</span>` : html`${shape("isp")}${t("live", { node: status.node })}`}</p>`}
+    <button type="button" class="plain" lang=${other} onClick=${switchLanguage}>${LANGUAGES[other]}</button>
+    ${live && html`<p class="user">${live.session.user}${t("comma")}${t(live.session.role)}</p>`}</div></header>`;
 }
 
 function Page() {
   const Screen = SCREENS[model.screen];
   const ready = model.status && !model.signedOut;
-  return html`<a class="skip" href="#main" onClick=${(event) => { event.preventDefault(); document.getElementById("main").focus(); }}>${t("skip")}</a><${Top} />
+  return html`<a class="skip" href="#main" onClick=${(event) => { event.preventDefault(); document.getElementById("main").focus(); }}>${t("skip")}</a><${Header} />
     <main id="main" tabindex="-1"><div class="wide">${ready ? html`<${Screen} model=${model} />` : model.live && !model.signedOut ? html`<h1 class="screen">${t("asking")}</h1>` : html`<${SignIn} />`}</div></main>
     ${ready && model.dialog && html`<${model.dialog.Box} key="dialog" model=${model} ...${model.dialog} />`}`;
 }
 
 let announced = "";
 function draw() {
-  if (model.status && model.done?.(model.status)) Object.assign(model, { said: "", done: null });
+  if (model.status && model.done?.(model.status)) Object.assign(model, { result: "", done: null });
   if (model.status && !model.signedOut) {
     const { hierarchies } = model.status;
     const rank = ["down", "asks", "unknown", "moving", "warning", "off", "ok"];
     const worst = [...hierarchies].sort((a, b) => rank.indexOf(a.verdict.tone) - rank.indexOf(b.verdict.tone))[0];
-    const shown = hierarchies.find((each) => each.name === model.service) ?? hierarchies[0];
+    const shown = hierarchies.find((hierarchy) => hierarchy.name === model.service) ?? hierarchies[0];
     const tone = model.stale || !worst ? "unknown" : worst.verdict.tone;
     const text = model.stale ? t("silent") : worst ? title(worst) : model.status.cluster;
     document.body.className = `tone-${model.stale || !shown ? "unknown" : shown.verdict.tone}${model.stale ? " stale" : ""}`;
-    mark(tone, text);
+    updateTab(tone, text);
     if (announced !== text) document.getElementById("say").textContent = announced = text;
   }
   render(html`<${Page} />`, document.getElementById("page"));
 }
 
-const report = async (target) => { const response = await model.live.ask(target); if (!response.ok) throw new Error(target); return response.json(); };
-let soon;
-/** What happened on every node, once things calm down for a moment. */
-function lookBack() {
-  clearTimeout(soon);
-  soon = setTimeout(async () => {
+const fetchReport = async (target) => { const response = await model.live.request(target); if (!response.ok) throw new Error(target); return response.json(); };
+let historyTimer;
+/** Reload the cluster-wide events, timelines and drills once no event has arrived for `DEBOUNCE_MS`. */
+function refreshHistory() {
+  clearTimeout(historyTimer);
+  historyTimer = setTimeout(async () => {
     try {
       const since = model.live.now() - 30 * 86400;
-      const [history, moves, { drills }] = await Promise.all([report(`/v1/history/events?limit=${KEPT}&since=${since}`), report("/v1/history/timelines?limit=10"), report("/v1/drills")]);
+      const [history, moves, { drills }] = await Promise.all([fetchReport(`/v1/history/events?limit=${MAX_EVENTS}&since=${since}`), fetchReport("/v1/history/timelines?limit=10"), fetchReport("/v1/drills")]);
       model.set({ events: history.events, timelines: moves.timelines, drills });
-    } catch { /* the next event, or the next node, tries again */ }
-  }, SOON_MS);
+    } catch { /* The next event, or a switch to another node, triggers a retry. */ }
+  }, DEBOUNCE_MS);
 }
-function askMore() {
+function refreshReports() {
   if (!model.status || model.stale) return;
-  for (const wanted of ASKED[model.screen] ?? []) {
-    report(`/v1/${wanted}`).then((told) => model.set({ [wanted]: told.tasks ?? told }), () => { /* the next time */ });
+  for (const name of SCREEN_REPORTS[model.screen] ?? []) {
+    fetchReport(`/v1/${name}`).then((report) => model.set({ [name]: report.tasks ?? report }), () => { /* The next poll retries. */ });
   }
 }
 
-function follow(session) {
+function connect(session) {
   let source = null;
   model.live = new Live(session, (kind) => {
     if (kind === "signed-out") { sessionStorage.removeItem("session"); model.signedOut = true; }
-    if (kind === "event" || (model.live.source && model.live.source !== source)) lookBack();
-    if (model.live.source !== source) askMore();
+    if (kind === "event" || (model.live.source && model.live.source !== source)) refreshHistory();
+    if (model.live.source !== source) refreshReports();
     source = model.live.source;
     draw();
   });
   model.live.run();
-  setInterval(() => { if (model.stale) draw(); }, 1000); // there is a beat each second otherwise
-  setInterval(askMore, ASKED_EVERY_MS);
+  setInterval(() => { if (model.stale) draw(); }, 1000); // While connected, the stream's keepalives trigger these redraws.
+  setInterval(refreshReports, POLL_INTERVAL_MS);
 }
 
 function route() {
-  const wanted = location.hash.slice(2);
-  model.set({ screen: wanted in SCREENS ? wanted : "overview" });
-  askMore();
+  const screen = location.hash.slice(2);
+  model.set({ screen: screen in SCREENS ? screen : "overview" });
+  refreshReports();
 }
 
-const [known] = await Promise.all([session(), speak(firstLanguage())]);
-if (known) follow(known);
+const [storedSession] = await Promise.all([loadSession(), loadLanguage(initialLanguage())]);
+if (storedSession) connect(storedSession);
 addEventListener("hashchange", route);
 route();

@@ -1,11 +1,12 @@
-// What one node's agent tells, and another's once that one is silent. Never a mixture of two views.
+// Live connection to the cluster. Streams the status from one node's agent, and switches to another node if the
+// stream goes silent. The status always comes from a single node, so the views of two nodes are never mixed.
 
-const SILENT_MS = 2000; // there is a beat each second
-const AGAIN_MS = 1000;
+const SILENCE_TIMEOUT_MS = 2000; // The stream sends a keepalive ("beat") every second.
+const RETRY_DELAY_MS = 1000;
 
 const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
 
-/** Server-sent events of an answer, read by hand: an EventSource can't send a token. */
+/** Parse server-sent events from a response body. EventSource is not used because it cannot send a bearer token. */
 async function* messages(reader) {
   const decoder = new TextDecoder();
   let text = "";
@@ -22,38 +23,38 @@ async function* messages(reader) {
   }
 }
 
-/** Does this node see most of the voters? */
-function seesMajority(status) {
+/** Return whether the node that reported `status` can reach a majority of the voters. */
+function hasQuorum(status) {
   const voters = status.nodes.length + (status.arbiter ? 1 : 0);
-  const heard = status.nodes.filter((node) => ["self", "alive"].includes(node.standing)).length;
-  return 2 * (heard + (status.arbiter && !status.arbiter.trouble ? 1 : 0)) > voters;
+  const reachable = status.nodes.filter((node) => ["self", "alive"].includes(node.standing)).length;
+  return 2 * (reachable + (status.arbiter && !status.arbiter.trouble ? 1 : 0)) > voters;
 }
 
 export class Live {
-  constructor(session, changed) {
+  constructor(session, onChange) {
     this.session = session;
-    this.changed = changed; // called with the kind of what came
+    this.onChange = onChange; // Called with the kind of each message, or with "silence" or "signed-out".
     this.status = null;
-    this.heardAt = performance.now(); // the last beat
-    this.source = null; // the node whose console tells
-    this.events = []; // those that came since the page was opened
+    this.lastMessageAt = performance.now(); // The arrival time of the last message.
+    this.source = null; // The node whose stream is being followed.
+    this.events = []; // The events received since the page was opened.
   }
 
-  /** Now, by the cluster's clock. */
+  /** Return the current time on the cluster's clock, in seconds since the epoch. */
   now() { return this.status ? this.status.time + (performance.now() - this.statusAt) / 1000 : Date.now() / 1000; }
-  silentMs() { return performance.now() - this.heardAt; }
-  get stale() { return this.silentMs() > SILENT_MS; }
+  silentMs() { return performance.now() - this.lastMessageAt; }
+  get stale() { return this.silentMs() > SILENCE_TIMEOUT_MS; }
 
-  /** `not`: the node that had better not be asked. */
-  async ask(target, body, withinMs = 16000, not = null) {
-    const own = this.source ?? this.session.node;
-    const other = this.status?.nodes.find((each) => each.standing === "alive" && each.name !== not)?.name;
-    const node = own === not && other ? other : own;
+  /** Send a GET request, or a POST if `body` is given. If the current node is `avoidNode`, prefer another live node. */
+  async request(target, body, timeoutMs = 16000, avoidNode = null) {
+    const current = this.source ?? this.session.node;
+    const other = this.status?.nodes.find((peer) => peer.standing === "alive" && peer.name !== avoidNode)?.name;
+    const node = current === avoidNode && other ? other : current;
     return fetch(this.address(node) + target, {
       method: body === undefined ? "GET" : "POST",
       body: body && JSON.stringify(body),
       headers: this.headers(),
-      signal: AbortSignal.timeout(withinMs),
+      signal: AbortSignal.timeout(timeoutMs),
     });
   }
   headers() { return { Authorization: `Bearer ${this.session.token}` }; }
@@ -61,70 +62,71 @@ export class Live {
 
   async run() {
     for (;;) {
-      const first = await this.#anybody();
-      if (first) await this.#stay(first);
-      else await sleep(AGAIN_MS);
+      const connection = await this.#connectToAny();
+      if (connection) await this.#follow(connection);
+      else await sleep(RETRY_DELAY_MS);
       this.source = null;
-      this.changed("silence");
+      this.onChange("silence");
     }
   }
 
-  /** The first node that answers; one that sees no majority, or an older state, only if no other does. */
-  async #anybody() {
+  /** Connect to all consoles and return the first usable connection, or null if there is none.
+   * A node without quorum is chosen only if no other node responds in time. A node that reports an older term is rejected. */
+  async #connectToAny() {
     const attempts = Object.keys(this.session.consoles).map((node) => ({ node, abort: new AbortController() }));
     try {
-      const chosen = await Promise.any(attempts.map((each) => this.#look(each)));
-      for (const each of attempts) if (each !== chosen) each.abort.abort();
+      const chosen = await Promise.any(attempts.map((attempt) => this.#connect(attempt)));
+      for (const attempt of attempts) if (attempt !== chosen) attempt.abort.abort();
       return chosen;
     } catch {
-      return null; // nobody
+      return null; // No node responded with a usable status.
     }
   }
 
-  async #look(attempt) {
-    if (!this.status && attempt.node !== this.session.node) await sleep(SILENT_MS); // this page's own comes first
+  async #connect(attempt) {
+    if (!this.status && attempt.node !== this.session.node) await sleep(SILENCE_TIMEOUT_MS); // Prefer the node that served this page.
     attempt.abort.signal.throwIfAborted();
     const response = await fetch(`${this.address(attempt.node)}/v1/stream`, { headers: this.headers(), signal: attempt.abort.signal });
-    if (response.status === 401) this.changed("signed-out");
+    if (response.status === 401) this.onChange("signed-out");
     if (!response.ok) throw new Error(response.statusText);
-    const timer = setTimeout(() => attempt.abort.abort(), 2 * SILENT_MS);
+    const timer = setTimeout(() => attempt.abort.abort(), 2 * SILENCE_TIMEOUT_MS);
     attempt.messages = messages(response.body.getReader());
     let status = null;
-    // A console keeps the last status of an agent that is gone: only a beat shows that it is there.
+    // A console caches the last status even after its agent has stopped, so only a keepalive proves that the agent is alive.
     for await (const message of { [Symbol.asyncIterator]: () => ({ next: () => attempt.messages.next() }) }) {
       if (message.kind === "status") status = message.data;
       if (message.kind === "beat" && status) break;
     }
     clearTimeout(timer);
-    if (!status) throw new Error("it ended");
-    if (!seesMajority(status)) await sleep(SILENT_MS);
-    if (this.#isOlder(status)) throw new Error("an older state");
+    if (!status) throw new Error("the stream ended before it sent a status");
+    if (!hasQuorum(status)) await sleep(SILENCE_TIMEOUT_MS);
+    if (this.#isOlder(status)) throw new Error("the node reports an older term than the one already shown");
     attempt.status = status;
     return attempt;
   }
 
   #isOlder(status) {
-    const terms = new Map(this.status?.hierarchies.map((each) => [each.name, each.term]));
-    return status.hierarchies.some((each) => each.term < (terms.get(each.name) ?? 0));
+    const terms = new Map(this.status?.hierarchies.map((hierarchy) => [hierarchy.name, hierarchy.term]));
+    return status.hierarchies.some((hierarchy) => hierarchy.term < (terms.get(hierarchy.name) ?? 0));
   }
 
-  async #stay({ node, abort, messages: told, status }) {
+  async #follow({ node, abort, messages: stream, status }) {
     this.source = node;
-    this.#take({ kind: "status", data: status });
+    this.#handleMessage({ kind: "status", data: status });
     let timer;
-    const wait = () => { clearTimeout(timer); timer = setTimeout(() => abort.abort(), SILENT_MS); };
+    const resetTimeout = () => { clearTimeout(timer); timer = setTimeout(() => abort.abort(), SILENCE_TIMEOUT_MS); };
     try {
-      wait();
-      for await (const message of told) { wait(); this.#take(message); }
-    } catch { /* it broke off, or was silent */ }
+      resetTimeout();
+      for await (const message of stream) { resetTimeout(); this.#handleMessage(message); }
+    } catch { /* The stream was closed or timed out; run() reconnects. */ }
     clearTimeout(timer);
     abort.abort();
   }
 
-  #take({ kind, data }) {
-    this.heardAt = performance.now();
-    if (kind === "status") { this.status = data; this.statusAt = this.heardAt; }
+  #handleMessage({ kind, data }) {
+    this.lastMessageAt = performance.now();
+    if (kind === "status") { this.status = data; this.statusAt = this.lastMessageAt; }
     if (kind === "event") this.events.push(data);
-    this.changed(kind);
+    this.onChange(kind);
   }
 }

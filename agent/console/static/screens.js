@@ -1,89 +1,89 @@
-// The other screens: what happened, the copies of the data, and the nodes.
+// The History, Replicas and Nodes screens.
 import { html } from "./vendor/htm-preact-3.1.1.js";
-import { Bars, Move } from "./bars.js";
-import { Command, Dialog, whole } from "./dialog.js";
+import { Bars, Timeline } from "./bars.js";
+import { Command, Dialog, noBreak } from "./dialog.js";
 import { Configuration } from "./configuration.js";
-import { Events, Said } from "./overview.js";
-import { Lose, Upgrade } from "./plan.js";
+import { Events, CommandResult } from "./overview.js";
+import { NodeLoss, Upgrade } from "./plan.js";
 import { Workers } from "./instances.js";
 import { shape } from "./shapes.js";
-import { Wide } from "./table.js";
-import { bytes, clock, day, span, t } from "./words.js";
+import { Scrollable } from "./table.js";
+import { bytes, clock, day, duration, t } from "./words.js";
 
-const SHOWN = 5; // drills
+const MAX_DRILLS = 5;
 
-/** What was planned, and below that what was measured. */
+/** Render a drill's predicted steps above its measured steps. */
 const Drill = ({ drill }) => html`<section class="move"><div class="bar-head"><h3>${t(`drill-${drill.event}`, { name: drill.name })}</h3><p class="soft">${day(drill.start_time)} ${clock(drill.start_time)}</p></div>
-  ${drill.hierarchies.map(({ planned, out_ms, reached, text, timeline }) => html`<div key=${planned.hierarchy}><p>${reached ? t("compared", { name: planned.hierarchy, out: span(out_ms), planned: span(planned.out_ms) }) : html`${shape("osf")} <span lang="en">${text}</span>`}</p>
-    <${Bars} steps=${planned.steps} total=${planned.out_ms} last="planned" least=${timeline?.total_ms} expected />${timeline && html`<${Bars} steps=${timeline.steps} total=${timeline.total_ms} last="measured" least=${planned.out_ms} />`}</div>`)}</section>`;
+  ${drill.hierarchies.map(({ planned, out_ms, reached, text, timeline }) => html`<div key=${planned.hierarchy}><p>${reached ? t("compared", { name: planned.hierarchy, out: duration(out_ms), planned: duration(planned.out_ms) }) : html`${shape("osf")} <span lang="en">${text}</span>`}</p>
+    <${Bars} steps=${planned.steps} total=${planned.out_ms} totalLabel="planned" minScaleMs=${timeline?.total_ms} expected />${timeline && html`<${Bars} steps=${timeline.steps} total=${timeline.total_ms} totalLabel="measured" minScaleMs=${planned.out_ms} />`}</div>`)}</section>`;
 
 export const History = ({ model }) => html`<h1 class="screen">${t("history")}</h1><div class="pair body"><${Events} model=${model} events=${model.events} limit=${300} />
-  <div class="right"><h2>${t("moves")}</h2>${model.timelines.length ? model.timelines.map((each) => html`<${Move} key=${each.node + each.start_time} timeline=${each} level=${3} />`) : html`<p class="soft">${t("no-moves")}</p>`}
-    <h2>${t("drills")}</h2>${model.drills.length ? model.drills.slice(0, SHOWN).map((each) => html`<${Drill} key=${each.node + each.start_time} drill=${each} />`) : html`<p class="soft">${t("no-drills")}</p>`}</div></div>`;
+  <div class="right"><h2>${t("moves")}</h2>${model.timelines.length ? model.timelines.map((timeline) => html`<${Timeline} key=${timeline.node + timeline.start_time} timeline=${timeline} level=${3} />`) : html`<p class="soft">${t("no-moves")}</p>`}
+    <h2>${t("drills")}</h2>${model.drills.length ? model.drills.slice(0, MAX_DRILLS).map((drill) => html`<${Drill} key=${drill.node + drill.start_time} drill=${drill} />`) : html`<p class="soft">${t("no-drills")}</p>`}</div></div>`;
 
 const LEGS = { "in-sync": ["sync", "isp"], copying: ["fill", "busy"], queued: ["fill", "busy"], waiting: ["fill", "busy"] };
 
 function Pause({ model, tag, node }) {
-  const act = () => model.order(`/v1/mirrors/${encodeURIComponent(tag)}/pause`, { node });
-  return html`<${Dialog} model=${model} heading=${t("pause-it", { tag, node })} go=${{ text: t("pause"), act }} leave=${t("go-on")}>
+  const submit = () => model.sendCommand(`/v1/mirrors/${encodeURIComponent(tag)}/pause`, { node });
+  return html`<${Dialog} model=${model} heading=${t("pause-it", { tag, node })} confirm=${{ text: t("pause"), submit }} cancelLabel=${t("go-on")}>
     <p class="lead">${t("pause-means", { node })}</p><h3>${t("as-command")}</h3><${Command} text=${`kage mirror pause ${tag} ${node}`} /><//>`;
 }
 
 function Leg({ model, tag, leg }) {
   const { node } = leg;
   const [kind, icon] = LEGS[leg.state] ?? ["down", "osf"];
-  const progress = leg.state === "copying" && leg.percent !== null ? t("copied-percent", { n: Math.round(leg.percent), left: leg.seconds_left === null ? "?" : span(leg.seconds_left * 1000) }) : t(`leg-${leg.state}`);
-  const resume = () => model.order(`/v1/mirrors/${encodeURIComponent(tag)}/resume`, { node });
+  const progress = leg.state === "copying" && leg.percent !== null ? t("copied-percent", { n: Math.round(leg.percent), left: leg.seconds_left === null ? "?" : duration(leg.seconds_left * 1000) }) : t(`leg-${leg.state}`);
+  const resume = () => model.sendCommand(`/v1/mirrors/${encodeURIComponent(tag)}/resume`, { node });
   const pause = () => model.set({ dialog: { Box: Pause, tag, node } });
   return html`<div class="leg"><span class="link ${kind}"><b>${shape(icon)} ${node}: ${progress}</b></span>
-    ${model.mayAct && html`<button type="button" class="btn" key="pause" disabled=${leg.state === "paused"} onClick=${pause}>${t("pause")}…</button>
+    ${model.canOperate && html`<button type="button" class="btn" key="pause" disabled=${leg.state === "paused"} onClick=${pause}>${t("pause")}…</button>
       <button type="button" class="btn" key="resume" disabled=${leg.state !== "paused"} onClick=${resume}>${t("resume")}</button>`}</div>`;
 }
 
-/** What can't be undone: an administrator types whose it is. */
+/** Confirm the wipe of a replica. A wipe is irreversible, so the administrator must type the node's name. */
 function Wipe({ model, mirror, node }) {
-  const act = () => model.order(`/v1/mirrors/${encodeURIComponent(mirror.tag)}/wipe`, { node });
-  return html`<${Dialog} model=${model} heading=${t("wipe-it", { tag: mirror.tag, node })} go=${{ text: t("wipe"), act, word: node }} leave=${t("close")}>
+  const submit = () => model.sendCommand(`/v1/mirrors/${encodeURIComponent(mirror.tag)}/wipe`, { node });
+  return html`<${Dialog} model=${model} heading=${t("wipe-it", { tag: mirror.tag, node })} confirm=${{ text: t("wipe"), submit, requiredText: node }} cancelLabel=${t("close")}>
     <p class="lead">${t("wipe-means", { node })}</p><h3>${t("as-command")}</h3><${Command} text=${`kage mirror wipe ${mirror.tag} ${node}`} /><//>`;
 }
 
 function Force({ model, mirror, node }) {
-  const complete = Object.keys(mirror.nodes).filter((each) => each !== node && mirror.nodes[each].holds === "whole");
+  const complete = Object.keys(mirror.nodes).filter((name) => name !== node && mirror.nodes[name].holds === "whole");
   const lose = mirror.in_sync.length ? mirror.in_sync : complete;
-  const act = () => model.order(`/v1/mirrors/${encodeURIComponent(mirror.tag)}/force`, { node, lose_writes_of: lose });
-  return html`<${Dialog} model=${model} heading=${t("force-it", { name: mirror.hierarchy, node })} go=${{ text: t("force"), act, word: mirror.hierarchy }} leave=${t("close")}>
+  const submit = () => model.sendCommand(`/v1/mirrors/${encodeURIComponent(mirror.tag)}/force`, { node, lose_writes_of: lose });
+  return html`<${Dialog} model=${model} heading=${t("force-it", { name: mirror.hierarchy, node })} confirm=${{ text: t("force"), submit, requiredText: mirror.hierarchy }} cancelLabel=${t("close")}>
     <p class="lead">${t("force-means", { node })}${lose.length > 0 && ` ${t("force-loses", { nodes: lose })}`}</p><h3>${t("as-command")}</h3><${Command} text=${`kage mirror force ${mirror.tag} ${node}`} /><//>`;
 }
 
 function Mirror({ model, mirror }) {
   const source = mirror.nodes[mirror.owner]?.details;
-  const buttons = (node, on) => [["force", Force], ["wipe", Wipe]].map(([word, Box]) => html`<button type="button" class="btn" key=${word} disabled=${node === mirror.owner || (word === "force" && on.in_sync)} onClick=${() => model.set({ dialog: { Box, mirror, node } })}>${t(word)}…<span class="vh"> ${node}</span></button>`);
-  return html`<section><h2>${mirror.tag}</h2><${Wide} label=${mirror.tag}><table class="facts"><thead><tr><th scope="col">${t("node")}</th><th scope="col">${t("copy-of")}</th><th scope="col">${t("disk")}</th></tr></thead><tbody>
-    ${Object.entries(mirror.nodes).map(([node, on]) => html`<tr key=${node}><th scope="row">${whole(node)}</th><td>${shape(on.in_sync ? "isp" : "isu")} ${t(on.in_sync ? "whole" : "lacks")}</td>
-      <td><div class="row"><span lang="en">${on.details?.disk.path || on.trouble}${on.details?.size_bytes ? `, ${bytes(on.details.size_bytes)}` : ""}</span>${model.mayStop && buttons(node, on)}</div></td></tr>`)}</tbody></table><//>
+  const buttons = (node, onNode) => [["force", Force], ["wipe", Wipe]].map(([textId, Box]) => html`<button type="button" class="btn" key=${textId} disabled=${node === mirror.owner || (textId === "force" && onNode.in_sync)} onClick=${() => model.set({ dialog: { Box, mirror, node } })}>${t(textId)}…<span class="vh"> ${node}</span></button>`);
+  return html`<section><h2>${mirror.tag}</h2><${Scrollable} label=${mirror.tag}><table class="facts"><thead><tr><th scope="col">${t("node")}</th><th scope="col">${t("copy-of")}</th><th scope="col">${t("disk")}</th></tr></thead><tbody>
+    ${Object.entries(mirror.nodes).map(([node, onNode]) => html`<tr key=${node}><th scope="row">${noBreak(node)}</th><td>${shape(onNode.in_sync ? "isp" : "isu")} ${t(onNode.in_sync ? "whole" : "lacks")}</td>
+      <td><div class="row"><span lang="en">${onNode.details?.disk.path || onNode.trouble}${onNode.details?.size_bytes ? `, ${bytes(onNode.details.size_bytes)}` : ""}</span>${model.isAdmin && buttons(node, onNode)}</div></td></tr>`)}</tbody></table><//>
     ${source?.legs.map((leg) => html`<${Leg} key=${leg.node} model=${model} tag=${mirror.tag} leg=${leg} />`)}
-    ${mirror.remarks.map((each) => html`<p class="remark" lang="en" key=${each}>${each}</p>`)}</section>`;
+    ${mirror.remarks.map((remark) => html`<p class="remark" lang="en" key=${remark}>${remark}</p>`)}</section>`;
 }
 
-export const Data = ({ model }) => html`<h1 class="screen">${t("data")}</h1><div class="body"><${Said} model=${model} />
-  ${model.mirrors === null ? html`<p class="soft">${t("asking")}</p>` : model.mirrors.length ? model.mirrors.map((each) => html`<${Mirror} key=${each.tag} model=${model} mirror=${each} />`) : html`<p>${t("no-mirrors")}</p>`}</div>`;
+export const Data = ({ model }) => html`<h1 class="screen">${t("data")}</h1><div class="body"><${CommandResult} model=${model} />
+  ${model.mirrors === null ? html`<p class="soft">${t("asking")}</p>` : model.mirrors.length ? model.mirrors.map((mirror) => html`<${Mirror} key=${mirror.tag} model=${model} mirror=${mirror} />`) : html`<p>${t("no-mirrors")}</p>`}</div>`;
 
 const COMM = { up: "isp", warning: "isu", dead: "osf" };
 
 export function Nodes({ model }) {
   const { status } = model;
-  const votes = status.hierarchies.find((each) => each.authority)?.authority.votes ?? {};
+  const votes = status.hierarchies.find((hierarchy) => hierarchy.authority)?.authority.votes ?? {};
   return html`<h1 class="screen">${t("nodes")}</h1><div class="body">
-    <${Wide} label=${t("nodes")}><table class="facts"><thead><tr>${["node", "comm", "version", "configuration", "keys"].map((each) => html`<th scope="col" key=${each}>${t(each)}</th>`)}</tr></thead><tbody>
-    ${status.nodes.map((each) => html`<tr key=${each.name}><th scope="row">${whole(each.name)}</th><td>${shape(COMM[each.comm] ?? "unknown")} ${t(`standing-${each.standing}`)}${each.heard_time && html`${t("comma")}${t("last-heard", { time: `${day(each.heard_time)} ${clock(each.heard_time)}` })}`}${each.witness ? t("witness") : ""}</td><td>${each.version || "–"}</td>
-      <td>${each.config_digest || "–"}${each.config_digest && each.config_digest !== status.config_digest ? html` ${shape("isu")} ${t("differs")}` : ""}</td><td>${each.keys.join(", ") || "–"}</td></tr>`)}
+    <${Scrollable} label=${t("nodes")}><table class="facts"><thead><tr>${["node", "comm", "version", "configuration", "keys"].map((column) => html`<th scope="col" key=${column}>${t(column)}</th>`)}</tr></thead><tbody>
+    ${status.nodes.map((node) => html`<tr key=${node.name}><th scope="row">${noBreak(node.name)}</th><td>${shape(COMM[node.comm] ?? "unknown")} ${t(`standing-${node.standing}`)}${node.heard_time && html`${t("comma")}${t("last-heard", { time: `${day(node.heard_time)} ${clock(node.heard_time)}` })}`}${node.witness ? t("witness") : ""}</td><td>${node.version || "–"}</td>
+      <td>${node.config_digest || "–"}${node.config_digest && node.config_digest !== status.config_digest ? html` ${shape("isu")} ${t("differs")}` : ""}</td><td>${node.keys.join(", ") || "–"}</td></tr>`)}
     ${status.arbiter && html`<tr><th scope="row">${t("arbiter")}</th><td>${shape(status.arbiter.trouble ? "osf" : "isp")} ${status.arbiter.trouble ? html`<span lang="en">${status.arbiter.trouble}</span>` : t("answers")}</td><td>${status.arbiter.kind}</td><td>–</td><td>–</td></tr>`}</tbody></table><//>
-    ${model.mayAct && html`<p class="row">${status.nodes.filter((each) => ["self", "alive"].includes(each.standing)).map(({ name }) => html`<button type="button" class="btn" key=${name} onClick=${() => model.set({ dialog: { Box: Lose, node: name } })}>${t("lose", { node: name })}…</button> `)}
+    ${model.canOperate && html`<p class="row">${status.nodes.filter((node) => ["self", "alive"].includes(node.standing)).map(({ name }) => html`<button type="button" class="btn" key=${name} onClick=${() => model.set({ dialog: { Box: NodeLoss, node: name } })}>${t("lose", { node: name })}…</button> `)}
       <button type="button" class="btn" key="upgrade" onClick=${() => model.set({ dialog: { Box: Upgrade } })}>${t("upgrade")}…</button>
-      ${model.mayStop && html`<button type="button" class="btn" key="configure" onClick=${() => model.set({ dialog: { Box: Configuration } })}>${t("configure")}…</button>`}</p><${Said} model=${model} />`}
+      ${model.isAdmin && html`<button type="button" class="btn" key="configure" onClick=${() => model.set({ dialog: { Box: Configuration } })}>${t("configure")}…</button>`}</p><${CommandResult} model=${model} />`}
     <${Workers} pools=${model.instances ?? []} />
-    <h2>${t("paths")}</h2><${Wide} label=${t("paths")}><table class="facts"><thead><tr>${["to", "path", "state", "rtt", "loss", "from-to"].map((each) => html`<th scope="col" key=${each}>${t(each)}</th>`)}</tr></thead><tbody>
+    <h2>${t("paths")}</h2><${Scrollable} label=${t("paths")}><table class="facts"><thead><tr>${["to", "path", "state", "rtt", "loss", "from-to"].map((column) => html`<th scope="col" key=${column}>${t(column)}</th>`)}</tr></thead><tbody>
     ${status.nodes.flatMap((node) => node.paths.map((path) => html`<tr key=${node.name + path.name}><td>${node.name}</td><th scope="row">${path.name}</th><td>${shape(path.state === "up" ? "isp" : "osf")} ${t(`path-is-${path.state}`)}</td><td>${path.rtt_ms === null ? "–" : t("ms", { n: path.rtt_ms.toFixed(1) })}</td><td>${path.loss_percent === null ? "–" : `${Math.round(path.loss_percent)} %`}</td><td>${path.local} → ${path.remote}</td></tr>`))}</tbody></table><//>
     ${Object.keys(votes).length > 0 && html`<h2>${t("votes")}</h2><ul class="votes">${Object.entries(votes).map(([voter, vote]) => html`<li key=${voter}>${voter} → ${vote.candidate ?? "–"}, ${t("term", { n: vote.term })}</li>`)}</ul>`}
-    ${status.warnings.length > 0 && html`<h2>${t("warnings")}</h2><ul class="remarks" lang="en">${status.warnings.map((each) => html`<li key=${each}>${shape("isu")} ${each}</li>`)}</ul>`}</div>`;
+    ${status.warnings.length > 0 && html`<h2>${t("warnings")}</h2><ul class="remarks" lang="en">${status.warnings.map((warning) => html`<li key=${warning}>${shape("isu")} ${warning}</li>`)}</ul>`}</div>`;
 }

@@ -1,9 +1,9 @@
-// Signing in: by the address that `kage console` prints, or by a name and a password where the console has TLS.
+// Sign-in with the one-time URL that `kage console` prints or, if the console uses TLS, with a user name and password.
 import { html, useState } from "./vendor/htm-preact-3.1.1.js";
 import { t } from "./words.js";
 
-/** A session, kept for this window; or an error to show. */
-async function ask(headers, body) {
+/** Create a session and store it for this browser tab. Return null on success, or the error to show. */
+async function createSession(headers, body) {
   const response = await fetch("/v1/session", { method: "POST", headers, body });
   const text = await response.text();
   if (!response.ok) return JSON.parse(text);
@@ -11,29 +11,29 @@ async function ask(headers, body) {
   return null;
 }
 
-export async function session() {
+export async function loadSession() {
   const link = location.hash.match(/^#token=([\w-]+)$/)?.[1];
   if (link) {
     history.replaceState(null, "", "#/");
-    await ask({ Authorization: `Bearer ${link}` });
+    await createSession({ Authorization: `Bearer ${link}` });
   }
   return JSON.parse(sessionStorage.getItem("session"));
 }
 
 export function SignIn() {
-  const [refused, setRefused] = useState(null);
-  const go = async (event) => {
+  const [loginError, setLoginError] = useState(null);
+  const submit = async (event) => {
     event.preventDefault();
     const { user, password } = Object.fromEntries(new FormData(event.currentTarget));
-    const error = await ask({}, JSON.stringify({ user, password })).catch(() => ({ error: t("no-answer"), hint: "" }));
-    if (error) setRefused(error);
+    const error = await createSession({}, JSON.stringify({ user, password })).catch(() => ({ error: t("no-answer"), hint: "" }));
+    if (error) setLoginError(error);
     else location.reload();
   };
   return html`<h1 class="screen">${t("sign-in")}</h1>
-    ${location.protocol === "https:" && html`<form class="sign-in" onSubmit=${go}>
+    ${location.protocol === "https:" && html`<form class="sign-in" onSubmit=${submit}>
       <label>${t("user")}<input name="user" autocomplete="username" autocapitalize="none" required /></label>
       <label>${t("password")}<input name="password" type="password" autocomplete="current-password" required /></label>
       <button type="submit" class="btn main">${t("sign-in")}</button>
-      ${refused && html`<p class="said" role="alert" lang="en">${refused.error}. ${refused.hint}</p>`}</form>`}
+      ${loginError && html`<p class="said" role="alert" lang="en">${loginError.error}. ${loginError.hint}</p>`}</form>`}
     <p>${t("sign-in-how")}</p><p><code>kage console</code></p>`;
 }

@@ -1,42 +1,43 @@
-// What happened, put together from events: where a hierarchy ran.
+// Reconstructs a hierarchy's periods of service and its outages from the event history.
 
-const BEGINS = new Set(["in-service", "adopted"]);
-const ENDS = new Set(["out-of-service", "ownership-lost", "fencing-myself"]);
+const START_KINDS = new Set(["in-service", "adopted"]);
+const STOP_KINDS = new Set(["out-of-service", "ownership-lost", "fencing-myself"]);
 
-/** Where it ran between two times: spans of {node, from, to}, the last one open while it runs. */
-export function whereItRan(events, hierarchy, begin, to) {
-  const from = Math.max(begin, events[0]?.time ?? begin); // nothing is known of the time before
+/** Return the periods in which `hierarchy` was in service between `begin` and `to`, as {node, from, to}.
+ * If the hierarchy is still running, the last period ends at `to`. */
+export function serviceSpans(events, hierarchy, begin, to) {
+  const from = Math.max(begin, events[0]?.time ?? begin); // Nothing is known about the time before the first event.
   const spans = [];
-  let current = null; // {node, from, lost: when its node was heard last}
-  const close = (at) => { if (current) spans.push({ node: current.node, from: current.from, to: Math.max(at, current.from) }); current = null; };
+  let current = null; // The open period: {node, from, lost, failed}. `lost` is the time of a lost node's last heartbeat.
+  const close = (time) => { if (current) spans.push({ node: current.node, from: current.from, to: Math.max(time, current.from) }); current = null; };
   const nodes = Object.keys(hierarchy.nodes);
-  for (const each of events) {
-    if (each.kind === "peer-lost" && current?.node === each.peer) current.lost ??= each.time - (each.took_ms ?? 0) / 1000;
-    if (each.kind === "peer-alive" && current?.node === each.peer) current.lost = undefined;
-    if ((each.hierarchy || hierarchy.name) !== hierarchy.name || !nodes.includes(each.node)) continue; // without a name it is about the whole node
-    if (each.kind === "resource-failed" && current?.node === each.node) current.failed ??= each.time;
-    if (["resource-recovered", "in-service"].includes(each.kind) && current?.node === each.node) current.failed = undefined;
-    if (BEGINS.has(each.kind) && current?.node !== each.node) {
-      close(current?.lost ?? each.time);
-      current = { node: each.node, from: each.time };
+  for (const event of events) {
+    if (event.kind === "peer-lost" && current?.node === event.peer) current.lost ??= event.time - (event.took_ms ?? 0) / 1000;
+    if (event.kind === "peer-alive" && current?.node === event.peer) current.lost = undefined;
+    if ((event.hierarchy || hierarchy.name) !== hierarchy.name || !nodes.includes(event.node)) continue; // An event without a hierarchy applies to the whole node.
+    if (event.kind === "resource-failed" && current?.node === event.node) current.failed ??= event.time;
+    if (["resource-recovered", "in-service"].includes(event.kind) && current?.node === event.node) current.failed = undefined;
+    if (START_KINDS.has(event.kind) && current?.node !== event.node) {
+      close(current?.lost ?? event.time);
+      current = { node: event.node, from: event.time };
     }
-    if (ENDS.has(each.kind)) {
-      current ??= spans.length ? null : { node: each.node, from }; // it ran before the first event that is known
-      const stopping = each.kind === "out-of-service" ? (each.took_ms ?? 0) / 1000 : 0; // clients lose it when that begins
-      if (current?.node === each.node) close(each.time - stopping);
+    if (STOP_KINDS.has(event.kind)) {
+      current ??= spans.length ? null : { node: event.node, from }; // The hierarchy was running before the first known event.
+      const stopping = event.kind === "out-of-service" ? (event.took_ms ?? 0) / 1000 : 0; // The outage begins when the stop begins.
+      if (current?.node === event.node) close(event.time - stopping);
     }
   }
   const { owner } = hierarchy;
   const runs = owner && hierarchy.verdict.id === "in-service";
   if (runs && current?.node !== owner) { close(current?.lost ?? to); current = { node: owner, from: spans.length ? spans.at(-1).to : from }; }
   close(runs ? to : current?.lost ?? (hierarchy.verdict.tone === "down" ? current?.failed : undefined) ?? to);
-  return spans.filter((each) => each.to > from).map((each) => ({ ...each, from: Math.max(from, each.from) }));
+  return spans.filter((span) => span.to > from).map((span) => ({ ...span, from: Math.max(from, span.from) }));
 }
 
-/** Times without service between those spans. */
-export function gaps(spans, hierarchy, to) {
-  const found = spans.slice(1).map((each, at) => ({ node: spans[at].node, from: spans[at].to, to: each.from }));
+/** Return the outages between the periods of service in `spans`, and after the last period if that ended before `to`. */
+export function outages(spans, hierarchy, to) {
+  const found = spans.slice(1).map((span, index) => ({ node: spans[index].node, from: spans[index].to, to: span.from }));
   const last = spans.at(-1);
   if (last && last.to < to - 1) found.push({ node: last.node, from: last.to, to, open: true });
-  return found.filter((each) => each.to - each.from > 0.05);
+  return found.filter((outage) => outage.to - outage.from > 0.05);
 }

@@ -1,56 +1,57 @@
-// Texts in the reader's language, and how times and lengths are written in it.
+// Localization: loads the message catalogue, and formats texts, times and durations in the user's language.
 
 export const LANGUAGES = { en: "English", ja: "日本語" };
-export const words = { language: "en", texts: null };
+export const catalogue = { language: "en", texts: null };
 
-export async function speak(language) {
+export async function loadLanguage(language) {
   const response = await fetch(`words/${language}.json`);
-  words.texts = await response.json();
-  words.language = language;
+  catalogue.texts = await response.json();
+  catalogue.language = language;
   document.documentElement.lang = language;
 }
 
-export function firstLanguage() {
-  const kept = localStorage.getItem("language");
-  const wanted = kept ? [kept] : navigator.languages.map((each) => each.slice(0, 2));
-  return wanted.find((each) => each in LANGUAGES) ?? "en";
+export function initialLanguage() {
+  const stored = localStorage.getItem("language");
+  const preferred = stored ? [stored] : navigator.languages.map((tag) => tag.slice(0, 2));
+  return preferred.find((language) => language in LANGUAGES) ?? "en";
 }
 
-const listed = (value) => {
+const formatList = (value) => {
   if (!Array.isArray(value)) return String(value);
-  const [between, beforeLast] = words.texts.joined;
+  const [between, beforeLast] = catalogue.texts.joined;
   return value.length < 2 ? value.join("") : value.slice(0, -1).join(between) + beforeLast + value.at(-1);
 };
 const TIMES = { at: (at) => clock(Number(at)), until: (at) => `${day(Number(at))} ${clock(Number(at), false)}` };
-const fill = (text, values = {}) => text.replace(/{(\w+)}/g, (_, name) => (TIMES[name] ?? listed)(values[name] ?? ""));
+const fill = (text, values = {}) => text.replace(/{(\w+)}/g, (_, name) => (TIMES[name] ?? formatList)(values[name] ?? ""));
 
-/** A text of the pages. */
-export const t = (id, values) => fill(words.texts.page[id], values);
-/** A saying of a report: `part` is "headline", "why" or "advice"; what only a newer agent knows is shown as its id. */
-export const say = (part, saying) => fill(words.texts[part][saying.id] ?? saying.id, saying.values);
-const told = (fact, name) => {
-  if (Array.isArray(fact)) return fact.map((each) => told(each)).join(t({ clauses: "semicolon", turns: "then" }[name] ?? "comma"));
-  if (fact?.id === undefined) return fact.toString();
-  return words.texts.phrase[fact.id].replace(/{(\w+)}/g, (_, each) => told(fact[each], each));
+/** Return the text `id` from the "page" section of the catalogue, with `values` filled in. */
+export const t = (id, values) => fill(catalogue.texts.page[id], values);
+/** Return the text of a verdict message. `section` is "headline", "why" or "advice". An id from a newer agent is shown as is. */
+export const verdictText = (section, message) => fill(catalogue.texts[section][message.id] ?? message.id, message.values);
+const renderPhrase = (value, name) => {
+  if (Array.isArray(value)) return value.map((item) => renderPhrase(item)).join(t({ clauses: "semicolon", turns: "then" }[name] ?? "comma"));
+  if (value?.id === undefined) return value.toString();
+  return catalogue.texts.phrase[value.id].replace(/{(\w+)}/g, (_, key) => renderPhrase(value[key], key));
 };
-/** What an event says, and in which language: in English where it has no phrase, or one of another version. */
+/** Return the text of an event and its language. Fall back to the stored English text if the event has no phrase
+ * or this version's catalogue cannot render it. */
 export function eventText(event) {
   try {
-    if (event.phrase && words.language !== "en") return { lang: words.language, text: told(event.phrase) };
+    if (event.phrase && catalogue.language !== "en") return { lang: catalogue.language, text: renderPhrase(event.phrase) };
   } catch (error) {
-    if (!(error instanceof TypeError)) throw error; // a text or a fact is missing
+    if (!(error instanceof TypeError)) throw error; // A TypeError means that a catalogue text or a value is missing.
   }
   return { lang: "en", text: event.text };
 }
-export const happened = (kind) => words.texts.notice[kind]?.happened ?? kind;
+export const eventSummary = (kind) => catalogue.texts.notice[kind]?.happened ?? kind;
 
-const locale = () => (words.language === "ja" ? "ja-JP" : "en-GB");
+const locale = () => (catalogue.language === "ja" ? "ja-JP" : "en-GB");
 export const clock = (at, seconds = true) =>
   new Date(at * 1000).toLocaleTimeString(locale(), { hour: "2-digit", minute: "2-digit", second: seconds ? "2-digit" : undefined, hour12: false });
 export const day = (at) => new Date(at * 1000).toLocaleDateString(locale(), { day: "numeric", month: "short" });
 
-/** A length of time, as exact as it matters. */
-export function span(ms) {
+/** Format a duration, with less precision the longer it is. */
+export function duration(ms) {
   if (ms < 995) return t("ms", { n: Math.round(ms) });
   const s = Math.round(ms / 1000);
   if (ms < 9950) return t("s", { n: (ms / 1000).toFixed(1) });
