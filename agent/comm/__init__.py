@@ -1,1 +1,1 @@
-"""Bytes between nodes: sealed heartbeats over UDP on every comm path, messages over TCP."""
+"""Encrypted transport between nodes: heartbeats over UDP on every comm path, and messages over TCP."""

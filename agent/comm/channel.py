@@ -1,18 +1,20 @@
-"""One sealed TCP connection: from a node that has something to say to a peer that acknowledges it.
+"""An encrypted TCP connection on which one node sends messages and a peer acknowledges them.
 
     server -> client   magic 4 | version 1 | nonce 32                    "greeting"
     client -> server   header 50 (kind HELLO) | nonce 32 | tag 16        "hello"
-    both               length 4 | sealed body                            frames, at most 1 MiB
+    both               length 4 | encrypted body                         frames, at most 1 MiB
 
-The greeting's version is the oldest that the server opens, and decides nothing: the client knows from
-heartbeats which one to speak, and the hello's holds for the connection.
+The greeting carries the oldest wire version that the server supports, and the client ignores it. The client
+chooses the version from the server's heartbeats, and the version in the hello applies to the whole
+connection.
 
-The keys, one for each direction, are derived from the cluster key, both names, the path, the client's
-incarnation and both fresh nonces. So nothing said on one connection means anything on another one, to
-another node, on another path or in the other direction; a frame left out, repeated or moved breaks the
-counter and ends the connection.
+Each direction has its own key, derived from the cluster key, both node names, the comm path, the client's
+incarnation and both random nonces. A frame therefore cannot be replayed on another connection, to another
+node, on another path or in the other direction. Frames are numbered implicitly, so a missing, repeated or
+reordered frame fails authentication and ends the connection.
 
-Invariant: what is read before the hello proves itself has a fixed, small length.
+Invariants:
+- The server reads only a small, fixed number of bytes before the client has authenticated.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ from agent.comm.wire import (
 )
 from agent.core.ids import NodeId, PathId
 
-MAX_FRAME_BYTES = 1 << 20  # of a sealed body
+MAX_FRAME_BYTES = 1 << 20  # The maximum length of an encrypted body.
 _NONCE_BYTES = 32
 _GREETING = struct.Struct(f">4sB{_NONCE_BYTES}s")
 _HELLO_BYTES = HEADER.size + _NONCE_BYTES + TAG_BYTES
@@ -49,16 +51,16 @@ _LENGTH = struct.Struct(">I")
 
 @dataclass(frozen=True)
 class Ends:
-    """Who connects to whom, and by which comm path."""
+    """The client node, server node and comm path of a TCP connection."""
 
     client: NodeId
     server: NodeId
     path: PathId
-    incarnation: int  # of the client
+    incarnation: int  # Identifies the current run of the client's agent.
 
 
 class Channel:
-    """Frames in both directions, after the handshake."""
+    """An established TCP connection between two nodes that carries encrypted frames in both directions."""
 
     def __init__(
         self,
@@ -69,31 +71,37 @@ class Channel:
     ) -> None:
         self._reader, self._writer = reader, writer
         self._says, self._hears = says, hears
-        self._said = self._heard = 0  # frames; the hello had number 0
+        self._said = self._heard = 0  # Frame counters. The hello was frame 0.
 
     async def send(self, body: bytes) -> None:
-        """Say one frame of at most MAX_FRAME_BYTES - TAG_BYTES; OSError if the connection is broken."""
+        """Encrypt and send one frame. Raise OSError if the connection is broken.
+
+        `body` must not exceed `MAX_FRAME_BYTES - TAG_BYTES`.
+        """
         self._said += 1
         length = _LENGTH.pack(len(body) + TAG_BYTES)
         self._writer.write(length + self._says.encrypt(nonce(self._said), body, length))
         await self._writer.drain()
 
     async def receive(self) -> bytes:
-        """The next frame. OSError, EOFError or BadDatagram: the connection is of no use any more."""
+        """Receive and decrypt the next frame.
+
+        Raise OSError, EOFError or `InvalidFrameError` on failure, after which the connection is unusable.
+        """
         prefix = await self._reader.readexactly(_LENGTH.size)
         (length,) = _LENGTH.unpack(prefix)
         if not TAG_BYTES <= length <= MAX_FRAME_BYTES:
             raise BadDatagram(DropReason.LENGTH)
-        sealed = await self._reader.readexactly(length)
+        ciphertext = await self._reader.readexactly(length)
         self._heard += 1
-        return _decrypt(self._hears, nonce(self._heard), sealed, prefix)
+        return _decrypt(self._hears, nonce(self._heard), ciphertext, prefix)
 
     def is_over(self) -> bool:
-        """Whether the other end has closed it."""
+        """Return whether either side has closed the connection."""
         return self._reader.at_eof() or self._writer.is_closing()
 
     def close(self) -> None:
-        """Drop the connection at once; what wasn't acknowledged wasn't said."""
+        """Abort the connection immediately. Unacknowledged frames must be treated as undelivered."""
         self._writer.transport.abort()
 
 
@@ -103,22 +111,27 @@ async def greet(
     keyring: Keyring,
     *,
     ends: Ends,
-    opens: int = 0,  # the newest version of the wire that the server is known to open
+    opens: int = 0,  # The highest wire version that the server is known to support.
 ) -> Channel:
-    """The client's side of the handshake; OSError, EOFError or BadDatagram if it fails."""
+    """Perform the client side of the handshake, and return the encrypted channel.
+
+    Raise OSError, EOFError or `InvalidFrameError` if the handshake fails.
+    """
     magic, _, server_nonce = _GREETING.unpack(await reader.readexactly(_GREETING.size))
     if magic != MAGIC:
         raise BadDatagram(DropReason.MAGIC)
     client_nonce, version = secrets.token_bytes(_NONCE_BYTES), keyring.version_for(opens)
-    says, hears = _ciphers(keyring, version, keyring.newest, ends=ends, nonces=server_nonce + client_nonce)
+    send_cipher, receive_cipher = _ciphers(
+        keyring, version, keyring.newest, ends=ends, nonces=server_nonce + client_nonce
+    )
     header = HEADER.pack(
         MAGIC, version, FrameKind.HELLO, keyring.newest, node_hash(ends.client), node_hash(ends.server),
         path_hash(ends.path), ends.incarnation, 0,
     )  # fmt: skip
     hello = header + client_nonce
-    writer.write(hello + says.encrypt(nonce(0), b"", hello))
+    writer.write(hello + send_cipher.encrypt(nonce(0), b"", hello))
     await writer.drain()
-    return Channel(reader, writer, says, hears)
+    return Channel(reader, writer, send_cipher, receive_cipher)
 
 
 async def welcome(
@@ -130,30 +143,33 @@ async def welcome(
     me: NodeId,
     path: PathId,
 ) -> tuple[Ends, Channel]:
-    """The server's side: who is there, proven; OSError, EOFError or BadDatagram if nobody we know."""
+    """Perform the server side of the handshake, and return the authenticated endpoints and the channel.
+
+    Raise OSError, EOFError or `InvalidFrameError` if the client does not authenticate as a known peer.
+    """
     server_nonce = secrets.token_bytes(_NONCE_BYTES)
     writer.write(_GREETING.pack(MAGIC, min(keyring.wire), server_nonce))
     hello = await reader.readexactly(_HELLO_BYTES)
     header = opener.check(memoryview(hello), FrameKind.HELLO, path_hash(path))
-    ends = Ends(header.sender, me, path, header.incarnation)
+    endpoints = Ends(header.sender, me, path, header.incarnation)
     client_nonce = hello[HEADER.size : HEADER.size + _NONCE_BYTES]
-    hears, says = _ciphers(
-        keyring, header.version, header.key_id, ends=ends, nonces=server_nonce + client_nonce
+    receive_cipher, send_cipher = _ciphers(
+        keyring, header.version, header.key_id, ends=endpoints, nonces=server_nonce + client_nonce
     )
-    _decrypt(hears, nonce(0), hello[-TAG_BYTES:], hello[:-TAG_BYTES])
-    return ends, Channel(reader, writer, says, hears)
+    _decrypt(receive_cipher, nonce(0), hello[-TAG_BYTES:], hello[:-TAG_BYTES])
+    return endpoints, Channel(reader, writer, send_cipher, receive_cipher)
 
 
 def _ciphers(
     keyring: Keyring, version: int, key_id: bytes, *, ends: Ends, nonces: bytes
 ) -> tuple[ChaCha20Poly1305, ChaCha20Poly1305]:
-    """For what the client says, and for what the server says."""
+    """Derive the ciphers of a connection: client to server first, then server to client."""
     context = (
         ends.client.encode(), ends.server.encode(), ends.path.encode(),
         ends.incarnation.to_bytes(8, "big"), nonces,
     )  # fmt: skip
     client, server = (
-        keyring.cipher(version, key_id, who, *context) for who in (b"client says", b"server says")
+        keyring.cipher(version, key_id, direction, *context) for direction in (b"client says", b"server says")
     )
     return client, server
 

@@ -1,12 +1,15 @@
-"""What is inside a seal: msgpack, strictly typed. Pure.
+"""Strictly typed msgpack encoding of heartbeats and TCP messages, before encryption. Performs no I/O.
 
-Reports decode straight into the core's dataclasses. A message is one of several, so it travels as
-(kind, fields), and a command inside it likewise.
+Reports (the state that a node publishes to its peers) are decoded directly into the core's dataclasses. A
+message is a tagged union and is encoded as (kind, fields), as is a command inside a message.
 
-What agents of other versions say: unknown fields are ignored, and missing ones with a default get it; an
-unknown word in a report is heard as `agent.core.protocol_version` has it, and costs nothing else; a letter
-whose kind or content this version can't read is `UnreadableLetter`, alone. Anything else wrong is
-`BadDatagram(BODY)`.
+Data from other releases of the agent is handled as follows:
+- Unknown fields are ignored, and missing fields take their default if they have one.
+- An unknown enum value in a report is replaced by the fallback from `agent.core.protocol_version`. The rest
+  of the report is preserved.
+- A message with an unknown kind or undecodable content becomes an `UnreadableMessage`. Other messages are not
+  affected.
+- Any other error raises `InvalidFrameError` with the reason `BODY`.
 """
 
 from __future__ import annotations
@@ -41,57 +44,65 @@ from agent.core.messages import (
 from agent.core.protocol_version import FIRST, understood
 
 CHALLENGE_BYTES = 8
-MAX_ECHOES = 4  # lives of one peer that are answered at a time
-MAX_REPORT_BYTES = 1_000  # encoded; a longer one doesn't ride on heartbeats
-NO_REPORT = msgspec.Raw(b"\xc0")  # nil in the place of one: none yet, or too long to ride on a heartbeat
+MAX_ECHOES = 4  # The number of incarnations of one peer whose challenges a heartbeat can echo.
+MAX_REPORT_BYTES = 1_000  # A report with a longer encoding is sent over TCP instead of in heartbeats.
+NO_REPORT = msgspec.Raw(b"\xc0")  # The msgpack nil, sent if there is no report yet or it is too long.
 _Challenge = Annotated[bytes, msgspec.Meta(min_length=CHALLENGE_BYTES, max_length=CHALLENGE_BYTES)]
 _KeyId = Annotated[bytes, msgspec.Meta(min_length=KEY_ID_BYTES, max_length=KEY_ID_BYTES)]
 _T = TypeVar("_T")
-MAX_LABEL = 40  # characters
+MAX_LABEL = 40  # In characters.
 _Label = Annotated[str, msgspec.Meta(max_length=MAX_LABEL)]
 
 
 class Echoed(msgspec.Struct, frozen=True, array_like=True):
-    """A challenge of the receiver's, said back, and how long it was held in microseconds."""
+    """A challenge that a heartbeat returns to the node that issued it.
+
+    `held_us` is the time in microseconds between receiving the challenge and echoing it.
+    """
 
     challenge: _Challenge
     held_us: Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Known(msgspec.Struct, frozen=True, array_like=True):
-    """The newest report of the receiver's that the sender has."""
+    """The identity of the latest state report that a node has received from a peer."""
 
     incarnation: int
     revision: int
 
 
 class HeartbeatFrame(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """One heartbeat, for one peer on one comm path."""
+    """The body of one heartbeat to one peer on one comm path.
 
-    sequence: Annotated[int, msgspec.Meta(ge=0)]  # counts the heartbeats to this peer on this path
-    challenge: _Challenge  # fresh and random each time
+    The order of the fields is part of the wire format.
+    """
+
+    sequence: Annotated[int, msgspec.Meta(ge=0)]  # Counts heartbeats to this peer on this path.
+    challenge: _Challenge  # A new random value in each heartbeat, which the receiver must echo.
     echoes: Annotated[tuple[Echoed, ...], msgspec.Meta(max_length=MAX_ECHOES)]
-    leaving: bool  # goodbye
-    version: _Label  # of the software
+    leaving: bool  # True if the sender's agent is shutting down cleanly.
+    version: _Label  # The sender's software version.
     config_digest: _Label
-    known: Known | None
-    revision: int | None  # of the sender's report; None: it has none yet
+    known: Known | None  # The latest report of the receiver that the sender has.
+    revision: int | None  # The revision of the sender's report, or None if it has no report yet.
     report: msgspec.Raw = NO_REPORT
-    keys: Annotated[tuple[_KeyId, ...], msgspec.Meta(max_length=MAX_KEYS)] = ()  # held; the first seals
-    opens: Annotated[int, msgspec.Meta(ge=1)] = 1  # the newest version of the wire that it opens
-    vocabulary: Annotated[int, msgspec.Meta(ge=FIRST)] = FIRST  # that the sender speaks
-    runs_ms: Annotated[int, msgspec.Meta(ge=0)] = 0  # `Cluster.runs_ms` of the sender
+    # The IDs of the sender's cluster keys, the active key first.
+    keys: Annotated[tuple[_KeyId, ...], msgspec.Meta(max_length=MAX_KEYS)] = ()
+    opens: Annotated[int, msgspec.Meta(ge=1)] = 1  # The highest wire version that the sender can decrypt.
+    vocabulary: Annotated[int, msgspec.Meta(ge=FIRST)] = FIRST  # The sender's protocol version.
+    # How long after this heartbeat the sender may run resources under the grants that answer it. 0: unknown.
+    runs_ms: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 @dataclass(frozen=True)
 class UnreadableLetter:
-    """An authentic letter of another version of the agent, of which only the envelope can be read."""
+    """An authentic message from another release of the agent whose content this release cannot decode."""
 
-    request: RequestId | None = None  # of the operator who waits for an answer to it
+    request: RequestId | None = None  # Set for a forwarded operator command, which needs an error reply.
 
 
 class _Tagged(msgspec.Struct, frozen=True, array_like=True):
-    """One of several: which, and its fields."""
+    """The wire form of a tagged union: the name of the variant and its encoded fields."""
 
     kind: str
     fields: msgspec.Raw
@@ -117,28 +128,31 @@ _COMMANDS: dict[str, type[Command]] = {
     "ask-kit": AskKit,
     "maintain": Maintain,
 }
-Letter = Report | Message | Aside  # all that is said over TCP
-_COMMAND_KINDS = {its_type: kind for kind, its_type in _COMMANDS.items()}
+Letter = Report | Message | Aside  # Everything that is sent over TCP.
+_COMMAND_KINDS = {command_type: kind for kind, command_type in _COMMANDS.items()}
 _encode = msgspec.msgpack.Encoder().encode
 
 
 def encode_heartbeat(frame: HeartbeatFrame) -> bytes:
-    """The body of one heartbeat datagram."""
+    """Encode the body of a heartbeat datagram."""
     return _encode(frame)
 
 
 def decode_heartbeat(body: bytes) -> HeartbeatFrame:
-    """The other way round; the report inside stays encoded, because most times it isn't news."""
+    """Decode the body of a heartbeat datagram.
+
+    The embedded report stays encoded, because the receiver usually has that revision already.
+    """
     return _decode(body, HeartbeatFrame)
 
 
 def encode_report(report: Report) -> msgspec.Raw:
-    """A report, ready to ride on heartbeats if it is at most MAX_REPORT_BYTES long."""
+    """Encode a state report. Heartbeats can carry the result if it does not exceed `MAX_REPORT_BYTES`."""
     return msgspec.Raw(_encode(report))
 
 
 def decode_report(frame: HeartbeatFrame) -> Report | None:
-    """The report that rides on a heartbeat, if one does."""
+    """Decode the state report that is embedded in a heartbeat. Return None if the heartbeat has none."""
     if frame.report == NO_REPORT:
         return None
     report = _decode_report(frame.report)
@@ -148,7 +162,10 @@ def decode_report(frame: HeartbeatFrame) -> Report | None:
 
 
 def encode_letter(letter_id: int, content: Letter) -> bytes:
-    """One letter for TCP. Said again, it has the same id; the ids of a life only go up."""
+    """Encode a message for a TCP connection.
+
+    `message_id` increases within one run of the agent. A retransmission uses the same ID.
+    """
     match content:
         case Report():
             tagged = _Tagged("report", msgspec.Raw(_encode(content)))
@@ -171,12 +188,16 @@ def encode_letter(letter_id: int, content: Letter) -> bytes:
 
 
 def decode_letter(body: bytes) -> tuple[int, Letter | UnreadableLetter]:
-    """The other way round; BadDatagram if not even its id can be read."""
-    letter = _decode(body, _Letter)
+    """Decode a TCP message and return its ID and content.
+
+    Undecodable content is returned as an `UnreadableMessage`. Raise `InvalidFrameError` if the envelope with
+    the ID cannot be decoded either.
+    """
+    envelope = _decode(body, _Letter)
     try:
-        return letter.id, _decode_content(letter.content)
+        return envelope.id, _decode_content(envelope.content)
     except BadDatagram:
-        return letter.id, UnreadableLetter()
+        return envelope.id, UnreadableLetter()
 
 
 def _decode_content(content: _Tagged) -> Letter | UnreadableLetter:
@@ -200,12 +221,16 @@ def _decode_content(content: _Tagged) -> Letter | UnreadableLetter:
 
 
 def _decode_forward(forward: _Forward) -> Forward | UnreadableLetter:
-    """A command of which one word isn't known could mean another: it is carried out whole or not at all."""
-    its_type = _COMMANDS.get(forward.command.kind)
-    if its_type is None:
+    """Decode an operator command that a peer forwarded, or return an `UnreadableMessage`.
+
+    Unlike a report, a command gets no fallback for unknown values, because a fallback could change its
+    meaning.
+    """
+    command_type = _COMMANDS.get(forward.command.kind)
+    if command_type is None:
         return UnreadableLetter(forward.request)
     try:
-        command = _decode(forward.command.fields, its_type)
+        command = _decode(forward.command.fields, command_type)
     except BadDatagram:
         return UnreadableLetter(forward.request)
     return Forward(request=forward.request, command=command, user=forward.user)
@@ -214,7 +239,7 @@ def _decode_forward(forward: _Forward) -> Forward | UnreadableLetter:
 def _decode_report(encoded: msgspec.Raw) -> Report:
     try:
         return _decode(encoded, Report)
-    except BadDatagram:  # perhaps only for a word of a newer version
+    except BadDatagram:  # The cause may be only an enum value from a newer release.
         try:
             return msgspec.convert(understood(msgspec.msgpack.decode(encoded)), Report)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):

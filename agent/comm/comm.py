@@ -1,13 +1,13 @@
-"""This node's voice and ear: sealed heartbeats on every comm path, messages by the best one.
+"""The transport of one node: encrypted heartbeats on every comm path, and messages on the best path.
 
-Everything runs on one asyncio loop, in one TaskGroup; `on_event` is called on it. What is heard becomes
-core events only after it is authentic, fresh and addressed to this node; all else is counted.
+Everything runs in one TaskGroup on one asyncio loop, which also calls `on_event`. Received data becomes a
+core event only if it is authentic, fresh and addressed to this node. Everything else is dropped and counted.
 
-A report rides on every heartbeat while it is short enough. A longer one goes over TCP: when it changes,
-and whenever a peer's heartbeat says that the peer knows an older one.
+The node's state report is embedded in every heartbeat if it is short enough. A longer report is sent over TCP
+when it changes, and whenever a peer's heartbeat shows that the peer has an older revision.
 
-Guests are nodes without a vote. They get no heartbeats, and of theirs none is heard: all that is said to them
-and by them is said aside, so nothing of it reaches the core.
+Workers (non-voting nodes) and voters are RPC-only peers of each other. They exchange no heartbeats and only
+RPC messages, so none of their traffic reaches the core.
 """
 
 from __future__ import annotations
@@ -48,23 +48,23 @@ from agent.core.messages import Aside, Message, Question, Reply, Report, Told
 from agent.core.model import Heartbeat
 from agent.core.protocol_version import KINDS, NEWEST
 
-_GOODBYES = 3  # a goodbye isn't acknowledged: said so often, so far apart
+_GOODBYES = 3  # A goodbye is not acknowledged, so it is sent several times.
 _GOODBYE_PAUSE_S = 0.02
 
 
 @dataclass
 class _Peer:
-    """One peer: its lives and paths, what waits for it, and what it last said of itself."""
+    """The transport state of one peer: its heartbeat session, its send queue and its latest heartbeat."""
 
     session: PeerSession
     outbox: PeerOutbox
-    known: Known | None = None  # its newest report that was handed on
-    heard: tuple[int, HeartbeatFrame] | None = None  # its incarnation, and the newest that it said
-    posted_at: Instant | None = None  # when my report was last put in its outbox
+    known: Known | None = None  # The peer's latest report that was passed to the core.
+    heard: tuple[int, HeartbeatFrame] | None = None  # The peer's incarnation and latest heartbeat.
+    posted_at: Instant | None = None  # When this node's report was last queued for the peer.
 
     @property
     def info(self) -> PeerInfo | None:
-        """None until it is heard."""
+        """Return the details of the peer's agent, or None if no heartbeat has been accepted from it yet."""
         if self.heard is None:
             return None
         incarnation, frame = self.heard
@@ -78,7 +78,12 @@ class _Peer:
 
 
 class Comm:
-    """See the top of this file. `config_digest` may be set anew after a reload; `runs_ms`: the cluster's."""
+    """The endpoint through which this node exchanges heartbeats, state reports and messages with its peers.
+
+    The caller may update `config_digest` and `text_digest` after a configuration reload. `runs_ms` is
+    `Cluster.runs_ms`, which every heartbeat announces. `rpc_only_peers` has the addresses of the nodes with
+    which this node exchanges RPC messages but no heartbeats.
+    """
 
     def __init__(
         self,
@@ -96,28 +101,28 @@ class Comm:
     ) -> None:
         assert max(len(config_digest), len(version)) <= MAX_LABEL, (config_digest, version)
         self.me, self.config_digest = me, config_digest
-        self.text_digest = ""  # of the same configuration, as released agents count it: by its bytes
+        self.text_digest = ""  # The digest of the configuration file's bytes, which earlier releases compare.
         self.incarnation = secrets.randbits(INCARNATION_BITS)
         self.keyring, self._heartbeat, self._version = keyring, heartbeat, version
         self._clock_ms, self._on_event, self._runs_ms = clock_ms, on_event, runs_ms
-        self.on_aside: Callable[[NodeId, Aside], None] = lambda _sender, _aside: None
+        self.on_aside: Callable[[NodeId, Aside], None] = lambda _sender, _message: None
         self._tally = Tally()
-        mine = sorted((path for path in paths if me in path.addresses), key=lambda path: path.priority)
-        self._paths = {path.name: path for path in mine}
-        names = dict.fromkeys(node for path in mine for node in path.addresses if node != me)
+        own_paths = sorted((path for path in paths if me in path.addresses), key=lambda path: path.priority)
+        self._paths = {path.name: path for path in own_paths}
+        names = dict.fromkeys(node for path in own_paths for node in path.addresses if node != me)
         self._peers = {name: self._peer(name) for name in names}
         self._guests = {
             name: {path: addresses[path] for path in self._paths if path in addresses}
             for name, addresses in guests.items()
         }
         self._guest_boxes = {name: self._outbox(name, partial(list, self._guests[name])) for name in guests}
-        opener = Opener(keyring, me, [*names, *guests])
+        decryptor = Opener(keyring, me, [*names, *guests])
         self._heartbeats = Heartbeats(
             self._paths,
             me,
             {name: peer.session for name, peer in self._peers.items()},
             sealer=Sealer(keyring, me, self.incarnation),
-            opener=opener,
+            opener=decryptor,
             interval_ms=heartbeat.interval_ms,
             clock_ms=clock_ms,
             compose=self._compose,
@@ -127,19 +132,20 @@ class Comm:
         self._inbox = Inbox(
             me,
             keyring,
-            opener,
+            decryptor,
             handshake_s=heartbeat.dead_after_ms / 2_000,
             deliver=self._letter_heard,
             tally=self._tally,
         )
         self._report: Report | None = None
-        self._riding = NO_REPORT  # the report, encoded, if it is short enough for heartbeats
+        self._riding = NO_REPORT  # The encoded report, if it is short enough for heartbeats.
         self._leaving = False
 
     async def run(self) -> None:
-        """Speak and listen until cancelled; OSError at once if a port is taken by another program."""
+        """Send and receive until cancelled. Raise OSError immediately if another program has bound a port."""
         with contextlib.ExitStack() as stack:
-            listeners = {  # first: these are refused while another agent has the port
+            # Bind the TCP ports first. Unlike the UDP binds, these fail while another agent has the port.
+            listeners = {
                 name: stack.enter_context(sockets.listener(path.addresses[self.me], path.port))
                 for name, path in self._paths.items()
             }
@@ -147,61 +153,79 @@ class Comm:
             async with asyncio.TaskGroup() as group:
                 for name, path in self._paths.items():
                     peers = [address for node, address in path.addresses.items() if node != self.me]
-                    callers = [each[name] for each in self._guests.values() if name in each]
-                    remotes = frozenset(map(str, (*peers, *callers)))
+                    rpc_addresses = [
+                        addresses[name] for addresses in self._guests.values() if name in addresses
+                    ]
+                    remotes = frozenset(map(str, (*peers, *rpc_addresses)))
                     group.create_task(self._inbox.accept(name, listeners[name], remotes, group))
-                for name, ear in self._heartbeats.ears(stack):
-                    group.create_task(self._heartbeats.listen(name, ear))
+                for name, sock in self._heartbeats.ears(stack):
+                    group.create_task(self._heartbeats.listen(name, sock))
                 for outbox in (*(peer.outbox for peer in self._peers.values()), *self._guest_boxes.values()):
                     group.create_task(outbox.run())
                 group.create_task(self._heartbeats.beat())
 
     def deafen(self, path: PathId, for_ms: int) -> None:
-        """Have a comm path count as down for so long, but where a peer is heard on no other."""
-        # A heartbeat that is only late mustn't end it, and most of a grant's time must be left.
-        needed_after_ms = max(3 * self._heartbeat.interval_ms // 2, self._heartbeat.dead_after_ms // 4)
-        self._heartbeats.deafen(path, later(self._clock_ms(), for_ms), needed_after_ms)
+        """Treat a comm path as down for `duration_ms`, except for peers that are reachable on no other
+        path.
+        """
+        # The path is used again after this much silence on the others. The threshold is high enough that one
+        # late heartbeat does not end the simulation, and low enough that most of a lease remains.
+        fallback_after_ms = max(3 * self._heartbeat.interval_ms // 2, self._heartbeat.dead_after_ms // 4)
+        self._heartbeats.deafen(path, later(self._clock_ms(), for_ms), fallback_after_ms)
 
     def publish(self, report: Report) -> None:
-        """Say this on heartbeats from now on, and one goes out at once on every path."""
+        """Publish a new state report, and send a heartbeat on every comm path immediately.
+
+        The report is embedded in heartbeats from now on, or sent over TCP if it is too long for them.
+        """
         encoded = encode_report(report)
-        short = len(bytes(encoded)) <= MAX_REPORT_BYTES
-        self._report, self._riding = report, encoded if short else NO_REPORT
+        fits = len(bytes(encoded)) <= MAX_REPORT_BYTES
+        self._report, self._riding = report, encoded if fits else NO_REPORT
         self._heartbeats.send_everywhere()
-        if not short:
+        if not fits:
             for peer in self._peers.values():
-                if peer.session.routes(self._clock_ms()):  # the others get it once they are heard
+                if peer.session.routes(self._clock_ms()):  # Other peers get the report when they return.
                     self._post_report(peer)
 
     def send(self, to: NodeId, message: Message) -> None:
-        """Say this by the best comm path that is up; counted and lost if none is."""
+        """Queue a message for the best comm path that is up. If no path is up, it is dropped and counted."""
         self._peers[to].outbox.put(message)
 
     def why_no_aside(self, to: NodeId) -> str:
-        """Why nothing can be said aside to this node; empty if it can, or if it is a guest: nobody knows."""
+        """Return the reason why RPC messages cannot be sent to a node, or an empty string if there is none.
+
+        The result is always empty for an RPC-only peer, whose liveness is unknown because it sends no
+        heartbeats.
+        """
         if to in self._guests:
             return ""
         peer = self._peers[to]
         if not peer.session.routes(self._clock_ms()):
-            return "it isn't heard"
+            return "the node is unreachable"
         if (info := peer.info) is None or info.vocabulary < KINDS[Question]:
-            return "its agent is an older version, which doesn't answer this"
+            return "the node's agent is an older version that does not support this request"
         return ""
 
     def say_aside(self, to: NodeId, aside: Aside) -> None:
-        """Say this by the best comm path that is up, once nothing else waits; counted and lost if none is."""
-        box = self._guest_boxes.get(to)
-        (self._peers[to].outbox if box is None else box).put_aside(aside)
+        """Queue an RPC message, which has a lower priority than reports and core messages.
+
+        The message uses the best comm path that is up. If no path is up, it is dropped and counted.
+        """
+        outbox = self._guest_boxes.get(to)
+        (self._peers[to].outbox if outbox is None else outbox).put_aside(aside)
 
     async def goodbye(self) -> None:
-        """Tell every peer that this agent ends cleanly; takes 60 ms. Then cancel `run`."""
+        """Notify every peer that this agent is shutting down cleanly.
+
+        This takes 60 ms. The caller should cancel `run` afterwards.
+        """
         self._leaving = True
         for _ in range(_GOODBYES):
             self._heartbeats.send_everywhere()
             await asyncio.sleep(_GOODBYE_PAUSE_S)
 
     def path_stats(self) -> dict[NodeId, tuple[PathStats, ...]]:
-        """Every comm path to every peer, by priority."""
+        """Return the statistics of every comm path to every peer, ordered by path priority."""
         at = self._clock_ms()
         return {
             name: tuple(
@@ -219,7 +243,11 @@ class Comm:
         }
 
     def peer_info(self) -> dict[NodeId, PeerInfo]:
-        """What the peers heard so far say of their agents; one configuration has one digest here."""
+        """Return the agent details of each peer from which a heartbeat has been accepted.
+
+        If a peer of an earlier release reports this node's `text_digest`, the result shows `config_digest`
+        instead, so that identical configurations have identical digests.
+        """
         return {
             name: replace(info, config_digest=self.config_digest) if self._counts_bytes(peer) else info
             for name, peer in self._peers.items()
@@ -228,21 +256,23 @@ class Comm:
 
     @property
     def key_ids(self) -> tuple[bytes, ...]:
-        """Of the cluster keys in force here; the first seals."""
+        """Return the IDs of the loaded cluster keys, starting with the active key."""
         return self.keyring.ids
 
     def why_not(self, keyring: Keyring) -> list[str]:
-        """What speaks against putting these keys in force: the peers heard now that couldn't follow."""
+        """Return the reasons why activating `keyring` would cut off a reachable peer, or an empty list."""
         at = self._clock_ms()
-        heard = {
+        peer_keys = {
             name: info.keys
             for name, peer in self._peers.items()
             if (info := peer.info) is not None and info.keys and peer.session.routes(at)
         }
-        return objections(keyring, self.keyring, heard)
+        return objections(keyring, self.keyring, peer_keys)
 
     def use_keys(self, keyring: Keyring) -> None:
-        """Seal and open with these from the next datagram on; no connection outlives a key dropped."""
+        """Activate `keyring`, starting with the next datagram. Close all TCP connections if a key was
+        removed.
+        """
         dropped = set(self.keyring.ids) - set(keyring.ids)
         self.keyring.become(keyring)
         if dropped:
@@ -252,7 +282,7 @@ class Comm:
         self._heartbeats.send_everywhere()
 
     def counters(self) -> CommCounters:
-        """Heartbeats and drops since this agent started."""
+        """Return the heartbeat and drop counters since this agent started."""
         return self._tally.counters()
 
     def _peer(self, name: NodeId) -> _Peer:
@@ -265,11 +295,14 @@ class Comm:
         def dial(path: PathId) -> Awaitable[Channel]:
             return self._dial(name, path)
 
-        within_ms = self._heartbeat.dead_after_ms
-        return PeerOutbox(dial, routes, self._clock_ms, within_ms=within_ms, tally=self._tally)
+        timeout_ms = self._heartbeat.dead_after_ms
+        return PeerOutbox(dial, routes, self._clock_ms, within_ms=timeout_ms, tally=self._tally)
 
     def _counts_bytes(self, peer: _Peer) -> bool:
-        """Does a released agent have the same file? It takes what it hears for another one unless told so."""
+        """Return whether the peer runs an earlier release with a byte-identical configuration file.
+
+        Such a peer must be sent `text_digest`, or it would conclude that the configurations differ.
+        """
         return peer.heard is not None and peer.heard[1].config_digest == self.text_digest
 
     def _compose(
@@ -294,7 +327,8 @@ class Comm:
 
     def _heartbeat_heard(self, heard: HeartbeatHeard, frame: HeartbeatFrame) -> None:
         if heard.answers is None:
-            # It proves no life, but my next heartbeat may echo it: whoever is promised something must know.
+            # The heartbeat does not prove that the peer is alive. The core must still know about it, because
+            # the next heartbeat from this node may echo it and thereby renew a grant to the peer.
             self._on_event(heard)
             return
         name, incarnation, at = heard.peer, heard.incarnation, heard.at
@@ -315,14 +349,18 @@ class Comm:
     ) -> None:
         try:
             report = decode_report(frame)
-        except BadDatagram as bad:  # the heartbeat counted all the same: its sender lives
-            self._tally.drop(bad.reason)
+        except BadDatagram as error:  # The heartbeat itself remains valid as proof that the peer is alive.
+            self._tally.drop(error.reason)
             return
         if report is not None:
             self._report_heard(name, peer, incarnation, report=report, at=at)
 
     def _letter_heard(self, name: NodeId, incarnation: int, content: Letter | UnreadableLetter) -> None:
-        """Raises BadDatagram for a letter of another life than the present one: it isn't acknowledged."""
+        """Dispatch a TCP message from a peer to the core or to the RPC layer.
+
+        Raise `InvalidFrameError`, so that the message is not acknowledged, if it is not from the peer's
+        current incarnation or if an RPC-only peer sent anything other than an RPC message.
+        """
         if name in self._guests:
             if not isinstance(content, Question | Told):
                 raise BadDatagram(DropReason.SENDER)
@@ -330,11 +368,14 @@ class Comm:
             return
         peer, at = self._peers[name], self._clock_ms()
         if incarnation != peer.session.incarnation:
-            raise BadDatagram(DropReason.OLD_LIFE)  # if it is a new one, it is said once more
+            raise BadDatagram(DropReason.OLD_LIFE)  # A newly started peer retransmits the message.
         if isinstance(content, UnreadableLetter):
             self._tally.drop(CommTrouble.UNREADABLE)
             if content.request:
-                text = f"{self.me}'s agent (version {self._version}) can't do this: install the same version"
+                text = (
+                    f"the agent on {self.me} (version {self._version}) does not support this command. "
+                    "Install the same version on all nodes."
+                )
                 peer.outbox.put(Reply(request=content.request, accepted=False, text=text))
         elif isinstance(content, Question | Told):
             self.on_aside(name, content)
@@ -357,9 +398,12 @@ class Comm:
         return known is None or known.incarnation != incarnation or known.revision < revision
 
     def _remind(self, peer: _Peer, at: Instant) -> None:
-        """The peer doesn't know my newest report: say a long one again, if that isn't under way."""
-        patience_ms = self._heartbeat.dead_after_ms // 2
-        if self._riding == NO_REPORT and (peer.posted_at is None or at - peer.posted_at >= patience_ms):
+        """Resend this node's report over TCP to a peer that lacks the latest revision.
+
+        Do nothing if heartbeats carry the report, or if it was queued less than half of `dead_after` ago.
+        """
+        resend_after_ms = self._heartbeat.dead_after_ms // 2
+        if self._riding == NO_REPORT and (peer.posted_at is None or at - peer.posted_at >= resend_after_ms):
             self._post_report(peer)
 
     def _post_report(self, peer: _Peer) -> None:
@@ -368,19 +412,20 @@ class Comm:
         peer.outbox.put_report(self._report)
 
     async def _dial(self, peer: NodeId, path: PathId) -> Channel:
-        setup, guest = self._paths[path], self._guests.get(peer)
-        address, opens = (
+        setup, rpc_addresses = self._paths[path], self._guests.get(peer)
+        address, peer_version = (
             (setup.addresses[peer], self._peers[peer].session.opens)
-            if guest is None
-            else (guest[path], max(self.keyring.wire))  # no agent that knows of guests opens less
+            if rpc_addresses is None
+            # Every release that has RPC-only peers supports this wire version.
+            else (rpc_addresses[path], max(self.keyring.wire))
         )
-        ends = Ends(self.me, peer, path, self.incarnation)
+        endpoints = Ends(self.me, peer, path, self.incarnation)
         with contextlib.ExitStack() as undo:
             sock = undo.enter_context(sockets.outgoing(setup.addresses[self.me]))
             loop = asyncio.get_running_loop()
             await loop.sock_connect(sock, (str(address), setup.port))
             reader, writer = await asyncio.open_connection(sock=sock)
             undo.callback(writer.transport.abort)
-            channel = await greet(reader, writer, self.keyring, ends=ends, opens=opens)
+            channel = await greet(reader, writer, self.keyring, ends=endpoints, opens=peer_version)
             undo.pop_all()
             return channel

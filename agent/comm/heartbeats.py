@@ -1,10 +1,14 @@
-"""Heartbeats over UDP: one datagram per peer and comm path each interval.
+"""Heartbeats over UDP: one datagram per peer and comm path in every interval.
 
-Invariants: sending keeps to absolute deadlines (no drift), and a loop that was late skips what it missed
-(no burst); a flood on one socket has one datagram taken in each turn of the loop, and a
-stranger's doesn't fill the sockets that peers' datagrams come in by; the kernel's refusals are counted
-and never raised; what is rejected costs as little as possible, in this order: length, header, counter,
-seal, body, echo.
+Invariants:
+- Heartbeats are scheduled by absolute deadlines, so the interval does not drift. If the event loop was late,
+  missed heartbeats are skipped instead of being sent in a burst.
+- Only one datagram per socket is read in each iteration of the event loop, so a flood cannot starve other
+  tasks.
+- A flood from an unknown address does not fill the sockets that receive the peers' datagrams.
+- Socket errors are counted and never raised.
+- Invalid datagrams are rejected as cheaply as possible. The checks run in this order: length, header,
+  counter, authentication tag, body, echo.
 """
 
 from __future__ import annotations
@@ -36,14 +40,14 @@ from agent.config.model import PathAddresses
 from agent.core.events import HeartbeatHeard
 from agent.core.ids import Instant, NodeId, PathId
 
-Compose = Callable[
-    [NodeId, int, bytes, tuple[Echoed, ...]], HeartbeatFrame
-]  # peer, sequence, challenge, echoes
-OnHeard = Callable[[HeartbeatHeard, HeartbeatFrame], None]  # also one that answers nothing: it may be echoed
+# Builds a heartbeat from the peer, the sequence number, the challenge and the echoes.
+Compose = Callable[[NodeId, int, bytes, tuple[Echoed, ...]], HeartbeatFrame]
+# Also receives heartbeats without a valid echo, because this node may still echo their challenge.
+OnHeard = Callable[[HeartbeatHeard, HeartbeatFrame], None]
 
 
 class Heartbeats:
-    """Speaks and listens on every comm path of this node."""
+    """Sends and receives heartbeats on every comm path of this node."""
 
     def __init__(
         self,
@@ -75,47 +79,54 @@ class Heartbeats:
         self._needed_after_ms = 0
 
     def open(self, stack: ExitStack) -> None:
-        """Bind the sockets, to be closed with the stack; OSError if a port is taken by another program."""
+        """Bind one UDP socket per comm path, which `stack` closes. Raise OSError if a port is in use."""
         stack.callback(self._sockets.clear)
         for name, path in self._paths.items():
             self._sockets[name] = stack.enter_context(sockets.udp(path.addresses[self._me], path.port))
 
     def ears(self, stack: ExitStack) -> Iterator[tuple[PathId, socket.socket]]:
-        """Every socket to `listen` on: one per comm path for strangers, one for each peer there."""
+        """Yield every socket that needs a `listen` task, together with its comm path.
+
+        Each path has one unconnected socket for any sender, and one connected socket for each peer to which
+        there is a route.
+        """
         for name, path in self._paths.items():
             yield name, self._sockets[name]
             for node, remote in path.addresses.items():
                 if node != self._me and (
-                    ear := sockets.udp_from(path.addresses[self._me], remote, path.port)
+                    sock := sockets.udp_from(path.addresses[self._me], remote, path.port)
                 ):
-                    yield name, stack.enter_context(ear)
+                    yield name, stack.enter_context(sock)
 
     def deafen(self, path: PathId, until: Instant, needed_after_ms: int) -> None:
-        """Have a comm path count as down until then, for a drill; not for a peer that is silent so long."""
+        """Treat a comm path as down until `until`, for a failure drill.
+
+        The path is still used for a peer that has been silent on all other paths for `fallback_after_ms`.
+        """
         self._deaf_until[path], self._needed_after_ms = until, needed_after_ms
 
     async def beat(self) -> None:
-        """Speak everywhere each interval, until cancelled."""
+        """Send heartbeats to all peers on all comm paths in every interval, until cancelled."""
         loop = asyncio.get_running_loop()
         due = loop.time()
         while True:
             self.send_everywhere()
             due, now = due + self._interval_s, loop.time()
-            if due <= now:  # late by an interval or more
+            if due <= now:  # The loop is late by a whole interval or more.
                 due = now + self._interval_s
             await asyncio.sleep(due - now)
 
     def send_everywhere(self) -> None:
-        """One heartbeat to every peer on every comm path; nothing while the sockets aren't open."""
+        """Send one heartbeat to every peer on every comm path. Do nothing while the sockets are closed."""
         for path in self._sockets:
             for peer, session in self._sessions.items():
                 if path in session.paths:
                     self._send(peer, path, session.opens)
 
     async def listen(self, path: PathId, ear: socket.socket) -> None:
-        """Hear what comes in by one socket of a comm path, until cancelled."""
+        """Receive heartbeats on one socket of a comm path until cancelled."""
         loop = asyncio.get_running_loop()
-        buffer = memoryview(bytearray(MAX_DATAGRAM_BYTES + 1))  # one more: too long ones show
+        buffer = memoryview(bytearray(MAX_DATAGRAM_BYTES + 1))  # The extra byte reveals oversized datagrams.
         while True:
             failed: asyncio.Future[None] = loop.create_future()
             loop.add_reader(ear, self._hear, path, ear, buffer, failed)
@@ -129,17 +140,20 @@ class Heartbeats:
     def _hear(
         self, path: PathId, ear: socket.socket, buffer: memoryview, failed: asyncio.Future[None]
     ) -> None:
-        """Take one datagram, without waking a task for it; if there are more, the loop comes back."""
+        """Read and process one datagram in the event loop's reader callback, which avoids waking a task.
+
+        If more datagrams are waiting, the loop calls this method again in its next iteration.
+        """
         try:
             length = ear.recv_into(buffer)
         except (BlockingIOError, ConnectionRefusedError):
-            return  # the latter says only that nobody listens there for what I sent
+            return  # A refusal only means that the peer's port was closed to an earlier heartbeat.
         except OSError:
             failed.set_result(None)
             return
         try:
             self._take(path, buffer[:length])
-        except Exception as defect:  # noqa: BLE001 (`listen` raises it; the loop would log it and go on)
+        except Exception as defect:  # noqa: BLE001 (`listen` re-raises it; the loop would only log it)
             failed.set_exception(defect)
 
     def _send(self, peer: NodeId, path: PathId, opens: int) -> None:
@@ -160,48 +174,59 @@ class Heartbeats:
         try:
             header = self._opener.check(datagram, FrameKind.HEARTBEAT, self._path_hashes[path])
             session = self._sessions.get(header.sender)
-            if session is None:  # a guest; see `comm`
+            if session is None:  # The sender is an RPC-only peer (see `agent.comm.comm`).
                 raise BadDatagram(DropReason.SENDER)
-            line = session.paths.get(path)
-            if line is None:
+            path_session = session.paths.get(path)
+            if path_session is None:
                 raise BadDatagram(DropReason.MISDIRECTED)
-            if not line.is_new(header.incarnation, header.counter):
+            if not path_session.is_new(header.incarnation, header.counter):
                 raise BadDatagram(DropReason.REPLAY)
             frame = decode_heartbeat(self._opener.unseal(header, datagram))
-        except BadDatagram as bad:
-            self._tally.drop(bad.reason)
+        except BadDatagram as error:
+            self._tally.drop(error.reason)
             return
         now = self._now()
-        waits = header.incarnation != session.incarnation or not line.is_up(now.at)
+        is_unconfirmed = header.incarnation != session.incarnation or not path_session.is_up(now.at)
         if self._is_deaf(path, session, now.at):
-            frame = replace(frame, echoes=())  # as if it had heard nothing from here: the core knows of such
+            # Without echoes the heartbeat looks like one from a one-way link, which the core already handles.
+            frame = replace(frame, echoes=())
         try:
-            answers = session.hear(path, header.incarnation, header.counter, frame=frame, now=now)
+            echoed_at = session.hear(path, header.incarnation, header.counter, frame=frame, now=now)
             self._tally.heard += 1
-        except BadDatagram as bad:
-            answers = None
-            self._tally.drop(bad.reason)
-        heard = HeartbeatHeard(
+        except BadDatagram as error:
+            echoed_at = None
+            self._tally.drop(error.reason)
+        event = HeartbeatHeard(
             now.at,
             header.sender,
             path,
             header.incarnation,
-            answers=answers,
+            answers=echoed_at,
             revision=frame.revision,
             vocabulary=frame.vocabulary,
             runs_ms=frame.runs_ms,
         )
-        self._on_heard(heard, frame)
-        if waits and line.may_prompt(now.at):  # to be believed, a new life needn't wait for an interval
-            self._send(header.sender, path, frame.opens)  # it may be older than the life before
+        self._on_heard(event, frame)
+        # Reply immediately, so that a restarted peer is accepted without waiting for the next interval. Use
+        # the wire version from this heartbeat, because the peer may have been downgraded.
+        if is_unconfirmed and path_session.may_prompt(now.at):
+            self._send(header.sender, path, frame.opens)
 
     def _is_deaf(self, path: PathId, session: PeerSession, at: Instant) -> bool:
-        """Only while the peer is heard on another path: after a short silence there this one counts."""
+        """Return whether a drill currently suppresses this peer's heartbeats on `path`.
+
+        Heartbeats are suppressed only while the peer is reachable on another path. After a short silence on
+        the other paths, `path` is used again.
+        """
         if at >= self._deaf_until.get(path, at):
             return False
-        deaf = {name for name, until in self._deaf_until.items() if at < until}
-        others = (line.counted_at for name, line in session.paths.items() if name not in deaf)
-        return any(counted is not None and at - counted < self._needed_after_ms for counted in others)
+        suppressed = {name for name, until in self._deaf_until.items() if at < until}
+        others = (
+            path_session.counted_at for name, path_session in session.paths.items() if name not in suppressed
+        )
+        return any(
+            accepted_at is not None and at - accepted_at < self._needed_after_ms for accepted_at in others
+        )
 
     def _now(self) -> ClockReading:
         return ClockReading(self._clock_ms(), time.monotonic_ns() // 1_000)

@@ -1,13 +1,18 @@
-"""The cluster key: a small file that every node has, and the keys derived from it.
+"""The cluster key file, which every node has, and the keys that are derived from it.
 
-The file holds one or two lines of 64 hex digits (32 bytes). The first line's key seals what this node
-says; every line's key opens what it hears. To rotate without a silence: `add` a new key and copy the
-file to every node, then `promote` it on every node, then `drop_old` on every node. Running agents take
-each step over by themselves, and refuse one that a peer they hear couldn't follow.
+The file has one or two lines of 64 hex digits (32 bytes). The first line is the active key, which encrypts
+outgoing traffic. Every key in the file is accepted for incoming traffic.
 
-Invariants: no key leaves this module except as input to a cipher, or in the file; what kits get is derived
-for them and leads back to no key; nothing secret is in a repr, in an error, in a log or in a core dump; each
-derived key serves one purpose and one context, never two; the file is replaced whole or not at all.
+To rotate the key without interrupting communication, `add` a new key and copy the file to every node, then
+`promote` it on every node, and then `drop_old` on every node. Running agents load each step automatically,
+and reject a step that would cut off a reachable peer.
+
+Invariants:
+- A cluster key leaves this module only as input to a cipher or in the key file.
+- Recovery kits receive only derived secrets, from which no cluster key can be recovered.
+- No secret appears in a repr, an error, a log or a core dump.
+- Each derived key serves exactly one purpose and one context.
+- The key file is replaced atomically.
 """
 
 from __future__ import annotations
@@ -30,19 +35,19 @@ from agent.system.text import decoded
 
 KEY_BYTES = 32
 KEY_ID_BYTES = 4
-MAX_KEYS = 2  # the one in use, and the one before or after it
+MAX_KEYS = 2  # The active key and, during a rotation, its predecessor or successor.
 MAX_FILE_BYTES = 1_024
 _MODES = (0o400, 0o600)
-_COPY_AGAIN = "copy the whole file again from another node"
-_DERIVATION = b"kagemusha 1"  # of key ids and kits' secrets: these outlive a version of the wire
+_COPY_AGAIN = "Copy the complete file from another node again"
+_DERIVATION = b"kagemusha 1"  # The HKDF label for key IDs and kit secrets, which outlive any wire version.
 
-# The versions of the wire that this agent opens, and what each one's keys are derived with. At most two, so
-# that neighbouring versions of the agent share one; the newer is spoken only to peers that open it.
+# The supported wire versions and the HKDF label of each. There are at most two, so that consecutive releases
+# have one in common. The newer version is used only with peers that support it.
 WIRE: Mapping[int, bytes] = {1: _DERIVATION}
 
 
 class KeyFileError(Exception):
-    """The key file can't be used or made; the text says why and what to do."""
+    """The cluster key file cannot be read, used or written. The message gives the cause and any remedy."""
 
     def __init__(self, path: Path, problem: str) -> None:
         super().__init__(f"{path}: {problem}")
@@ -50,7 +55,10 @@ class KeyFileError(Exception):
 
 
 class Keyring:
-    """One or two cluster keys. The first seals; all of them open. May become another one while in use."""
+    """One or two cluster keys. The first (active) key encrypts, and every key is accepted for decryption.
+
+    The keys can be replaced while the keyring is in use.
+    """
 
     __slots__ = ("_keys", "wire")
 
@@ -66,45 +74,55 @@ class Keyring:
         return f"<Keyring of {len(self._keys)}>"
 
     def __str__(self) -> str:
-        """By ids, for people: "seals with 1a2b3c4d, opens 5e6f7a8b too"."""
+        """Return the key IDs for display, for example "Active key ID: 1a2b3c4d, also accepted: 5e6f7a8b"."""
         first, *others = (key_id.hex() for key_id in self._keys)
-        return ", ".join((f"seals with {first}", *(f"opens {other} too" for other in others)))
+        return ", ".join((f"Active key ID: {first}", *(f"also accepted: {other}" for other in others)))
 
     def __contains__(self, key_id: bytes) -> bool:
         return key_id in self._keys
 
     @property
     def ids(self) -> tuple[bytes, ...]:
-        """Of all keys, KEY_ID_BYTES each; the first seals. Ids aren't secret: every frame names one."""
+        """Return the IDs of all keys, starting with the active key.
+
+        An ID is `KEY_ID_BYTES` long. IDs are not secret, because every frame header contains one.
+        """
         return tuple(self._keys)
 
     @property
     def newest(self) -> bytes:
-        """The id of the key that seals."""
+        """Return the ID of the active key, which encrypts outgoing traffic."""
         return next(iter(self._keys))
 
     def keep(self, path: Path) -> None:
-        """Put these keys into a file as `load` reads it, in the place of what was there; raises OSError."""
+        """Atomically write the keys to `path` in the format that `load` reads. Raise OSError on failure."""
         replace_file(path, b"".join(key.hex().encode() + b"\n" for key in self._keys.values()), mode=0o400)
 
     def become(self, other: Keyring) -> None:
-        """Hold the other's keys from now on, for everybody who holds this ring."""
+        """Replace the keys in place with those of `other`, so that every user of this keyring sees the
+        change.
+        """
         self._keys = other._keys
 
     def version_for(self, opens: int, turn: int = 0) -> int:
-        """The newest version of the wire that a peer opens too, whose newest is `opens`.
+        """Return the highest wire version that both this node and a peer support.
 
-        0: it wasn't heard yet. Then each has its turn, the oldest first: it may open only one of them.
+        `peer_version` is the peer's highest version, or 0 if it is not known yet. In that case the peer may
+        support only one of this node's versions, so successive values of `attempt` cycle through them, oldest
+        first.
         """
-        if opens in self.wire:  # for it is the newest that the peer opens
+        if opens in self.wire:  # The peer supports nothing newer.
             return opens
         versions = sorted(self.wire)
-        return max((each for each in versions if each <= opens), default=versions[turn % len(versions)])
+        return max(
+            (version for version in versions if version <= opens), default=versions[turn % len(versions)]
+        )
 
     def cipher(self, version: int, key_id: bytes, purpose: bytes, *context: bytes) -> ChaCha20Poly1305:
-        """The cipher for one purpose and context (sender, incarnation, …) in that version of the wire.
+        """Derive the cipher for a wire version, a purpose and a context, such as the sender and its
+        incarnation.
 
-        KeyError for an unknown id or version.
+        Raise KeyError for an unknown key ID or wire version.
         """
         derivation = self.wire[version]
         return ChaCha20Poly1305(
@@ -112,65 +130,91 @@ class Keyring:
         )
 
     def secrets(self, purpose: str) -> tuple[bytes, ...]:
-        """32 bytes for a kit's purpose from each key, the one that seals first: the same on all nodes."""
+        """Derive a 32-byte secret for a recovery kit's `purpose` from each cluster key, the active key first.
+
+        Every node derives the same secrets.
+        """
         return tuple(_derive(key, KEY_BYTES, b"kit", purpose.encode()) for key in self._keys.values())
 
     def console_secrets(self) -> tuple[bytes, ...]:
-        """The same, for what the console signs."""
+        """Derive the web console's signing secret from each cluster key, the active key first."""
         return tuple(_derive(key, KEY_BYTES, b"console") for key in self._keys.values())
 
     def rights_secrets(self) -> tuple[bytes, ...]:
-        """The same, for what administrators prove theirs with; the console doesn't know it."""
+        """Derive the secret that authenticates admin tokens from each cluster key, the active key first.
+
+        The web console does not have these secrets.
+        """
         return tuple(_derive(key, KEY_BYTES, b"rights") for key in self._keys.values())
 
 
 def load(path: Path) -> Keyring:
-    """Read the key file, once it is certain that only its owner can; KeyFileError otherwise."""
+    """Read the cluster key file. Raise `KeyFileError` if it is invalid or if other users can read it."""
     return Keyring(_read(path))
 
 
 def objections(new: Keyring, old: Keyring, peers: Mapping[NodeId, Sequence[bytes]]) -> list[str]:
-    """Why `new` can't follow `old` without cutting a peer off; `peers` are the key ids of those heard."""
+    """Return the reasons why changing from keyring `old` to `new` would cut this node off from a peer.
+
+    `peers` has the key IDs of each reachable peer, the active key first. An empty result means that the
+    change is safe.
+    """
     if set(new.ids).isdisjoint(old.ids):
-        back = "put back the file that was there (a copy is accepted.key in the state directory)"
-        stranger = (
-            "it holds none of the keys in force, so other nodes couldn't read this node's messages; "
-            f"{back}; to change the key, start with `kage keygen --add`"
+        restore = "restore the previous key file (the state directory has a copy named accepted.key)"
+        reason = (
+            "the file contains none of the keys in use, so other nodes could not decrypt this node's "
+            f"messages: {restore}. To rotate the key, start with `kage keygen --add`"
         )
-        if not peers:  # the wrong key may be the one in force
-            stranger = (
-                "it holds none of the keys in force, and no other node is heard with those. If the other "
-                f"nodes have this file: systemctl restart kagemusha. If not: {back}"
+        if not peers:  # The key in use may be the wrong one.
+            reason = (
+                "the file contains none of the keys in use, and no other node is reachable with those keys. "
+                "If the other nodes have this file, run `systemctl restart kagemusha`. "
+                f"Otherwise, {restore}"
             )
-        return [stranger]
+        return [reason]
     reasons = []
-    for peer, its_ids in peers.items():
-        if new.newest not in its_ids:
-            reasons.append(f"{peer} doesn't hold key {new.newest.hex()} yet: copy both keys there first")
-        if its_ids[0] not in new:
+    for peer, peer_ids in peers.items():
+        if new.newest not in peer_ids:
             reasons.append(
-                f"{peer} still sends with key {its_ids[0].hex()}: if that is the old key, run "
-                "`kage keygen --promote` there; if it is the new one, copy the key file from there"
+                f"{peer} does not have key {new.newest.hex()} yet: copy the file with both keys to that "
+                "node first"
+            )
+        if peer_ids[0] not in new:
+            reasons.append(
+                f"{peer} still encrypts with key {peer_ids[0].hex()}. If that is the old key, run "
+                "`kage keygen --promote` on that node. If it is the new key, copy the key file from that node"
             )
     return reasons
 
 
 def add(path: Path) -> Keyring:
-    """Put a fresh second key into the file, which opens and doesn't seal yet; KeyFileError if it can't be."""
+    """Append a new random key to the key file. The key is accepted for decryption but is not active yet.
+
+    Raise `KeyFileError` if the file already has two keys or cannot be read or written.
+    """
     keys = _read(path)
     if len(keys) == MAX_KEYS:
-        raise KeyFileError(path, "holds two keys already; finish with --promote and --drop-old first")
+        raise KeyFileError(
+            path,
+            "the file already contains two keys. Finish the rotation with --promote and --drop-old first",
+        )
     return _replace(path, [*keys, secrets.token_bytes(KEY_BYTES)])
 
 
 def promote(path: Path) -> Keyring:
-    """Let the two keys change places: the second seals from now on; KeyFileError if it can't be."""
+    """Swap the two keys in the key file, so that the second one becomes the active key.
+
+    Raise `KeyFileError` if the file has only one key or cannot be read or written.
+    """
     first, second = _read_two(path)
     return _replace(path, [second, first])
 
 
 def drop_old(path: Path) -> Keyring:
-    """Take the second key out of the file: what it sealed opens no more; KeyFileError if it can't be."""
+    """Remove the inactive key from the key file, so that traffic encrypted with it is no longer accepted.
+
+    Raise `KeyFileError` if the file has only one key or cannot be read or written.
+    """
     first, _ = _read_two(path)
     return _replace(path, [first])
 
@@ -178,78 +222,92 @@ def drop_old(path: Path) -> Keyring:
 def _read_two(path: Path) -> list[bytes]:
     keys = _read(path)
     if len(keys) < MAX_KEYS:
-        raise KeyFileError(path, "holds one key; put a second one into it with --add first")
+        raise KeyFileError(path, "the file contains only one key. Add a second key with --add first")
     return keys
 
 
 def _replace(path: Path, keys: Sequence[bytes]) -> Keyring:
-    """Write these keys in the place of the file."""
+    """Replace the contents of the key file with `keys`, and return them as a keyring."""
     ring = Keyring(keys)
     try:
         ring.keep(path)
     except OSError as exc:
-        raise KeyFileError(path, f"can't be replaced: {exc.strerror}") from exc
+        raise KeyFileError(path, f"cannot replace the key file: {exc.strerror}") from exc
     return ring
 
 
 def _read(path: Path) -> list[bytes]:
-    """The keys in the file; KeyFileError if there are none to be had, or others could read them too."""
+    """Return the keys in the key file.
+
+    Raise `KeyFileError` if the file is missing, unreadable or malformed, or if other users can read it.
+    """
     try:
-        # O_NONBLOCK: a named pipe in its place must not hang the agent.
+        # O_NONBLOCK prevents the agent from hanging if the path is a named pipe.
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except FileNotFoundError as exc:
         raise KeyFileError(
-            path, "no such file; copy it from another node, or for a new cluster make it with `kage keygen`"
+            path,
+            "no such file. Copy the key file from another node, or create one for a new cluster with "
+            "`kage keygen`",
         ) from exc
     except OSError as exc:
-        raise KeyFileError(path, f"can't be opened: {exc.strerror}") from exc
+        raise KeyFileError(path, f"cannot open the key file: {exc.strerror}") from exc
     try:
         _check_owner(path, os.fstat(descriptor))
         text = os.read(descriptor, MAX_FILE_BYTES + 1)
     except OSError as exc:
-        raise KeyFileError(path, f"can't be read: {exc.strerror}") from exc
+        raise KeyFileError(path, f"cannot read the key file: {exc.strerror}") from exc
     finally:
         os.close(descriptor)
     return _parse(path, text)
 
 
 def generate(path: Path) -> Keyring:
-    """Write a fresh random key to a new file of mode 0400; KeyFileError if anything is there already."""
+    """Create a key file with mode 0400 and a new random key.
+
+    Raise `KeyFileError` if the path already exists or cannot be written.
+    """
     key = secrets.token_bytes(KEY_BYTES)
     try:
         create_file(path, key.hex().encode() + b"\n", mode=0o400)
     except FileExistsError as exc:
         raise KeyFileError(
-            path, "exists already and is never overwritten; to make another key, move this file away first"
+            path,
+            "the key file already exists and is never overwritten. To generate a new key, move the file away "
+            "first",
         ) from exc
     except FileNotFoundError as exc:
-        raise KeyFileError(path, f"no such directory; mkdir -p {path.parent}") from exc
+        raise KeyFileError(path, f"no such directory. Create it with `mkdir -p {path.parent}`") from exc
     except OSError as exc:
-        raise KeyFileError(path, f"can't be written: {exc.strerror}") from exc
+        raise KeyFileError(path, f"cannot write the key file: {exc.strerror}") from exc
     return Keyring([key])
 
 
 def _check_owner(path: Path, status: os.stat_result) -> None:
     if not stat.S_ISREG(status.st_mode):
-        raise KeyFileError(path, "is not a regular file")
+        raise KeyFileError(path, "the key file is not a regular file")
     if status.st_uid != os.geteuid():
         raise KeyFileError(
             path,
-            f"belongs to uid {status.st_uid} and the agent runs as uid {os.geteuid()}; "
-            f"run `chown {os.geteuid()} {path}`",
+            f"the key file is owned by uid {status.st_uid}, but the agent runs as uid {os.geteuid()}. "
+            f"Run `chown {os.geteuid()} {path}`",
         )
     mode = stat.S_IMODE(status.st_mode)
     if mode not in _MODES:
-        raise KeyFileError(path, f"has mode {mode:04o}; run `chmod 0400 {path}`")
+        raise KeyFileError(
+            path, f"the key file has mode {mode:04o} instead of 0400 or 0600. Run `chmod 0400 {path}`"
+        )
 
 
 def _parse(path: Path, text: bytes) -> list[bytes]:
     if len(text) > MAX_FILE_BYTES:
-        raise KeyFileError(path, f"is longer than {MAX_FILE_BYTES} bytes: not a key file")
+        raise KeyFileError(path, f"the file is longer than {MAX_FILE_BYTES} bytes, so it is not a key file")
     lines = decoded(text).encode().split()
     if not 1 <= len(lines) <= MAX_KEYS:
         raise KeyFileError(
-            path, f"holds {len(lines)} keys, not one, or two while keys are rotated; {_COPY_AGAIN}"
+            path,
+            f"the file contains {len(lines)} keys, but must contain one (or two during a key rotation). "
+            f"{_COPY_AGAIN}",
         )
     keys = []
     for number, line in enumerate(lines, start=1):
@@ -258,17 +316,21 @@ def _parse(path: Path, text: bytes) -> list[bytes]:
         except binascii.Error:
             key = b""
         if len(key) != KEY_BYTES:
-            raise KeyFileError(path, f"key {number} is not {2 * KEY_BYTES} hex digits; {_COPY_AGAIN}")
+            raise KeyFileError(path, f"key {number} is not {2 * KEY_BYTES} hex digits. {_COPY_AGAIN}")
         keys.append(key)
     if len(set(keys)) != len(keys):
-        raise KeyFileError(path, "holds the same key twice; remove one")
+        raise KeyFileError(path, "the file contains the same key twice. Remove one of the two lines")
     return keys
 
 
 def _derive(
     key: bytes, length: int, purpose: bytes, *context: bytes, derivation: bytes = _DERIVATION
 ) -> bytes:
-    """HKDF-SHA256 (RFC 5869). Each part goes in with its length: no two contexts look the same."""
+    """Derive `length` bytes from a cluster key with HKDF-SHA256 (RFC 5869).
+
+    Each part of the HKDF info is prefixed with its length, so different contexts never have the same
+    encoding.
+    """
     parts = (derivation, purpose, *context)
     info = b"".join(len(part).to_bytes(2, "big") + part for part in parts)
     return HKDF(algorithm=SHA256(), length=length, salt=None, info=info).derive(key)

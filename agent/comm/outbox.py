@@ -1,11 +1,15 @@
-"""What waits to be said to one peer over TCP, and the saying of it.
+"""The queue of outgoing TCP messages for one peer, and their delivery.
 
-Each letter is acknowledged by the peer before the next is sent. A letter that isn't acknowledged is said
-once more by the next-best comm path, all within `dead_after` of its being put here; the peer knows a
-repeated one by its id. Reports don't queue: only the newest is worth sending. What is said aside comes last.
+Delivery is stop-and-wait: the peer acknowledges each message before the next is sent. An unacknowledged
+message is retransmitted once on the next-best comm path, and the peer detects a duplicate by its ID. Both
+attempts end within `dead_after` of the time at which the message was queued.
 
-Invariants: bounded queue, bounded time for everything, at most one connection, and none while there is
-nothing to say.
+State reports are sent first and are not queued, because only the latest one matters. RPC messages are sent
+last.
+
+Invariants:
+- The queues are bounded, and every operation has a timeout.
+- There is at most one connection to the peer, and it is closed when it has been idle for `IDLE_TIMEOUT_S`.
 """
 
 from __future__ import annotations
@@ -22,19 +26,19 @@ from agent.comm.wire import TAG_BYTES, BadDatagram, DropReason
 from agent.core.ids import Instant, PathId, later
 from agent.core.messages import Aside, Message, Report
 
-MAX_WAITING = 64  # messages to one peer; and as much that is said aside
-IDLE_S = 10.0  # a connection with nothing to say is closed; the peer waits longer (agent.comm.inbox)
+MAX_WAITING = 64  # Per peer, and separately for core messages and RPC messages.
+IDLE_S = 10.0  # Shorter than the server's idle timeout in `agent.comm.inbox`, so the client closes first.
 ACK_BYTES = 8
 _T = TypeVar("_T")
 
 
 class PeerOutbox:
-    """Letters to one peer."""
+    """Queues the messages for one peer and delivers them over TCP."""
 
     def __init__(
         self,
         dial: Callable[[PathId], Awaitable[Channel]],
-        routes: Callable[[], list[PathId]],  # comm paths that are up, best first
+        routes: Callable[[], list[PathId]],  # Returns the comm paths that are up, best first.
         clock_ms: Callable[[], Instant],
         *,
         within_ms: int,
@@ -50,20 +54,23 @@ class PeerOutbox:
         self._letters = 0
 
     def put(self, message: Message) -> None:
-        """Say this as soon as possible; counted and lost if too many wait already."""
+        """Queue a message from the core. If the queue is full, the message is dropped and counted."""
         self._put(self._messages, message)
 
     def put_aside(self, aside: Aside) -> None:
-        """The same, once nothing else waits."""
+        """Queue an RPC message, which is sent only when no report or core message is waiting.
+
+        If the queue is full, the message is dropped and counted.
+        """
         self._put(self._asides, aside)
 
     def put_report(self, report: Report) -> None:
-        """Say this as soon as possible, and not the report that waited before it."""
+        """Queue a state report, replacing any report that has not been sent yet."""
         self._report = report
         self._filled.set()
 
     async def run(self) -> None:
-        """Deliver until cancelled."""
+        """Deliver queued messages until cancelled."""
         try:
             while True:
                 await self._wait()
@@ -98,44 +105,47 @@ class PeerOutbox:
 
     async def _deliver(self, content: Letter, deadline: Instant) -> None:
         self._letters += 1
-        letter = encode_letter(self._letters, content)
-        if len(letter) > MAX_FRAME_BYTES - TAG_BYTES:
+        encoded = encode_letter(self._letters, content)
+        if len(encoded) > MAX_FRAME_BYTES - TAG_BYTES:
             self._tally.drop(CommTrouble.TOO_LONG)
             return
         tried: PathId | None = None
-        for left in (2, 1):  # tries left: each gets its share of the time left
+        for attempts_left in (2, 1):  # The remaining time is divided among the remaining attempts.
             routes = self._routes()
             if not routes:
                 self._tally.drop(CommTrouble.NO_PATH)
                 return
             path = next((route for route in routes if route != tried), routes[0])
-            limit_s = (deadline - self._clock_ms()) / 1_000 / left
-            if limit_s > 0 and await self._say(path, letter, limit_s):
+            timeout_s = (deadline - self._clock_ms()) / 1_000 / attempts_left
+            if timeout_s > 0 and await self._say(path, encoded, timeout_s):
                 return
             tried = path
         self._tally.drop(CommTrouble.UNDELIVERED)
 
     async def _say(self, path: PathId, letter: bytes, limit_s: float) -> bool:
-        """Whether the peer acknowledged it; if not, the connection is gone too."""
+        """Send a message on `path`, and return whether the peer acknowledged it in time.
+
+        Close the connection on failure.
+        """
         try:
             async with asyncio.timeout(limit_s):
                 channel = await self._channel_on(path)
                 await channel.send(letter)
                 if await channel.receive() != self._letters.to_bytes(ACK_BYTES, "big"):
                     raise BadDatagram(DropReason.BODY)
-        except (OSError, EOFError):  # TimeoutError is an OSError
+        except (OSError, EOFError):  # OSError includes TimeoutError.
             self.hang_up()
             return False
-        except BadDatagram as bad:
-            self._tally.drop(bad.reason)
+        except BadDatagram as error:
+            self._tally.drop(error.reason)
             self.hang_up()
             return False
         return True
 
     async def _channel_on(self, path: PathId) -> Channel:
         if self._channel is not None:
-            its_path, channel = self._channel
-            if its_path == path and not channel.is_over():
+            connected_path, channel = self._channel
+            if connected_path == path and not channel.is_over():
                 return channel
             self.hang_up()
         channel = await self._dial(path)
@@ -143,7 +153,9 @@ class PeerOutbox:
         return channel
 
     def hang_up(self) -> None:
-        """End the connection; a letter that wasn't acknowledged is said once more."""
+        """Close the connection to the peer. An unacknowledged message is retried if it has an attempt
+        left.
+        """
         if self._channel is not None:
             self._channel[1].close()
             self._channel = None

@@ -1,8 +1,9 @@
-"""What the other nodes go by already, for an agent that hasn't said a word yet.
+"""Passive listening for heartbeats, to learn the peers' configuration before this agent sends anything.
 
-Peers speak to a node whether it answers or not. So an agent that doesn't know whether it is late, or its file
-is wrong, listens for a moment. What it hears is authentic, and may be a recording: good enough to choose
-between two configurations of which one was accepted here and the other lies in the cluster's file.
+Peers send heartbeats to a node whether or not it replies. A starting agent that cannot tell whether it missed
+a configuration change or has a wrong file therefore listens briefly. The heartbeats are authentic but could
+be replays. That is sufficient for choosing between the configuration that this node last accepted and the one
+in its configuration file.
 """
 
 from __future__ import annotations
@@ -20,62 +21,68 @@ from agent.comm.wire import MAX_DATAGRAM_BYTES, BadDatagram, Opener
 from agent.config.model import PathAddresses
 from agent.core.ids import NodeId, PathId
 
-Ear = tuple[PathId, str, int]  # a comm path, and this node's address and port on it
+Ear = tuple[PathId, str, int]  # A comm path, and this node's address and port on that path.
 
 
 def overhear(
     me: NodeId, paths: Sequence[PathAddresses], keyring: Keyring, within_s: float
 ) -> dict[NodeId, HeartbeatFrame]:
-    """A heartbeat of each peer that speaks to this node on these paths, by one of these keys.
+    """Listen for up to `timeout_s`, and return one heartbeat from each peer that authenticates with
+    `keyring`.
 
-    Returns as soon as all were heard. OSError if another program has a port.
+    Return as soon as every peer has sent one. Raise OSError if another program has bound a port.
     """
-    heard, peers = dict[NodeId, HeartbeatFrame](), _peers(me, paths)
-    for said in _listen(me, paths, keyring, within_s):
-        heard[said.peer] = said.frame
-        if heard.keys() >= peers:
+    heartbeats, peers = dict[NodeId, HeartbeatFrame](), _peers(me, paths)
+    for received in _listen(me, paths, keyring, within_s):
+        heartbeats[received.peer] = received.frame
+        if heartbeats.keys() >= peers:
             break
-    return heard
+    return heartbeats
 
 
 def heard_by(
     me: NodeId, choices: Sequence[Sequence[PathAddresses]], keyring: Keyring, within_s: float
 ) -> list[set[NodeId]]:
-    """For each choice of comm paths the peers that speak to this node from the addresses which it has.
+    """Listen for heartbeats, and return for each candidate set of comm paths the peers that are using it.
 
-    Returns once a peer is heard a second time by the same path: then each had its turn on all of them.
+    A peer uses a comm path if its heartbeat has the path's source and destination addresses. Listening stops
+    after `timeout_s`, or when a peer's second heartbeat arrives on the same path, because by then every peer
+    has sent one on every path.
     """
-    found, heard_before = [set[NodeId]() for _ in choices], set[tuple[NodeId, PathId]]()
-    every = [path for paths in choices for path in paths]
-    for said in _listen(me, every, keyring, within_s):
-        for paths, heard in zip(choices, found, strict=True):
-            if any(said.came_by(path, me) for path in paths):
-                heard.add(said.peer)
-        if (turn := (said.peer, said.ear[0])) in heard_before:
+    found, seen = [set[NodeId]() for _ in choices], set[tuple[NodeId, PathId]]()
+    all_paths = [path for paths in choices for path in paths]
+    for received in _listen(me, all_paths, keyring, within_s):
+        for paths, senders in zip(choices, found, strict=True):
+            if any(received.came_by(path, me) for path in paths):
+                senders.add(received.peer)
+        if (peer_path := (received.peer, received.ear[0])) in seen:
             break
-        heard_before.add(turn)
+        seen.add(peer_path)
     return found
 
 
 def speaking(me: NodeId, paths: Sequence[PathAddresses], within_s: float) -> set[NodeId]:
-    """The peers from whose addresses anything comes to this node on these paths, whatever key sealed it."""
-    heard, peers = set[NodeId](), _peers(me, paths)
-    for ear, _, source in _receive(me, paths, within_s):
-        heard |= {
+    """Return the peers from whose addresses any datagram arrives on `paths` within `timeout_s`.
+
+    The datagrams are not authenticated, so peers that use a different cluster key are also found.
+    """
+    senders, peers = set[NodeId](), _peers(me, paths)
+    for endpoint, _, source in _receive(me, paths, within_s):
+        senders |= {
             peer
             for path in paths
-            if _ear(path, me) == ear
+            if _ear(path, me) == endpoint
             for peer in peers
             if _comes_from(peer, path, source)
         }
-        if heard >= peers:
+        if senders >= peers:
             break
-    return heard
+    return senders
 
 
 @dataclass(frozen=True)
 class _Said:
-    """What a peer said, and where."""
+    """An authentic heartbeat, with its sender, its source address and the local endpoint that received it."""
 
     peer: NodeId
     frame: HeartbeatFrame
@@ -83,7 +90,9 @@ class _Said:
     source: str
 
     def came_by(self, path: PathAddresses, me: NodeId) -> bool:
-        """Do its addresses, both ends, belong to that comm path?"""
+        """Return whether the heartbeat's source and destination addresses both belong to the comm path
+        `path`.
+        """
         return _ear(path, me) == self.ear and _comes_from(self.peer, path, self.source)
 
 
@@ -100,29 +109,29 @@ def _ear(path: PathAddresses, me: NodeId) -> Ear:
 
 
 def _listen(me: NodeId, paths: Sequence[PathAddresses], keyring: Keyring, within_s: float) -> Iterator[_Said]:
-    opener = Opener(keyring, me, _peers(me, paths))
-    for ear, datagram, source in _receive(me, paths, within_s):
+    decryptor = Opener(keyring, me, _peers(me, paths))
+    for endpoint, datagram, source in _receive(me, paths, within_s):
         try:
-            header, body = opener.open(datagram, ear[0])
-            said = _Said(header.sender, decode_heartbeat(body), ear, source)
+            header, body = decryptor.open(datagram, endpoint[0])
+            received = _Said(header.sender, decode_heartbeat(body), endpoint, source)
         except BadDatagram:
             continue
-        yield said
+        yield received
 
 
 def _receive(me: NodeId, paths: Sequence[PathAddresses], within_s: float) -> Iterator[tuple[Ear, bytes, str]]:
-    """Each datagram, where it came in, and from which address."""
-    mine = {_ear(path, me): path for path in paths if me in path.addresses}
+    """Yield each datagram that arrives within `timeout_s`, as (local endpoint, data, source address)."""
+    endpoints = {_ear(path, me): path for path in paths if me in path.addresses}
     until = time.monotonic() + within_s
     with selectors.DefaultSelector() as selector, ExitStack() as stack:
-        for ear, path in mine.items():
+        for endpoint, path in endpoints.items():
             sock = stack.enter_context(sockets.udp(path.addresses[me], path.port))
-            selector.register(sock, selectors.EVENT_READ, (ear, sock))
-        while (left_s := until - time.monotonic()) > 0:
-            for key, _ in selector.select(left_s):
-                ear, sock = key.data
+            selector.register(sock, selectors.EVENT_READ, (endpoint, sock))
+        while (remaining_s := until - time.monotonic()) > 0:
+            for key, _ in selector.select(remaining_s):
+                endpoint, sock = key.data
                 try:
                     datagram, source = sock.recvfrom(MAX_DATAGRAM_BYTES + 1)
                 except OSError:
                     continue
-                yield ear, datagram, source[0]
+                yield endpoint, datagram, source[0]

@@ -1,13 +1,17 @@
-"""Which heartbeats count. Pure: it is told the time and the challenges.
+"""Challenge-response validation of heartbeats. The caller supplies the time and the random challenges.
 
-A heartbeat counts on a comm path only if it says back a challenge that I sent to that peer on that path
-within `dead_after`. So a replayed one is dead on arrival, a link that works one way is seen as down, and
-the round trip is measured for free.
+A heartbeat is accepted on a comm path only if it echoes a challenge that this node sent to that peer on that
+path within `dead_after`. As a result, a replayed heartbeat is rejected, a one-way link is detected as down,
+and every heartbeat measures the round-trip time.
 
-Invariants: everything kept is bounded; a datagram's counter counts once per life and path; of two lives
-of a peer the present one is the one that answered the newer heartbeat of mine. An incarnation is random
-(it makes nonces unique whatever the wall clock does) and so has no order of its own: order comes from
-the echoes, and a mistaken turn heals with the next heartbeat.
+An incarnation identifies one run of a peer's agent. It is random, which makes nonces unique regardless of the
+wall clock, so incarnations have no inherent order. They are ordered by their echoes instead.
+
+Invariants:
+- All stored state is bounded.
+- Each datagram counter is accepted only once per incarnation and path.
+- Of two incarnations of a peer, the current one is the one that echoed the more recent challenge. A wrong
+  choice is corrected by the next heartbeat.
 """
 
 from __future__ import annotations
@@ -21,13 +25,13 @@ from agent.comm.wire import BadDatagram, DropReason
 from agent.core.ids import Instant, PathId
 from agent.core.model import Heartbeat
 
-_CHALLENGES_KEPT = 256  # far more than any preset sends within dead_after
+_CHALLENGES_KEPT = 256  # Far more than any timing preset sends within `dead_after`.
 _LIVES_KEPT = 2 * MAX_ECHOES
-_LOSS_WINDOW = 100  # heartbeats
+_LOSS_WINDOW = 100  # In heartbeats.
 
 
 class ClockReading(NamedTuple):
-    """One reading of two clocks: the cluster's, and a fine one for round trips in microseconds."""
+    """A simultaneous reading of the core's clock (`at`) and a microsecond clock for round trips (`us`)."""
 
     at: Instant
     us: int
@@ -35,7 +39,9 @@ class ClockReading(NamedTuple):
 
 @dataclass
 class _Life:
-    """The newest that one incarnation of the peer said on one path."""
+    """The counter, challenge and arrival time of the latest heartbeat from one peer incarnation on one
+    path.
+    """
 
     counter: int
     challenge: bytes
@@ -43,53 +49,67 @@ class _Life:
 
 
 class PathSession:
-    """One peer on one comm path."""
+    """The heartbeat state of one peer on one comm path: challenges, liveness, round-trip time and loss."""
 
     def __init__(self, heartbeat: Heartbeat) -> None:
         self._heartbeat = heartbeat
         self._sequence = 0
-        self._sent: dict[bytes, ClockReading] = {}  # my challenges, oldest first
+        self._sent: dict[bytes, ClockReading] = {}  # The challenges that this node sent, oldest first.
         self._lives: dict[int, _Life] = {}
         self._prompted_at: Instant | None = None
-        self.counted_at: Instant | None = None  # the newest heartbeat that counted
-        self.rtt_ms: float | None = None  # of that one
-        self._newest = 0  # its sequence
-        self._window = 0  # bit i: the heartbeat of sequence newest - i counted
-        self._span = 0  # how many bits of it mean something
+        self.counted_at: Instant | None = None  # When the latest heartbeat was accepted.
+        self.rtt_ms: float | None = None  # The round-trip time that the latest accepted heartbeat measured.
+        self._newest = 0  # The sequence number of the latest accepted heartbeat.
+        self._window = 0  # Bit i is set if the heartbeat with sequence `_last_sequence - i` was accepted.
+        self._span = 0  # The number of valid bits in `_window`.
 
     def sending(
         self, challenge: bytes, now: ClockReading, present: int | None = None
     ) -> tuple[int, tuple[Echoed, ...]]:
-        """I send a heartbeat with this challenge now: its sequence, and what it must echo.
+        """Record the challenge of an outgoing heartbeat, and return the heartbeat's sequence number and
+        echoes.
 
-        The present life comes first, so that recordings of others can't push it out of the echoes.
+        The challenge of the peer's `current` incarnation comes first, so that replayed heartbeats of other
+        incarnations cannot displace it from the echoes.
         """
         self._sequence += 1
         self._sent[challenge] = now
         if len(self._sent) > _CHALLENGES_KEPT:
             del self._sent[next(iter(self._sent))]
-        recent = [each for each in self._lives.items() if self._recent(each[1].heard.at, now.at)]
+        recent = [item for item in self._lives.items() if self._recent(item[1].heard.at, now.at)]
         if len(recent) > 1:
-            recent.sort(key=lambda each: (each[0] != present, -each[1].heard.us))
-        echoes = [Echoed(life.challenge, max(0, now.us - life.heard.us)) for _, life in recent[:MAX_ECHOES]]
+            recent.sort(key=lambda item: (item[0] != present, -item[1].heard.us))
+        echoes = [
+            Echoed(latest.challenge, max(0, now.us - latest.heard.us)) for _, latest in recent[:MAX_ECHOES]
+        ]
         return self._sequence, tuple(echoes)
 
     def is_new(self, incarnation: int, counter: int) -> bool:
-        """Whether a datagram with this counter hasn't been overtaken yet. Cheap: asked before any opening."""
-        life = self._lives.get(incarnation)
-        return life is None or counter > life.counter
+        """Return whether `counter` is higher than every counter received from this incarnation on this path.
+
+        This replay check is cheap, so it runs before decryption.
+        """
+        latest = self._lives.get(incarnation)
+        return latest is None or counter > latest.counter
 
     def learn(
         self, incarnation: int, counter: int, challenge: bytes, *, now: ClockReading, keep: int | None
     ) -> None:
-        """Remember an authentic heartbeat's challenge. The life `keep` isn't forgotten for another's sake."""
+        """Record the counter and challenge of an authentic heartbeat.
+
+        If too many incarnations are tracked, evict the least recently seen one other than `keep`.
+        """
         self._lives[incarnation] = _Life(counter, challenge, now)
         if len(self._lives) > _LIVES_KEPT:
-            others = (each for each in self._lives if each not in (keep, incarnation))
-            del self._lives[min(others, key=lambda each: self._lives[each].heard.us)]
+            others = (other for other in self._lives if other not in (keep, incarnation))
+            del self._lives[min(others, key=lambda other: self._lives[other].heard.us)]
 
     def answered(self, echoes: Iterable[Echoed], now: ClockReading) -> tuple[ClockReading, int] | None:
-        """The newest recent heartbeat of mine among these echoes, and how long it was held (us)."""
+        """Find the latest challenge of this node among `echoes`.
+
+        Return when it was sent and how many microseconds the peer held it, or None if no challenge from
+        within `dead_after` is echoed.
+        """
         newest: tuple[ClockReading, int] | None = None
         for echo in echoes:
             sent = self._sent.get(echo.challenge)
@@ -98,7 +118,7 @@ class PathSession:
         return newest if newest is not None and self._recent(newest[0].at, now.at) else None
 
     def count(self, sequence: int, sent: ClockReading, held_us: int, now: ClockReading) -> None:
-        """A heartbeat of the present life counted."""
+        """Record an accepted heartbeat: update the path's liveness, round-trip time and loss window."""
         self.counted_at = now.at
         self.rtt_ms = max(0, now.us - sent.us - held_us) / 1_000
         ahead = sequence - self._newest if self._span else 1
@@ -108,25 +128,33 @@ class PathSession:
             self._newest = sequence
 
     def forget_life(self) -> None:
-        """Another life of the peer begins, or its present one has left: nothing has counted yet."""
+        """Mark the path as down and clear its statistics, because the peer has restarted or shut down."""
         self.counted_at = self.rtt_ms = None
         self._newest = self._window = self._span = 0
 
     def is_up(self, at: Instant) -> bool:
-        """Whether a heartbeat has counted within dead_after."""
+        """Return whether a heartbeat was accepted on this path within `dead_after`."""
         return self.counted_at is not None and self._recent(self.counted_at, at)
 
     def loss_percent(self, at: Instant) -> float | None:
-        """Of the peer's last hundred heartbeats; what silence has lasted since counts as lost ones."""
+        """Return the percentage of the peer's last 100 heartbeats that were lost, or None if none was
+        accepted.
+
+        Heartbeats that were due since the last accepted one count as lost.
+        """
         if self.counted_at is None:
             return None
-        silent = max(0, (at - self.counted_at) // self._heartbeat.interval_ms - 1)
-        span = min(_LOSS_WINDOW, self._span + silent)
-        counted = ((self._window << min(silent, _LOSS_WINDOW)) & _ones(span)).bit_count()
-        return 100 * (1 - counted / span)
+        missed = max(0, (at - self.counted_at) // self._heartbeat.interval_ms - 1)
+        span = min(_LOSS_WINDOW, self._span + missed)
+        accepted = ((self._window << min(missed, _LOSS_WINDOW)) & _ones(span)).bit_count()
+        return 100 * (1 - accepted / span)
 
     def may_prompt(self, at: Instant) -> bool:
-        """Whether to answer at once: at most once each interval, so that nobody can drive it."""
+        """Return whether a heartbeat may be answered immediately, and if so, record the reply.
+
+        At most one immediate reply per heartbeat interval is allowed, so that a sender cannot drive the rate
+        up.
+        """
         if self._prompted_at is not None and at - self._prompted_at < self._heartbeat.interval_ms:
             return False
         self._prompted_at = at
@@ -137,21 +165,23 @@ class PathSession:
 
 
 class PeerSession:
-    """One peer on all comm paths: which of its lives is the present one."""
+    """The heartbeat state of one peer across all comm paths, including its current incarnation."""
 
-    def __init__(self, heartbeat: Heartbeat, paths: Iterable[PathId]) -> None:  # best path first
+    # `paths` has the best path first.
+    def __init__(self, heartbeat: Heartbeat, paths: Iterable[PathId]) -> None:
         self.paths = {path: PathSession(heartbeat) for path in paths}
-        self.incarnation: int | None = None  # of the present life
-        self.left = False  # the present life said goodbye
-        self.opens = 0  # the newest version of the wire that it opens, by its own word; 0: not heard yet
-        self._answered = Instant(0)  # when I sent the newest heartbeat that the present life answered
+        self.incarnation: int | None = None  # Identifies the current run of the peer's agent.
+        self.left = False  # True once the current incarnation has announced its shutdown.
+        self.opens = 0  # The highest wire version that the peer supports, or 0 if unknown.
+        self._answered = Instant(0)  # The send time of the latest challenge that the peer has echoed.
 
     def hear(
         self, path: PathId, incarnation: int, counter: int, *, frame: HeartbeatFrame, now: ClockReading
     ) -> Instant:
-        """Take in an authentic heartbeat; when I sent the newest one that it echoes.
+        """Process an authentic heartbeat, and return when this node sent the latest challenge that it echoes.
 
-        Raises BadDatagram if it is worth nothing else than its challenge.
+        Raise `InvalidFrameError` if the heartbeat does not prove that the peer is alive. Unless the heartbeat
+        is a replay, its challenge is recorded even then.
         """
         session = self.paths[path]
         if not session.is_new(incarnation, counter):
@@ -167,16 +197,16 @@ class PeerSession:
             self._begin(incarnation)
         self._answered, self.opens = max(self._answered, sent.at), frame.opens
         if self.left:
-            raise BadDatagram(DropReason.OLD_LIFE)  # overtaken by its goodbye on another path
+            raise BadDatagram(DropReason.OLD_LIFE)  # The peer's goodbye arrived first on another path.
         session.count(frame.sequence, sent, held_us, now)
         return sent.at
 
     def routes(self, at: Instant) -> list[PathId]:
-        """The comm paths that are up, best first."""
+        """Return the comm paths to the peer that are up, best first."""
         return [path for path, session in self.paths.items() if session.is_up(at)]
 
     def leave(self) -> None:
-        """The present life has said goodbye."""
+        """Record that the peer has announced its shutdown, and mark all its paths as down."""
         self.left = True
         for session in self.paths.values():
             session.forget_life()

@@ -8,7 +8,7 @@ Invariants:
 - A handler runs once per call. Its reply is retained for retransmission until the caller's deadline, within
   a size bound per peer.
 - At most `MAX_CONCURRENT_REQUESTS` requests of one peer are handled at a time.
-- An undecodable request or a failing handler costs only that request.
+- An undecodable request or a failing handler affects only that request.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from agent.comm.comm import Comm
 from agent.core.ids import NodeId
 from agent.core.messages import Aside, Question, Told
 
-LIVENESS_POLL_S = 1.0  # how often a caller checks that the peer is still reachable
+LIVENESS_POLL_S = 1.0  # How often a caller checks that the peer is still reachable.
 MAX_CONCURRENT_REQUESTS = 8
-MIN_TRANSMISSIONS = 3  # of a request, spread over its timeout
-RETRANSMIT_S = 4.0  # at the latest
-MIN_RETAINED_REPLIES = 8  # kept even after their deadline, because a retransmission may be delayed
+MIN_TRANSMISSIONS = 3  # The transmissions of a request are spread over its timeout.
+RETRANSMIT_S = 4.0  # The longest interval between two transmissions of a request.
+MIN_RETAINED_REPLIES = 8  # Retained even after their deadline, because a retransmission may be delayed.
 MAX_RETAINED_REPLIES = 1_024
 MAX_RETAINED_BYTES = 8 << 20
 
@@ -44,14 +44,14 @@ Response = TypeVar("Response")
 
 
 class PeerUnavailableError(Exception):
-    """A call produced no usable reply. The text gives the reason."""
+    """An RPC call to a peer produced no usable reply. The message gives the reason."""
 
 
 class UnreadableReplyError(PeerUnavailableError):
     """The peer handled the request, but its reply cannot be decoded."""
 
     def __init__(self, cause: Exception) -> None:
-        super().__init__(f"its answer can't be read: {cause}")
+        super().__init__(f"cannot decode the node's reply: {cause}")
 
 
 @dataclass(frozen=True)
@@ -87,26 +87,26 @@ class Method(Generic[Request, Response]):
     topic: str
     request: Codec[Request]
     response: Codec[Response]
-    timeout_s: float  # no caller waits longer, so the receiver retains its reply for this long
+    timeout_s: float  # No caller waits longer, so the receiver retains its reply for this long.
 
 
 class _Handler(NamedTuple):
-    """A registered method, at the level of bytes."""
+    """The handler of a registered RPC method, which takes an encoded request and returns an encoded reply."""
 
-    handle: Callable[[bytes], Awaitable[bytes | None]]  # returns None for an undecodable request
+    handle: Callable[[bytes], Awaitable[bytes | None]]  # Returns None for an undecodable request.
     timeout_s: float
 
 
 class _ReplyCache:
-    """The requests of one peer that are in progress, and the replies that it may still ask for again."""
+    """Duplicate suppression for one peer's RPC requests: the requests in progress and the recent replies."""
 
     def __init__(self) -> None:
         self.in_progress = set[int]()
-        self._replies: dict[int, tuple[Told, float]] = {}  # with the caller's deadline, oldest first
+        self._replies: dict[int, tuple[Told, float]] = {}  # Each with the caller's deadline, oldest first.
         self._bytes = 0
 
     def get(self, number: int) -> Told | None:
-        """Return the retained reply to a request."""
+        """Return the retained reply to the request with this number, or None."""
         return self._replies[number][0] if number in self._replies else None
 
     def add(self, reply: Told, deadline: float) -> None:
@@ -130,18 +130,19 @@ class PeerRpc:
     """The RPC endpoint of one agent, as a client and as a server."""
 
     def __init__(self, comm: Comm, report_failure: Callable[[str, Exception], object]) -> None:
-        """`report_failure` receives the name of a handler and the exception that it raised."""
+        """Create the endpoint. `report_failure` receives the name and exception of a handler that fails."""
         self._comm, self._report_failure = comm, report_failure
         self._handlers: dict[str, _Handler] = {}
         self._open: dict[int, tuple[NodeId, asyncio.Future[bytes | None]]] = {}
-        self._number = secrets.randbits(32)  # so that a reply to this agent's previous run matches no call
+        # Random, so that a reply to the agent's previous run matches no call.
+        self._number = secrets.randbits(32)
         self._caches = defaultdict[NodeId, _ReplyCache](_ReplyCache)
         self._tasks: asyncio.TaskGroup | None = None
 
     def register(
         self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]
     ) -> None:
-        """Serve `method` with `handler`."""
+        """Register `handler` to serve the peers' calls of `method`."""
 
         async def handle(body: bytes) -> bytes | None:
             try:
@@ -160,7 +161,7 @@ class PeerRpc:
             await asyncio.Event().wait()
 
     def why_silent(self, peer: NodeId) -> str:
-        """Why the peer can't be asked; empty if it can."""
+        """Return the reason why `peer` cannot be called, or an empty string if no reason is known."""
         return self._comm.why_no_aside(peer)
 
     async def call(
@@ -171,7 +172,10 @@ class PeerRpc:
         *,
         timeout_s: float | None = None,
     ) -> Response:
-        """Call `method` on `peer`, or raise Silent. `timeout_s` can only shorten the method's timeout."""
+        """Call `method` on `peer` and return the response, or raise `PeerUnavailableError`.
+
+        `timeout_s` can only shorten the method's timeout.
+        """
         timeout_s = method.timeout_s if timeout_s is None else min(timeout_s, method.timeout_s)
         reply = await self._exchange(peer, method.topic, method.request.encode(request), timeout_s)
         try:
@@ -202,8 +206,8 @@ class PeerRpc:
         )
 
     async def _exchange(self, peer: NodeId, topic: str, body: bytes, timeout_s: float) -> bytes:
-        if why := self.why_silent(peer):
-            raise PeerUnavailableError(why)
+        if reason := self.why_silent(peer):
+            raise PeerUnavailableError(reason)
         self._number += 1
         number, reply = self._number, asyncio.Future[bytes | None]()
         self._open[number] = peer, reply
@@ -212,25 +216,27 @@ class PeerRpc:
                 while not reply.done():
                     self._comm.say_aside(peer, Question(number=number, topic=topic, body=body))
                     await self._wait(peer, reply, min(timeout_s / MIN_TRANSMISSIONS, RETRANSMIT_S))
-                answer = reply.result()
+                reply_body = reply.result()
         except TimeoutError:
-            raise PeerUnavailableError(f"no answer within {timeout_s:g} s") from None
+            raise PeerUnavailableError(f"the node did not reply within {timeout_s:g} s") from None
         finally:
             del self._open[number]
-        if answer is None:
+        if reply_body is None:
             raise PeerUnavailableError(
-                "its agent can't answer this: it has just started, or is another version, "
-                "or the request failed there (see kage events on that node)"
+                "the node's agent could not handle the request: it has just started, runs a different "
+                "version, or hit an error. Run `kage events` on that node for details"
             )
-        return answer
+        return reply_body
 
     async def _wait(self, peer: NodeId, reply: asyncio.Future[bytes | None], for_s: float) -> None:
-        """Wait up to `for_s` for the reply. Raise Silent if the peer becomes unreachable."""
+        """Wait up to `timeout_s` for the reply. Raise `PeerUnavailableError` if the peer becomes
+        unreachable.
+        """
         until = time.monotonic() + for_s
-        while not reply.done() and (left_s := until - time.monotonic()) > 0:
-            await asyncio.wait((reply,), timeout=min(LIVENESS_POLL_S, left_s))
-            if not reply.done() and (why := self.why_silent(peer)):
-                raise PeerUnavailableError(why)
+        while not reply.done() and (remaining_s := until - time.monotonic()) > 0:
+            await asyncio.wait((reply,), timeout=min(LIVENESS_POLL_S, remaining_s))
+            if not reply.done() and (reason := self.why_silent(peer)):
+                raise PeerUnavailableError(reason)
 
     def _receive(self, sender: NodeId, message: Aside) -> None:
         if isinstance(message, Question):
@@ -242,7 +248,7 @@ class PeerRpc:
 
     def _accept(self, sender: NodeId, request: Question) -> None:
         cache = self._caches[sender]
-        if (reply := cache.get(request.number)) is not None:  # the caller did not receive it
+        if (reply := cache.get(request.number)) is not None:  # The caller did not receive the first reply.
             self._comm.say_aside(sender, reply)
         elif (
             self._tasks is not None
@@ -255,10 +261,10 @@ class PeerRpc:
     async def _serve(self, sender: NodeId, request: Question) -> None:
         body, deadline = None, time.monotonic()
         if (handler := self._handlers.get(request.topic)) is not None:
-            deadline += handler.timeout_s  # the caller started counting earlier
+            deadline += handler.timeout_s  # The caller's own deadline is earlier than this one.
             try:
                 body = await handler.handle(request.body)
-            except Exception as error:  # noqa: BLE001 (a defect in one handler must cost only this request)
+            except Exception as error:  # noqa: BLE001 (a bug in one handler must fail only this request)
                 self._report_failure(f"rpc {request.topic}", error)
         reply = Told(number=request.number, body=body)
         self._caches[sender].add(reply, deadline)

@@ -1,4 +1,4 @@
-"""Sockets bound to this node's address on a comm path, whether or not the address is there yet."""
+"""Sockets that are bound to this node's address on a comm path, even before the address is configured."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from ipaddress import IPv4Address, IPv6Address
 
 Address = IPv4Address | IPv6Address
 
-_IP_FREEBIND = 15  # linux/in.h; Python has no name for it
-_IPV6_FREEBIND = 78  # linux/in6.h
-_RECEIVE_BUFFER_BYTES = 1 << 20  # the kernel grants at most net.core.rmem_max
+_IP_FREEBIND = 15  # From linux/in.h. Python does not define this constant.
+_IPV6_FREEBIND = 78  # From linux/in6.h.
+_RECEIVE_BUFFER_BYTES = 1 << 20  # The kernel caps this value at net.core.rmem_max.
 _BACKLOG = 16
 
 
 def udp(local: Address, port: int) -> socket.socket:
-    """A non-blocking UDP socket on that address, for sending and for whatever strangers send."""
+    """Return a non-blocking UDP socket bound to `local`, for sending and for receiving from any address."""
     return _bound(socket.SOCK_DGRAM, local, port)
 
 
 def udp_from(local: Address, remote: Address, port: int) -> socket.socket | None:
-    """A socket beside that one to which the kernel gives what that peer sends, and nothing else.
+    """Return a connected UDP socket that shares the port of the `udp` socket and receives only from `remote`.
 
-    A stranger's flood then fills the other one's buffer and not this one's. None when there is no route
-    to the peer yet: what it sends arrives at the other one.
+    A flood from another address then fills only the buffer of the unconnected socket. Return None if there is
+    no route to `remote` yet, in which case its datagrams arrive on the unconnected socket.
     """
     sock = _bound(socket.SOCK_DGRAM, local, port)
     try:
@@ -36,33 +36,39 @@ def udp_from(local: Address, remote: Address, port: int) -> socket.socket | None
 
 
 def listener(local: Address, port: int) -> socket.socket:
-    """A non-blocking TCP socket that accepts on that address; OSError if another program has the port."""
+    """Return a non-blocking TCP socket that listens on `local`. Raise OSError if the port is in use."""
     sock = _bound(socket.SOCK_STREAM, local, port)
     sock.listen(_BACKLOG)
     return sock
 
 
 def outgoing(local: Address) -> socket.socket:
-    """A non-blocking TCP socket that will connect from that address, so that it takes that comm path."""
+    """Return a non-blocking TCP socket bound to `local`, so that its connection uses that address's comm
+    path.
+    """
     return _bound(socket.SOCK_STREAM, local, 0)
 
 
 def is_local(address: Address) -> bool:
-    """Whether this machine has the address now. The other sockets here don't ask: it may come later.
+    """Return whether `address` is currently configured on this host.
 
-    Raises OSError where nobody can tell, for want of descriptors, say.
+    The other functions in this module do not check this, because the address may be added later. Raise
+    OSError if the test socket cannot be created, for example when the process is out of file descriptors.
     """
     family = socket.AF_INET if address.version == 4 else socket.AF_INET6
     with socket.socket(family, socket.SOCK_DGRAM) as sock:
         try:
             sock.bind((str(address), 0))
         except OSError as error:
-            return error.errno == errno.EADDRINUSE  # no port is free; it looks at the address first
+            # The kernel checks the address first, so EADDRINUSE means that it is local but has no free port.
+            return error.errno == errno.EADDRINUSE
     return True
 
 
 def try_port(local: Address, port: int) -> None:
-    """Could this program listen there? OSError if another one has the port, or it isn't allowed."""
+    """Check that this process can bind the TCP and UDP port. Raise OSError if it is in use or not
+    permitted.
+    """
     for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
         _bound(kind, local, port).close()
 
@@ -78,13 +84,13 @@ def _bound(kind: socket.SocketKind, local: Address, port: int) -> socket.socket:
             sock.setsockopt(socket.IPPROTO_IPV6, _IPV6_FREEBIND, 1)
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         if kind is socket.SOCK_STREAM:
-            sock.setsockopt(
-                socket.SOL_SOCKET, socket.SO_REUSEADDR, 1
-            )  # a restart must not wait for TIME_WAIT
+            # A restarted agent must not have to wait for connections in TIME_WAIT.
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         else:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)  # several of this user's on one port
+            # Lets the per-peer sockets, which belong to the same user, share the port.
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         try:
             sock.bind((str(local), port))
         except OSError as error:

@@ -1,4 +1,4 @@
-"""Counters of the comm layer, and the reports about comm paths and peers' agents.
+"""Counters of the comm layer, and status records for comm paths and peer agents.
 
 Dropped datagrams are counted instead of logged, so that a flood cannot fill a disk.
 """
@@ -15,64 +15,64 @@ from agent.core.protocol_version import FIRST
 
 
 class CommTrouble(Enum):
-    """What else, beside `DropReason`, is counted under `dropped`: the whole list."""
+    """The transport failures that are counted in `CommCounters.dropped`, in addition to `DropReason`."""
 
-    SEND_FAILED = "send-failed"  # the kernel refused a heartbeat: no route, no address, a firewall
+    SEND_FAILED = "send-failed"  # The kernel rejected a heartbeat (no route, no address, or a firewall).
     RECEIVE_FAILED = "receive-failed"
-    QUEUE_FULL = "queue-full"  # a message, because too many wait for that peer
-    NO_PATH = "no-path"  # a message, because no comm path to that peer is up
-    UNDELIVERED = "undelivered"  # a message that nobody acknowledged in time
-    UNREADABLE = "unreadable"  # a message or report of another version of the agent
-    TOO_LONG = "too-long"  # a message or report above a frame's limit
-    STRANGER = "stranger"  # a connection from an address that isn't a peer's
-    CROWD = "crowd"  # a connection that hadn't proven itself, for a newer one from the same address
-    HANDSHAKE = "handshake"  # a connection that didn't prove itself in time
+    QUEUE_FULL = "queue-full"  # A message was dropped because the peer's send queue is full.
+    NO_PATH = "no-path"  # A message was dropped because no comm path to the peer is up.
+    UNDELIVERED = "undelivered"  # A message was not acknowledged before its deadline.
+    UNREADABLE = "unreadable"  # A message or report from another release could not be decoded.
+    TOO_LONG = "too-long"  # A message or report exceeds the maximum frame size.
+    STRANGER = "stranger"  # A connection came from an address that belongs to no peer.
+    CROWD = "crowd"  # An unauthenticated connection was evicted by a newer one from the same address.
+    HANDSHAKE = "handshake"  # A connection did not complete the handshake in time.
 
 
 @dataclass(frozen=True, kw_only=True)
 class CommCounters:
-    """Heartbeats, and what was dropped by reason, since this agent started."""
+    """A snapshot of the heartbeat counters and the drop counters (by reason) since the agent started."""
 
     heartbeats_sent: int
-    heartbeats_heard: int  # those that counted
+    heartbeats_heard: int  # Only accepted heartbeats are counted.
     dropped: dict[str, int]
 
 
 class Tally:
-    """Counts them."""
+    """The live counters of sent heartbeats, accepted heartbeats, and dropped frames and connections."""
 
     def __init__(self) -> None:
         self.sent = self.heard = 0
         self._dropped: Counter[DropReason | CommTrouble] = Counter()
 
     def drop(self, why: DropReason | CommTrouble) -> None:
-        """One more dropped."""
+        """Count one dropped frame, message or connection under `reason`."""
         self._dropped[why] += 1
 
     def counters(self) -> CommCounters:
-        """The figures so far."""
-        dropped = {why.value: count for why, count in self._dropped.items()}
+        """Return a snapshot of the counters."""
+        dropped = {reason.value: count for reason, count in self._dropped.items()}
         return CommCounters(heartbeats_sent=self.sent, heartbeats_heard=self.heard, dropped=dropped)
 
 
 @dataclass(frozen=True, kw_only=True)
 class PathStats:
-    """One comm path to one peer, for people to look at."""
+    """The addresses, round-trip time and loss rate of one comm path to one peer, for status output."""
 
     name: PathId
     priority: int
     local: str
     remote: str
-    rtt_ms: float | None  # of the newest heartbeat that counted
-    loss_percent: float | None  # of the last hundred
+    rtt_ms: float | None  # Measured with the latest accepted heartbeat.
+    loss_percent: float | None  # Measured over the last 100 heartbeats.
 
 
 @dataclass(frozen=True, kw_only=True)
 class PeerInfo:
-    """What a peer says of its own agent."""
+    """The details that a peer reports about its own agent in its heartbeats."""
 
     version: str
     config_digest: str
     incarnation: int
-    keys: tuple[bytes, ...]  # ids of the cluster keys that it holds; the first seals
-    vocabulary: int = FIRST  # that it speaks
+    keys: tuple[bytes, ...]  # The IDs of the peer's cluster keys, the active key first.
+    vocabulary: int = FIRST  # The peer's protocol version.

@@ -1,20 +1,22 @@
-"""Bytes <-> authenticated frames. Pure: no socket, no clock.
+"""Encryption and authentication of the frames that nodes exchange. This module uses no sockets or clocks.
 
-A frame is a header of 50 bytes, then its body sealed with ChaCha20-Poly1305 (16 bytes longer), at most
-1400 bytes in all. The header travels in the clear and is authenticated with the body:
+A frame is a 50-byte header followed by a body that is encrypted with ChaCha20-Poly1305, which adds a 16-byte
+tag. A frame is at most 1400 bytes long. The header is sent in plain text and is authenticated with the body:
 
     magic 4 | version 1 | kind 1 | key id 4 | sender 8 | receiver 8 | path 8 | incarnation 8 | counter 8
 
-Sender, receiver and path are short hashes of their names, so every field has a fixed place. The nonce
-is the counter, and the key is derived per purpose, sender and incarnation, so no nonce is used twice:
-an incarnation is 63 random bits, its counter only goes up. It goes up by random steps, for the sake of a
-machine that is put back to an earlier state with its memory: Linux doesn't tell a process of that, but does
-renew its randomness, so what is said from then on has other nonces.
+Sender, receiver and path are short hashes of their names, so every field has a fixed offset. The version is a
+key of `agent.comm.keys.WIRE_VERSIONS` and selects how the encryption key is derived.
 
-The version is one of `agent.comm.keys.WIRE`: which decides how the key is derived.
+No nonce is used twice with one key. The key is derived per purpose, sender and incarnation (63 random bits
+that identify one run of an agent), and the nonce is the counter, which only increases. The counter increases
+by random steps to protect a host that is restored from a memory snapshot. Linux does not notify a process of
+such a restore, but it does reseed its random number generator, so later frames get different nonces.
 
-Invariants: `check` costs no cryptography and rejects everything that isn't addressed to this node on
-this path by a peer; `unseal` remembers a derived key only after a frame proved it right.
+Invariants:
+- `FrameDecryptor.check_header` performs no cryptography, and rejects every frame that is not addressed to
+  this node, on this path, by a known peer.
+- `FrameDecryptor.decrypt` caches a derived key only after a frame has authenticated with that key.
 """
 
 from __future__ import annotations
@@ -36,39 +38,40 @@ from agent.core.ids import NodeId, PathId
 MAGIC = b"KAGE"
 HEADER = struct.Struct(">4sBB4s8s8s8sQQ")
 TAG_BYTES = 16
-MAX_DATAGRAM_BYTES = 1_400  # below the smallest MTU met in practice, tunnels included
+MAX_DATAGRAM_BYTES = 1_400  # Below the smallest MTU found in practice, including tunnels.
 MAX_BODY_BYTES = MAX_DATAGRAM_BYTES - HEADER.size - TAG_BYTES
 INCARNATION_BITS = 63
-_STEP_BITS = 27  # the counter lasts for eight years of a thousand datagrams a second
-_CIPHERS_KEPT_PER_PEER = 4  # a peer's present life, and a few that are over
+_STEP_BITS = 27  # With steps of this size, the counter lasts eight years at 1,000 datagrams per second.
+_CIPHERS_KEPT_PER_PEER = 4  # Enough for a peer's current incarnation and a few previous ones.
 
 
 class FrameKind(IntEnum):
-    """What a frame is."""
+    """The type of a frame, as stored in its header."""
 
-    HEARTBEAT = 1  # a UDP datagram
-    HELLO = 2  # a TCP connection's first words (agent.comm.channel)
+    HEARTBEAT = 1  # A UDP datagram.
+    HELLO = 2  # The client's handshake frame on a TCP connection (see `agent.comm.channel`).
 
 
 class DropReason(Enum):
-    """Why something heard was dropped: the whole list, because each is a counter."""
+    """The reasons for dropping a received frame. Each value names a counter in the node's status."""
 
     LENGTH = "length"
-    MAGIC = "magic"  # not ours at all, or another version of the protocol
+    MAGIC = "magic"  # Another protocol, or an unsupported wire version.
     KIND = "kind"
-    REFLECTED = "reflected"  # this node's own words
-    SENDER = "sender"  # nobody we know
-    MISDIRECTED = "misdirected"  # for another node or another comm path
-    KEY = "key"  # sealed with a cluster key that isn't in the key file
-    REPLAY = "replay"  # its counter isn't newer than the last one heard
-    SEAL = "seal"  # forged or damaged
-    BODY = "body"  # authentic, and yet not what we can read
-    UNANSWERED = "unanswered"  # echoes nothing recent of mine; a peer's first heartbeats do so
-    OLD_LIFE = "old-life"  # from before the peer's restart
+    REFLECTED = "reflected"  # The frame was sent by this node itself.
+    SENDER = "sender"  # The sender is unknown, or may not send this kind of frame.
+    MISDIRECTED = "misdirected"  # The frame is addressed to another node or another comm path.
+    KEY = "key"  # The frame is encrypted with a cluster key that this node does not have.
+    REPLAY = "replay"  # The frame's counter is not higher than the last one received.
+    SEAL = "seal"  # Authentication failed: the frame is forged or corrupt.
+    BODY = "body"  # The frame is authentic, but its body cannot be decoded.
+    # The heartbeat echoes no recent challenge, which is normal for a peer's first heartbeats.
+    UNANSWERED = "unanswered"
+    OLD_LIFE = "old-life"  # The frame is from an incarnation of the peer that has restarted or shut down.
 
 
 class BadDatagram(Exception):
-    """Something heard that doesn't count: to be counted by its reason and dropped."""
+    """A received frame is invalid. The caller drops the frame and counts it under `reason`."""
 
     def __init__(self, reason: DropReason) -> None:
         super().__init__(reason.value)
@@ -76,9 +79,9 @@ class BadDatagram(Exception):
 
 
 class FrameHeader(NamedTuple):
-    """A checked header. Nothing in it is proven before `unseal`."""
+    """A parsed frame header. Its fields are not authenticated until `FrameDecryptor.decrypt` succeeds."""
 
-    version: int  # of the wire
+    version: int  # The wire version.
     key_id: bytes
     sender: NodeId
     incarnation: int
@@ -86,25 +89,25 @@ class FrameHeader(NamedTuple):
 
 
 def node_hash(node: NodeId) -> bytes:
-    """How a header names a node: 8 bytes."""
+    """Return the 8-byte hash that identifies a node in a frame header."""
     return hashlib.blake2b(node.encode(), digest_size=8, person=b"kage node").digest()
 
 
 def path_hash(path: PathId) -> bytes:
-    """How a header names a comm path: 8 bytes."""
+    """Return the 8-byte hash that identifies a comm path in a frame header."""
     return hashlib.blake2b(path.encode(), digest_size=8, person=b"kage path").digest()
 
 
 def nonce(counter: int) -> bytes:
-    """A ChaCha20-Poly1305 nonce (12 bytes) that no other counter has."""
+    """Return the 12-byte ChaCha20-Poly1305 nonce for a frame counter. Each counter has a distinct nonce."""
     return counter.to_bytes(12, "big")
 
 
 class Sealer:
-    """Seals what this node says in this life.
+    """Encrypts and authenticates the heartbeats that this node sends.
 
-    One per life: its counter must never start again, not even with another key, since peers compare it
-    within the life and a key may come back.
+    Create exactly one per incarnation (run of the agent). The counter must never restart, even after a key
+    change, because peers compare counters within an incarnation and a former key may become active again.
     """
 
     def __init__(self, keyring: Keyring, me: NodeId, incarnation: int) -> None:
@@ -113,9 +116,10 @@ class Sealer:
         self._use_newest()
 
     def seal(self, receiver: bytes, path: bytes, body: bytes, *, opens: int = 0, turn: int = 0) -> bytes:
-        """One heartbeat datagram for the node and path of these hashes; the body must fit.
+        """Return an encrypted heartbeat datagram. `body` must not exceed `MAX_BODY_BYTES`.
 
-        `opens`, `turn`: see `Keyring.version_for`.
+        `receiver` and `path` are the hashes of the destination node and the comm path. `peer_version` and
+        `attempt` select the wire version, as in `Keyring.version_for`.
         """
         assert len(body) <= MAX_BODY_BYTES, len(body)
         if self._key_id != self._keyring.newest:
@@ -137,7 +141,7 @@ class Sealer:
 
 
 class Opener:
-    """Opens what peers say to this node."""
+    """Validates and decrypts the frames that peers send to this node."""
 
     def __init__(self, keyring: Keyring, me: NodeId, peers: Iterable[NodeId]) -> None:
         self._keyring, self._me = keyring, node_hash(me)
@@ -145,41 +149,48 @@ class Opener:
         self._ciphers: OrderedDict[tuple[int, bytes, NodeId, int], ChaCha20Poly1305] = OrderedDict()
 
     def check(self, frame: memoryview, kind: FrameKind, path: bytes) -> FrameHeader:
-        """Read the header of a frame heard on the path of that hash; BadDatagram if it isn't for us."""
+        """Parse and validate the header of a frame that arrived on the comm path whose hash is `path`.
+
+        Raise `InvalidFrameError` unless the frame has the expected kind, comes from a known peer, is
+        addressed to this node on that path, and names a known key.
+        """
         if not HEADER.size + TAG_BYTES <= len(frame) <= MAX_DATAGRAM_BYTES:
             raise BadDatagram(DropReason.LENGTH)
-        magic, version, its_kind, key_id, sender, receiver, its_path, incarnation, counter = (
+        magic, version, frame_kind, key_id, sender, receiver, frame_path, incarnation, counter = (
             HEADER.unpack_from(frame)
         )
         if magic != MAGIC or version not in self._keyring.wire:
             raise BadDatagram(DropReason.MAGIC)
-        if its_kind != kind:
+        if frame_kind != kind:
             raise BadDatagram(DropReason.KIND)
         peer = self._peers.get(sender)
         if peer is None:
             raise BadDatagram(DropReason.REFLECTED if sender == self._me else DropReason.SENDER)
-        if receiver != self._me or its_path != path:
+        if receiver != self._me or frame_path != path:
             raise BadDatagram(DropReason.MISDIRECTED)
         if key_id not in self._keyring:
             raise BadDatagram(DropReason.KEY)
         return FrameHeader(version, key_id, peer, incarnation, counter)
 
     def unseal(self, header: FrameHeader, frame: memoryview) -> bytes:
-        """Authenticate a checked frame and return its body; BadDatagram if it is forged or damaged."""
-        life = (header.version, header.key_id, header.sender, header.incarnation)
-        cipher = self._ciphers.get(life) or _heartbeat_cipher(self._keyring, life)
+        """Authenticate a frame whose header has been checked, and return its decrypted body.
+
+        Raise `InvalidFrameError` if the frame is forged or corrupt.
+        """
+        key_context = (header.version, header.key_id, header.sender, header.incarnation)
+        cipher = self._ciphers.get(key_context) or _heartbeat_cipher(self._keyring, key_context)
         try:
             body = cipher.decrypt(nonce(header.counter), frame[HEADER.size :], frame[: HEADER.size])
         except InvalidTag:
             raise BadDatagram(DropReason.SEAL) from None
-        self._ciphers[life] = cipher
-        self._ciphers.move_to_end(life)
+        self._ciphers[key_context] = cipher
+        self._ciphers.move_to_end(key_context)
         if len(self._ciphers) > _CIPHERS_KEPT_PER_PEER * len(self._peers):
             self._ciphers.popitem(last=False)
         return body
 
     def open(self, datagram: bytes, path: PathId) -> tuple[FrameHeader, bytes]:
-        """`check` and `unseal` of one heartbeat datagram."""
+        """Validate and decrypt one heartbeat datagram, and return its header and body."""
         frame = memoryview(datagram)
         header = self.check(frame, FrameKind.HEARTBEAT, path_hash(path))
         return header, self.unseal(header, frame)
