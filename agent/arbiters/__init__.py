@@ -1,1 +1,4 @@
-"""An outside vote: one record for each hierarchy, kept by AWS and written only conditionally."""
+"""External arbiters that cast a tie-breaking quorum vote.
+
+An arbiter stores one record per hierarchy in DynamoDB or S3, and updates it only by compare-and-swap.
+"""

@@ -1,10 +1,12 @@
-"""The arbiter, on top of any store of small documents that writes conditionally.
+"""An arbiter that is built on any document store with conditional writes (compare-and-swap).
 
-Its invariants: each call ends within `limit_s`; a document that can't be read is never replaced; a
-write that wasn't answered is taken neither for made nor for lost before a read has shown which.
+Invariants:
+- Each read or write ends within `timeout_s`.
+- An unreadable record is never overwritten.
+- A write without a response is treated as neither applied nor lost until a read shows its outcome.
 
-The nonce shows it: no document is written twice, so whoever finds its own nonce has written it. Else
-a node whose answer got lost would be told that somebody holds the vote, and it would be itself.
+Every record has a unique nonce, so a writer that reads back its own nonce knows that its write was applied.
+Without the nonce, a node whose response was lost would see its own write as a conflict with another node.
 """
 
 from __future__ import annotations
@@ -27,25 +29,29 @@ from agent.aws.errors import AwsError, AwsFault
 from agent.core.ids import HierarchyId
 from recovery_kits.contract import Finding
 
-WRITE_SHARE = 2 / 3  # of the limit; the rest is for looking up a write that wasn't answered
-PROBE = ".check"  # no hierarchy can be called so; clusters leave their marks there
+WRITE_SHARE = 2 / 3  # The share of the timeout for a write. The rest is for reading the record back.
+# The document for `kage check` and cluster fingerprints. Its name is not a valid hierarchy name.
+PROBE = ".check"
 NEVER_A_VERSION = Version("0" * 32)
 
 
 class ConditionalArbiter:
-    """The `Arbiter` of one cluster, in one store."""
+    """The `Arbiter` implementation, which stores one cluster's records in a `DocumentStore`."""
 
     def __init__(self, store: DocumentStore, *, limit_s: float) -> None:
         self._store, self._limit_s = store, limit_s
 
     async def read(self, hierarchy: HierarchyId) -> tuple[Record, Version] | None:
-        """What it holds; None: no record yet."""
+        """Return the hierarchy's record and its version, or None if there is no record yet."""
         with _in_our_words(self._store):
             async with asyncio.timeout(self._limit_s):
                 return await self._held(hierarchy)
 
     async def write(self, hierarchy: HierarchyId, record: Record, expected: Version | None) -> Version:
-        """Replace `expected` by `record`; raises Conflict."""
+        """Store `record` if the current version is `expected`, and return the new version.
+
+        Raise `WriteConflictError` if the arbiter holds a different version.
+        """
         assert record.register.hierarchy == hierarchy, record
         deadline = asyncio.get_running_loop().time() + self._limit_s
         with _in_our_words(self._store):
@@ -53,17 +59,17 @@ class ConditionalArbiter:
                 async with asyncio.timeout(self._limit_s * WRITE_SHARE):
                     return await self._store.put(hierarchy, encode(record), expected)
             except Mismatch:
-                doubt = ""
+                write_error = ""
             except TimeoutError:
-                doubt = f"no answer within {self._limit_s * WRITE_SHARE:g} s"
+                write_error = f"the write to the arbiter timed out after {self._limit_s * WRITE_SHARE:g} s"
             except AwsError as error:
                 if not error.unanswered or error.kind is AwsFault.THROTTLED:
-                    raise  # certainly not written
-                doubt = str(error)
-            return await self._find_out(hierarchy, record, expected, doubt=doubt, deadline=deadline)
+                    raise  # The write was definitely not applied.
+                write_error = str(error)
+            return await self._find_out(hierarchy, record, expected, doubt=write_error, deadline=deadline)
 
     async def validate(self) -> list[Finding]:
-        """Write a document of its own as votes are written, and look whether conditions are kept."""
+        """Test access and conditional writes on a separate probe document, and return any problems."""
         try:
             await self.warm_up()
             with _in_our_words(self._store):
@@ -72,29 +78,31 @@ class ConditionalArbiter:
         except ArbiterRefused as error:
             return [Finding(error.text, error.step)]
         except ArbiterUnanswered as error:
-            step = "check the network, the security groups and the VPC endpoint, and the AWS health page"
-            return [Finding(f"the arbiter doesn't answer: {error}", step, certain=False)]
+            remedy = "check the network, the security groups, the VPC endpoint and the AWS Health Dashboard"
+            return [Finding(f"the arbiter is not responding: {error}", remedy, certain=False)]
 
     async def marks(self) -> tuple[Marks, Version | None]:
-        """Which clusters of this name were here."""
+        """Return the fingerprints that clusters with this name have stored in the arbiter, and their
+        version.
+        """
         with _in_our_words(self._store):
             async with asyncio.timeout(self._limit_s):
                 content, version = await self._beside() or (b"", None)
                 return decode_marks(content), version
 
     async def leave(self, marks: Marks, expected: Version | None) -> None:
-        """Replace the marks of that version; another node may have been quicker."""
+        """Store the cluster fingerprints if their current version is `expected`. Otherwise, do nothing."""
         with _in_our_words(self._store), suppress(Mismatch):
             async with asyncio.timeout(self._limit_s):
                 await self._store.put(PROBE, encode_marks(marks), expected)
 
     async def warm_up(self) -> None:
-        """Load what the first call needs, before it is urgent; raises ArbiterError."""
+        """Load the store's client ahead of the first time-critical call. Raise `ArbiterError` on failure."""
         with _in_our_words(self._store):
             await self._store.load()
 
     def close(self) -> None:
-        """Let threads and connections go."""
+        """Release the store's threads and connections."""
         self._store.close()
 
     async def _find_out(
@@ -106,18 +114,25 @@ class ConditionalArbiter:
         doubt: str,
         deadline: float,
     ) -> Version:
-        """What became of a write that wasn't answered (why: `doubt`), or was refused for another's."""
+        """Read the record back to determine the outcome of a write, and return its version if it was applied.
+
+        `write_error` describes why the write got no response, and is empty if its condition failed. Raise
+        `WriteConflictError` if another node has written, or `ArbiterUnavailableError` if the outcome is still
+        unknown.
+        """
         try:
             async with asyncio.timeout_at(deadline):
-                held = await self._held(hierarchy)
+                current = await self._held(hierarchy)
         except (AwsError, TimeoutError) as error:
-            wrote, unread = doubt or "another node wrote first", str(error) or "no answer in time"
-            raise ArbiterUnanswered(f"{wrote}; then, reading what it holds: {unread}") from error
-        found, version = held or (None, None)
+            cause, read_error = doubt or "another node wrote first", str(error) or "the request timed out"
+            raise ArbiterUnanswered(f"{cause}; reading the record back failed: {read_error}") from error
+        found, version = current or (None, None)
         if found and version and found.nonce == record.nonce:
             return version
         if doubt and version == expected:
-            raise ArbiterUnanswered(f"{doubt}; the write wasn't made, but may still arrive")
+            raise ArbiterUnanswered(
+                f"{doubt}; the write has not been applied, but may still be applied later"
+            )
         raise Conflict(found, version)
 
     async def _held(self, hierarchy: HierarchyId) -> tuple[Record, Version] | None:
@@ -125,35 +140,41 @@ class ConditionalArbiter:
             stored = await self._store.get(hierarchy)
             return stored and (decode(stored[0], hierarchy), stored[1])
         except UnreadableRecord as error:
-            delete = "delete it while the nodes hear each other; it is then written again"
-            step = f"find out what it is; {delete}"
+            delete = "delete the record while the nodes can reach each other, and it will be recreated"
+            remedy = f"find out where the record came from, then {delete}"
             if isinstance(error, RecordOfLaterVersion):
-                step = (
-                    f"install the version that wrote it (`kage nodes` shows each node's); otherwise {delete}"
+                remedy = (
+                    "install the version that wrote the record (`kage nodes` shows each node's version), or "
+                    f"{delete}"
                 )
-            raise ArbiterRefused(f"{self._store.place(hierarchy)} isn't used: {error}", step) from error
+            raise ArbiterRefused(f"cannot use {self._store.place(hierarchy)}: {error}", remedy) from error
 
     async def _beside(self) -> tuple[bytes, Version] | None:
-        """What lies beside the votes."""
+        """Return the probe document, which holds the cluster fingerprints, and its version, or None if
+        absent.
+        """
         try:
             return await self._store.get(PROBE)
         except UnreadableRecord as error:
-            text = f"{self._store.place(PROBE)} isn't used: {error}"
-            raise ArbiterRefused(text, "delete it; it is then written again") from error
+            text = f"cannot use {self._store.place(PROBE)}: {error}"
+            raise ArbiterRefused(text, "delete the document, and it will be recreated") from error
 
     async def _probe(self) -> list[Finding]:
         content = encode_marks(Marks())
         if await self._beside() is None:
-            await self._kept(content, None)  # another node that checks may be quicker
+            # A concurrent check on another node may create the document first.
+            await self._kept(content, None)
         if not await self._kept(content, None) or not await self._kept(content, NEVER_A_VERSION):
-            problem = f"{self._store.place(PROBE)} was replaced against the condition of the write"
+            problem = (
+                f"the store overwrote {self._store.place(PROBE)} although the write condition was not met"
+            )
             return [
-                Finding(problem, "use DynamoDB or S3 itself: this store doesn't support conditional writes")
+                Finding(problem, "use Amazon DynamoDB or S3, because this store ignores write conditions")
             ]
         return []
 
     async def _kept(self, content: bytes, expected: Version | None) -> bool:
-        """Did the store refuse?"""
+        """Attempt a conditional write of the probe document, and return whether the store rejected it."""
         try:
             await self._store.put(PROBE, content, expected)
         except Mismatch:
@@ -163,11 +184,11 @@ class ConditionalArbiter:
 
 @contextmanager
 def _in_our_words(store: DocumentStore) -> Iterator[None]:
-    """Raise what the contract names."""
+    """Convert timeouts and AWS errors to `ArbiterUnavailableError` or `ArbiterRefusedError`."""
     try:
         yield
     except TimeoutError as error:
-        raise ArbiterUnanswered("no answer in time") from error
+        raise ArbiterUnanswered("the request to the arbiter timed out") from error
     except AwsError as error:
         if error.unanswered:
             raise ArbiterUnanswered(str(error)) from error

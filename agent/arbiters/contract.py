@@ -1,15 +1,15 @@
-"""What an arbiter is: the vote that no node casts.
+"""The interface of an arbiter: an external store that casts one quorum vote in addition to the nodes' votes.
 
-Its invariants:
-- it holds one record for each hierarchy, and replaces it only for a writer that names the version
-  it replaces: of several writers that have read the same version exactly one succeeds;
-- a read is consistent: it shows every write that was answered before;
-- every call ends within the limit that the arbiter was made with, and nothing is retried;
-- no clock is read here. Who wants to know that a record is unchanged for so long reads it twice,
-  and counts by a clock of its own.
+Invariants:
+- An arbiter holds one record per hierarchy and updates it only by compare-and-swap. Of several writers that
+  have read the same version, exactly one succeeds.
+- Reads are strongly consistent: a read reflects every write that was acknowledged before it.
+- Every call ends within the arbiter's timeout, and no call is retried.
+- An arbiter uses no timestamps. To establish that a record has been unchanged for some time, the caller reads
+  it twice and measures the interval with its own clock.
 
-A write that nobody answered in time may still be applied, at any later moment. That is harmless
-because it is conditional: it can only replace what its writer had read.
+A write that timed out may still be applied at any later time. This is safe because the write is conditional
+and can replace only the version that its writer had read.
 """
 
 from __future__ import annotations
@@ -23,75 +23,105 @@ from agent.core.messages import Maintenance, Register
 from agent.core.model import FIRST_VOTERS, VoterList
 from recovery_kits.contract import Finding
 
-Version = NewType("Version", str)  # of what an arbiter holds; compared for equality alone
+Version = NewType("Version", str)  # The opaque version of a stored record. Only equality is meaningful.
 
 
 @dataclass(frozen=True, kw_only=True)
 class Record:
-    """What an arbiter holds for one hierarchy: its vote, and the newest register that the writer knew."""
+    """The arbiter's stored state for one hierarchy: its vote, and the latest ownership register of the
+    writer.
+    """
 
     register: Register
-    voted_for: NodeId | None  # None: released, the vote is free
-    term: int  # of that vote
-    nonce: str  # new in each write, renewals too: a changed record is seen by it, a lost reply found out
-    runs_ms: int = 0  # how long after asking for it its holder may run something by that vote; 0: not said
-    long: bool = False  # that is longer than a grant: a record with a format of its own
-    maintenance: Maintenance | None = None  # for a node that was off when it began
-    voter_list: VoterList = FIRST_VOTERS  # that the writer goes by
+    voted_for: NodeId | None  # None means that the vote has been released.
+    term: int  # The term of the vote.
+    # Unique to each write, including renewals. It reveals that a record has changed, and lets a writer
+    # recognize its own write after a lost reply.
+    nonce: str
+    # How long after requesting the vote its holder may run resources under it. 0 means unspecified.
+    runs_ms: int = 0
+    # True if `runs_ms` is longer than a peer's grant, which requires a newer document format.
+    long: bool = False
+    # The maintenance state, for a node that was down when the maintenance began.
+    maintenance: Maintenance | None = None
+    voter_list: VoterList = FIRST_VOTERS  # The voter list that the writer uses.
 
 
 class ArbiterError(Exception):
-    """The arbiter gave no vote, and no answer that one could decide by."""
+    """The base class of errors after which the arbiter's vote is unknown."""
 
 
 class ArbiterUnanswered(ArbiterError):
-    """Nobody knows: no answer in time, too many requests, a failure of AWS. Ask again later."""
+    """The arbiter is temporarily unavailable because of a timeout, throttling or an AWS failure. Retry
+    later.
+    """
 
 
 class ArbiterRefused(ArbiterError):
-    """It can't work until an operator acts: a permission, the table, the bucket, a record it can't read."""
+    """The arbiter cannot be used until an operator acts.
+
+    Typical causes are a missing permission, a missing table or bucket, and an unreadable record.
+    """
 
     def __init__(self, text: str, step: str) -> None:
         super().__init__(f"{text} ({step})")
-        self.text, self.step = text, step  # step: what the operator should do
+        self.text, self.step = text, step  # `remedy` is the action that the operator should take.
 
 
 class Conflict(Exception):
-    """The write was not made: the arbiter holds something else than the writer expected."""
+    """A conditional write was rejected because the arbiter holds a different version than the writer
+    expected.
+    """
 
     def __init__(self, record: Record | None, version: Version | None) -> None:
-        held = f"term {record.term}, voted for {record.voted_for or 'nobody'}" if record else "no record"
-        super().__init__(f"another node wrote first: the arbiter holds {held}")
-        self.record, self.version = record, version  # what it holds now; None: the record was deleted
+        held = (
+            f"term {record.term} with a vote for {record.voted_for or 'no node'}" if record else "no record"
+        )
+        super().__init__(f"another node wrote to the arbiter first: the arbiter now holds {held}")
+        self.record, self.version = (
+            record,
+            version,
+        )  # The current contents, or None if the record was deleted.
 
 
 class Arbiter(Protocol):
-    """One arbiter; its calls may run side by side. Each raises ArbiterUnanswered or ArbiterRefused."""
+    """An external store that casts one quorum vote for each hierarchy. Calls may run concurrently.
+
+    Unless documented otherwise, a call can raise `ArbiterUnavailableError` or `ArbiterRefusedError`.
+    """
 
     async def read(self, hierarchy: HierarchyId) -> tuple[Record, Version] | None:
-        """What it holds; None: no record yet."""
+        """Return the hierarchy's record and its version, or None if there is no record yet."""
 
     async def write(self, hierarchy: HierarchyId, record: Record, expected: Version | None) -> Version:
-        """Put `record` in the place of the version `expected` (None: only if there is no record yet).
+        """Store `record` if the current version is `expected`, and return the new version.
 
-        Returns the new version; raises Conflict. A write that wasn't answered is looked up within the
-        same limit, so ArbiterUnanswered says that nobody could tell whether it was or will be made.
+        With `expected=None`, the write succeeds only if there is no record yet. Raise `WriteConflictError` if
+        the condition fails.
+
+        If the write gets no response, the record is read back within the same timeout.
+        `ArbiterUnavailableError` therefore means that the write is not confirmed, but may have been applied
+        or may be applied later.
         """
 
     async def validate(self) -> list[Finding]:
-        """Find what would keep it from working: reachability, permissions, conditions that aren't kept.
+        """Check that the arbiter is reachable, permits access and enforces write conditions, and return any
+        problems.
 
-        Touches no hierarchy's record; doesn't raise.
+        This method does not touch any hierarchy's record and does not raise.
         """
 
     async def marks(self) -> tuple[Marks, Version | None]:
-        """Which clusters of this name were here; None: none yet."""
+        """Return the fingerprints that clusters with this name have stored in the arbiter, and their version.
+
+        The version is None if no fingerprint document exists yet.
+        """
 
     async def leave(self, marks: Marks, expected: Version | None) -> None:
-        """Replace the marks of that version, unless another node was quicker."""
+        """Store the cluster fingerprints if their current version is `expected`. Otherwise, do nothing."""
 
     async def warm_up(self) -> None:
-        """Load what the first call needs, before it is urgent."""
+        """Load the store's client in advance, so that the first time-critical call is fast."""
 
     def close(self) -> None:
-        """Let threads and connections go."""
+        """Release the arbiter's threads and connections."""

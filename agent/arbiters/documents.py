@@ -1,11 +1,13 @@
-"""A record as bytes: JSON that names its format, so that people and later versions can read it.
+"""The JSON encoding of an arbiter record. A format number lets other releases tell whether they can read it.
 
     {"kagemusha": 1, "record": {"register": {…}, "voted_for": "db-01", "term": 7, "nonce": "…"}}
 
-A later version may add fields that have a default and keep the number: earlier ones ignore them. Any
-other change needs a new number, which earlier versions refuse. So has a vote that is held for long: they
-would pass over for how long, and take it too early. And so has one after a change of the voters: they
-wouldn't notice that they have no vote any more.
+A later release may add fields with defaults without changing the number, because earlier releases ignore
+unknown fields. Any other change needs a new number, which earlier releases reject. Format 2 is used in two
+cases:
+- The vote is held for longer than a peer's grant. An earlier release would ignore the duration and take the
+  vote over too early.
+- The voter list has changed. An earlier release would not notice that its node is no longer a voter.
 """
 
 from __future__ import annotations
@@ -19,11 +21,11 @@ FORMAT, LATER = 1, 2
 
 
 class UnreadableRecord(ValueError):
-    """These bytes are no record of this hierarchy; says why."""
+    """A stored document is not a valid arbiter record for the hierarchy. The message gives the reason."""
 
 
 class RecordOfLaterVersion(UnreadableRecord):
-    """They are one that only a later version can read."""
+    """A stored arbiter record has a format that only a later release can read."""
 
 
 class _Head(msgspec.Struct, frozen=True):
@@ -36,22 +38,23 @@ class _Document(msgspec.Struct, frozen=True):
 
 
 def encode(record: Record) -> bytes:
-    """The record's document."""
-    is_plain = not record.long and record.voter_list.number == 0
-    return msgspec.json.encode(_Document(FORMAT if is_plain else LATER, record))
+    """Encode an arbiter record as JSON, in the oldest format that earlier releases can use safely."""
+    fits_base_format = not record.long and record.voter_list.number == 0
+    return msgspec.json.encode(_Document(FORMAT if fits_base_format else LATER, record))
 
 
 def decode(content: bytes, hierarchy: HierarchyId) -> Record:
-    """The record in a document; raises UnreadableRecord."""
+    """Decode the arbiter record of `hierarchy` from JSON, or raise `UnreadableRecordError`."""
     try:
-        written_in = msgspec.json.decode(content, type=_Head).kagemusha
-        if written_in not in {FORMAT, LATER}:
+        format_number = msgspec.json.decode(content, type=_Head).kagemusha
+        if format_number not in {FORMAT, LATER}:
             raise RecordOfLaterVersion(
-                f"it has format {written_in}, and this version of kage reads formats {FORMAT} and {LATER}"
+                f"the record has format {format_number}, but this version of Kagemusha supports only formats "
+                f"{FORMAT} and {LATER}"
             )
         record = msgspec.json.decode(content, type=_Document).record
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise UnreadableRecord(f"it is damaged, or not a record of Kagemusha: {error}") from error
+        raise UnreadableRecord(f"the document is corrupt or is not a Kagemusha record: {error}") from error
     if record.register.hierarchy != hierarchy:
-        raise UnreadableRecord(f"it is the record of another hierarchy, {record.register.hierarchy}")
+        raise UnreadableRecord(f"the record belongs to another hierarchy, {record.register.hierarchy}")
     return record

@@ -1,8 +1,11 @@
-"""An arbiter's documents as items of a DynamoDB table: {"id": "garoon/app", "version": …, "document": …}.
+"""Arbiter storage in a DynamoDB table, with one item per document.
 
-The version is a digest of the document, so no two writes have the same one, and an item that somebody
-edited by hand is found out. All nodes must use the same region's table: a global table's replicas
-each keep conditions for themselves.
+    {"id": "garoon/app", "version": …, "document": …}
+
+The version is a digest of the document, so different documents have different versions, and a manual edit of
+an item is detected. All nodes must use the table in the same region, because each replica of a global table
+evaluates write conditions independently.
+
 Source: the DynamoDB developer guide, "Condition expressions" and "Read consistency".
 """
 
@@ -21,14 +24,16 @@ from recovery_kits.contract import Permission
 
 
 class DynamoDbStore:
-    """The `Store` of one cluster in one table."""
+    """A `DocumentStore` that keeps one cluster's arbiter records in a DynamoDB table."""
 
     def __init__(self, parameters: DynamoDbParameters, cluster: str, aws: AwsSession) -> None:
         self._table, self._cluster, self._aws = parameters.table, cluster, aws
 
     @staticmethod
     def permissions(parameters: DynamoDbParameters, cluster: str) -> tuple[Permission, ...]:
-        """Read and write this cluster's items, and no other's."""
+        """Return the IAM permissions to read and write this cluster's items, but not those of other
+        clusters.
+        """
         table = f"table/{parameters.table}"
         return (
             Permission(
@@ -42,19 +47,26 @@ class DynamoDbStore:
         )
 
     async def get(self, name: str) -> tuple[bytes, Version] | None:
-        """Read consistently; raises UnreadableRecord where the item isn't as `put` writes it."""
+        """Return a document and its version with a strongly consistent read, or None if it does not exist.
+
+        Raise `UnreadableRecordError` if the item's version is not the digest of its document.
+        """
         key = {"id": {"S": self._id(name)}}
-        answer = await self._call("get_item", Key=key, ConsistentRead=True)
-        item = answer.get("Item")
+        response = await self._call("get_item", Key=key, ConsistentRead=True)
+        item = response.get("Item")
         if item is None:
             return None
         content = item.get("document", {}).get("S", "").encode()
         if item.get("version", {}).get("S") != digest(content):
-            raise UnreadableRecord("its version doesn't match its document")
+            raise UnreadableRecord("the item's version attribute does not match the digest of its document")
         return content, digest(content)
 
     async def put(self, name: str, content: bytes, expected: Version | None) -> Version:
-        """Write if the item has that version; raises Mismatch."""
+        """Write an item if its version is `expected` (or if it is absent, for None), and return the new
+        version.
+
+        Raise `VersionMismatchError` if the condition fails.
+        """
         item = {"id": self._id(name), "version": digest(content), "document": content.decode()}
         condition: dict[str, Any] = {"ConditionExpression": "attribute_not_exists(id)"}
         if expected is not None:
@@ -72,27 +84,27 @@ class DynamoDbStore:
         return digest(content)
 
     def place(self, name: str) -> str:
-        """Where the document is, in words."""
+        """Return the item ID and table name of a document, for use in messages."""
         return f'the item "{self._id(name)}" of the DynamoDB table {self._table}'
 
     def step(self, error: AwsError) -> str:
-        """What an operator can do about an answer that refuses."""
+        """Return the action that the operator should take when DynamoDB rejects a request with `error`."""
         if error.code in UNAUTHORIZED_CODES:
             return f"{error.step} on the table {self._table}"
         if error.kind is AwsFault.NOT_FOUND:
             return f"create the table {self._table} in this region, with the partition key id (a string)"
         if error.code == "ValidationException":
-            return f"the table {self._table} needs the partition key id (a string), and no sort key"
+            return f"the table {self._table} must have the partition key id (a string) and no sort key"
         return error.step or (
-            "read what it says about the request; if the request looks right, report this as a defect"
+            "check DynamoDB's error message. If the request appears to be valid, report this as a bug"
         )
 
     async def load(self) -> None:
-        """Load what the first request needs; raises AwsError."""
+        """Load the DynamoDB client ahead of the first request. Raise `AwsError` on failure."""
         await self._aws.load("dynamodb")
 
     def close(self) -> None:
-        """Let threads and connections go."""
+        """Release the threads and connections of the AWS session."""
         self._aws.close()
 
     def _id(self, name: str) -> str:
@@ -103,5 +115,5 @@ class DynamoDbStore:
 
 
 def digest(content: bytes) -> Version:
-    """The version of a document."""
+    """Return the version of a document, which is a truncated SHA-256 digest of its content."""
     return Version(hashlib.sha256(content).hexdigest()[:32])

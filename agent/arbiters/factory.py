@@ -1,4 +1,4 @@
-"""From parameters to an arbiter that works, and to what AWS must allow for it."""
+"""Creation of an arbiter from its configuration, and the IAM permissions that the arbiter needs."""
 
 from __future__ import annotations
 
@@ -11,11 +11,14 @@ from agent.aws import AwsSession
 from agent.config.schema.arbiter import ArbiterParameters, DynamoDbParameters, S3Parameters
 from recovery_kits.contract import Permission
 
-LEAST_LIMIT_S, MOST_LIMIT_S = 0.2, 5.0  # of a call, whatever dead_after is
+LEAST_LIMIT_S, MOST_LIMIT_S = 0.2, 5.0  # The bounds of a call's timeout, regardless of `dead_after`.
 
 
 def limit_s(dead_after_ms: int) -> float:
-    """A call's time limit: a third of dead_after, so that an owner has another try before its grant ends."""
+    """Return the timeout of one arbiter call in seconds.
+
+    It is a third of `dead_after`, within fixed bounds, so that an owner can retry before its lease expires.
+    """
     return min(max(dead_after_ms / 3_000, LEAST_LIMIT_S), MOST_LIMIT_S)
 
 
@@ -27,13 +30,15 @@ def open_arbiter(
     dead_after_ms: int,
     precede: Callable[[], None] | None = None,
 ) -> ConditionalArbiter:
-    """The arbiter of the cluster of that name; `region` is used where the parameters name none.
+    """Create the arbiter client for the named cluster. `region` applies if `parameters` specify none.
 
-    Call it in the event loop's thread, and `close` what it returns. Its AWS session is its own: a vote
-    doesn't wait for a kit's calls, nor they for it. `precede`: see AwsSession.
+    Call this function in the event loop's thread, and `close` the result. The arbiter gets its own AWS
+    session, so that votes and recovery kits never wait for each other's calls. `thread_setup` runs in that
+    session's worker threads (see `precede` of `AwsSession`).
     """
-    whole_s = limit_s(dead_after_ms)
-    write_ms = round(whole_s * WRITE_SHARE * 1_000)  # a thread ends about when its caller gives up
+    timeout_s = limit_s(dead_after_ms)
+    # A worker thread then times out at about the same time as its caller.
+    write_ms = round(timeout_s * WRITE_SHARE * 1_000)
     aws = AwsSession(
         parameters.region or region,
         connect_timeout_ms=write_ms // 2,
@@ -42,15 +47,15 @@ def open_arbiter(
     )
     match parameters:
         case DynamoDbParameters():
-            return ConditionalArbiter(DynamoDbStore(parameters, cluster, aws), limit_s=whole_s)
+            return ConditionalArbiter(DynamoDbStore(parameters, cluster, aws), limit_s=timeout_s)
         case S3Parameters():
-            return ConditionalArbiter(S3Store(parameters, cluster, aws), limit_s=whole_s)
+            return ConditionalArbiter(S3Store(parameters, cluster, aws), limit_s=timeout_s)
 
 
 def arbiter_permissions(
     parameters: ArbiterParameters, cluster: str, hierarchies: Iterable[str]
 ) -> tuple[Permission, ...]:
-    """What AWS must allow every node: to vote on these hierarchies, and to try it (`kage check`)."""
+    """Return the IAM permissions that every node needs to vote on `hierarchies` and to run `kage check`."""
     match parameters:
         case DynamoDbParameters():
             return DynamoDbStore.permissions(parameters, cluster)

@@ -1,7 +1,9 @@
-"""An arbiter's documents as objects of an S3 bucket: kagemusha/garoon/app.json. The version is the ETag.
+"""Arbiter storage in an S3 bucket, with one object per document, such as kagemusha/garoon/app.json.
+
+The version of a document is its ETag.
 
 Source: the S3 user guide, "How to prevent object overwrites with conditional writes" (If-None-Match,
-If-Match, and their answers 412, 409 and 404) and "Amazon S3 data consistency model".
+If-Match, and the responses 412, 409 and 404) and "Amazon S3 data consistency model".
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from recovery_kits.contract import Permission
 
 
 class S3Store:
-    """The `Store` of one cluster in one bucket."""
+    """A `DocumentStore` that keeps one cluster's arbiter records in an S3 bucket."""
 
     def __init__(self, parameters: S3Parameters, cluster: str, aws: AwsSession) -> None:
         self._bucket, self._prefix = parameters.bucket, parameters.prefix
@@ -25,7 +27,10 @@ class S3Store:
 
     @staticmethod
     def permissions(parameters: S3Parameters, cluster: str, names: Iterable[str]) -> tuple[Permission, ...]:
-        """Read and write the documents of these names; be told that one isn't there (else S3 refuses)."""
+        """Return the IAM permissions to read and write the named documents.
+
+        They include s3:ListBucket, without which S3 reports a missing object as access denied.
+        """
         bucket = f"arn:{{partition}}:s3:::{parameters.bucket}"
         return (
             Permission(
@@ -37,20 +42,25 @@ class S3Store:
         )
 
     async def get(self, name: str) -> tuple[bytes, Version] | None:
-        """Read it; S3 reads are consistent."""
+        """Return an object's content and ETag, or None if it does not exist. S3 reads are strongly
+        consistent.
+        """
         try:
-            answer = await self._aws.call("s3", "get_object", Bucket=self._bucket, Key=self._key(name))
+            response = await self._aws.call("s3", "get_object", Bucket=self._bucket, Key=self._key(name))
         except AwsError as error:
             if error.code == "NoSuchKey":
                 return None
             raise
-        return answer["Body"], Version(answer["ETag"])
+        return response["Body"], Version(response["ETag"])
 
     async def put(self, name: str, content: bytes, expected: Version | None) -> Version:
-        """Write if the object has that ETag; raises Mismatch."""
+        """Write an object if its ETag is `expected` (or if it is absent, for None), and return the new ETag.
+
+        Raise `VersionMismatchError` if the condition fails.
+        """
         condition = {"IfNoneMatch": "*"} if expected is None else {"IfMatch": expected}
         try:
-            answer = await self._aws.call(
+            response = await self._aws.call(
                 "s3",
                 "put_object",
                 Bucket=self._bucket,
@@ -60,35 +70,36 @@ class S3Store:
                 **condition,
             )
         except AwsError as error:
-            if error.code in ("PreconditionFailed", "NoSuchKey"):  # NoSuchKey: nothing to match with
+            # NoSuchKey means that If-Match found no object.
+            if error.code in ("PreconditionFailed", "NoSuchKey"):
                 raise Mismatch from error
             raise
-        return Version(answer["ETag"])
+        return Version(response["ETag"])
 
     def place(self, name: str) -> str:
-        """Where the document is, in words."""
+        """Return the s3:// URL of a document, for use in messages."""
         return f"s3://{self._bucket}/{self._key(name)}"
 
     def step(self, error: AwsError) -> str:
-        """What an operator can do about an answer that refuses."""
+        """Return the action that the operator should take when S3 rejects a request with `error`."""
         if error.code in UNAUTHORIZED_CODES:
             needed = f"{error.step} on {self._bucket}/{self._prefix}*"
             if error.operation == "GetObject":
                 return (
-                    f"{needed}, and s3:ListBucket on {self._bucket}: without it S3 doesn't say that an "
-                    "object is missing"
+                    f"{needed}, and s3:ListBucket on {self._bucket}, without which S3 reports a missing "
+                    "object as access denied"
                 )
             return needed
         if error.code == "NoSuchBucket":
-            return f"create the bucket {self._bucket}, or correct its name"
+            return f"create the bucket {self._bucket}, or correct the bucket name in the configuration"
         return error.step or f"check that the bucket {self._bucket} is in the configured region"
 
     async def load(self) -> None:
-        """Load what the first request needs; raises AwsError."""
+        """Load the S3 client ahead of the first request. Raise `AwsError` on failure."""
         await self._aws.load("s3")
 
     def close(self) -> None:
-        """Let threads and connections go."""
+        """Release the threads and connections of the AWS session."""
         self._aws.close()
 
     def _key(self, name: str) -> str:

@@ -1,4 +1,4 @@
-"""What an arbiter keeps its documents in. `ConditionalArbiter` makes an arbiter of any of these."""
+"""The interface of an arbiter's storage backend. `ConditionalArbiter` builds an arbiter on any such store."""
 
 from __future__ import annotations
 
@@ -9,32 +9,33 @@ from agent.aws.errors import AwsError
 
 
 class Mismatch(Exception):
-    """The condition of a `put` wasn't met: nothing was written."""
+    """The version condition of `DocumentStore.put` was not met, so nothing was written."""
 
 
 class DocumentStore(Protocol):
-    """Small documents under names, each replaced only by who names its version.
+    """A store of small named documents that are updated only by compare-and-swap.
 
-    `get` and `put` are one request each, and may raise agent.aws.AwsError.
+    `get` and `put` each make one request, and may raise `agent.aws.AwsError`.
     """
 
     async def get(self, name: str) -> tuple[bytes, Version] | None:
-        """The document as every answered `put` left it; None if there is none."""
+        """Return a document and its version with a strongly consistent read, or None if it does not exist."""
 
     async def put(self, name: str, content: bytes, expected: Version | None) -> Version:
-        """Write if the document has the version `expected` (None: if there is none), else raise Mismatch.
+        """Write a document if its current version is `expected`, and return the new version.
 
-        No two versions of a document are the same unless their contents are.
+        With `expected=None`, the document must not exist yet. Raise `VersionMismatchError` if the condition
+        fails. Different contents always have different versions.
         """
 
     def place(self, name: str) -> str:
-        """Where the document is, in words."""
+        """Return the location of a document, for use in messages."""
 
     def step(self, error: AwsError) -> str:
-        """What an operator can do about an answer that refuses."""
+        """Return the action that the operator should take when AWS rejects a request with `error`."""
 
     async def load(self) -> None:
-        """Load what the first request needs; raises AwsError."""
+        """Load the AWS client ahead of the first request. Raise `AwsError` on failure."""
 
     def close(self) -> None:
-        """Let threads and connections go."""
+        """Release the store's threads and connections."""
