@@ -1,1 +1,3 @@
-"""Making a node harmless."""
+"""Fencing of other nodes (through EC2 or fence agents) and self-fencing (through sysrq, the guardian process
+or a watchdog).
+"""

@@ -1,12 +1,13 @@
-"""What fencing is: making another node harmless, with proof.
+"""The interface of a fencing method, which powers off another node and confirms that it is off (STONITH).
 
-A fence's invariants:
-- it returns only with positive evidence that the node runs nothing any more; an empty, throttled or
-  missing answer is never evidence;
-- it is idempotent: it may be cut short at any await and called again, and a node that is harmless
-  already is success;
-- the whole call, whatever hangs, ends within the fence's own time limit;
-- it never aims at the node that it runs on (that is agent.fencing.self_fence).
+Invariants:
+- A method returns only with positive evidence that the node has stopped. An empty, throttled or missing
+  response is never evidence.
+- Fencing is idempotent. A call may be cancelled at any await and repeated, and fencing a node that is already
+  off succeeds.
+- Powering off and confirming end within the method's own timeout, even if a request hangs. Powering the node
+  on again for a reboot may take additional time.
+- A method never targets the node that it runs on. For that, see `agent.fencing.self_fence`.
 """
 
 from __future__ import annotations
@@ -17,23 +18,32 @@ from agent.core.ids import NodeId
 
 
 class FenceError(Exception):
-    """The node isn't known to be harmless."""
+    """The base class of errors after which the target node is not confirmed to be fenced."""
 
 
 class FenceFailed(FenceError):
-    """Certain: not permitted, not found, refused. Trying again won't help before somebody acts."""
+    """Fencing failed permanently, for example because access was denied or the target was not found.
+
+    A retry cannot succeed until an operator acts.
+    """
 
     def __init__(self, text: str, step: str) -> None:
         super().__init__(f"{text} ({step})" if step else text)
-        self.text, self.step = text, step  # what is wrong, and what the operator can do about it
+        self.text, self.step = text, step  # The problem, and the action that the operator should take.
 
 
 class FenceUnanswered(FenceError):
-    """Nobody could tell in time: throttled, no network, no evidence yet. Trying again may help."""
+    """Fencing was not confirmed in time, for example because of throttling or a network failure.
+
+    A retry may succeed.
+    """
 
 
 class FencingMethod(Protocol):
-    """One way of making other nodes harmless."""
+    """A mechanism for fencing other nodes, such as the EC2 API or a fence agent."""
 
     async def fence(self, node: NodeId) -> str:
-        """Return the evidence, such as "i-0abc… is stopped"; raises FenceFailed or FenceUnanswered."""
+        """Fence `node`, and return the evidence as text, such as "i-0abc… is stopped".
+
+        Raise `FenceFailedError` or `FenceUnconfirmedError` if the node is not confirmed to be off.
+        """

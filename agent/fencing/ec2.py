@@ -1,13 +1,17 @@
-"""Fencing through EC2: an instance is stopped by force, and its state is the evidence.
+"""Fencing through the EC2 API: force-stop the node's instance and confirm its state.
 
 Invariants:
-- evidence is EC2's answer to a stop that this very instance was `stopped` before, or a description that says
-  `terminated`. One that says `stopped` only tells that it is time to ask: it may be of before the last start;
-- where EC2 took a stop and won't answer the next one, descriptions are evidence together, as
-  agent.aws.stop_detection says. Where it takes none they never are;
-- a call whose answer is lost may have been applied: the next one's tells;
-- `reboot` is a stop with evidence and then a start. EC2's own RebootInstances can't be confirmed: it is
-  queued, waits minutes for a guest that hangs, and the instance is `running` before, during and after.
+- The evidence is either a StopInstances response that gives this instance's previous state as `stopped`, or a
+  DescribeInstances response with the state `terminated`.
+- DescribeInstances is eventually consistent, so a `stopped` state may predate the instance's last start. That
+  state only triggers another StopInstances call.
+- If EC2 accepted one stop request but does not answer the next, a series of DescribeInstances responses
+  counts as evidence, as defined in `agent.aws.stop_detection`. If EC2 accepted no stop request, such a series
+  never counts.
+- A request whose response was lost may have been applied. The response to the next request shows whether it
+  was.
+- The `reboot` action is a confirmed stop followed by a start. RebootInstances cannot be confirmed: it is
+  queued, it waits minutes for a hung guest, and the instance's state is `running` throughout.
 """
 
 from __future__ import annotations
@@ -25,45 +29,49 @@ from agent.core.ids import NodeId
 from agent.fencing.contract import FenceFailed, FenceUnanswered
 from recovery_kits.contract import ALWAYS, Ec2, Finding, Permission
 
-POLL_S, POLL_MAX_S = 0.25, 2.0  # DescribeInstances is throttled as the whole account's calls are
-NOT_NOW = frozenset({"IncorrectInstanceState", "IncorrectState"})  # pending, shutting down
+POLL_S, POLL_MAX_S = 0.25, 2.0  # DescribeInstances shares a rate limit with the whole account.
+NOT_NOW = frozenset({"IncorrectInstanceState", "IncorrectState"})  # The instance is pending or shutting down.
 STEPS = {
     "OperationNotPermitted": "aws ec2 modify-instance-attribute --no-disable-api-stop "
     "--instance-id {instance}",
-    "UnsupportedOperation": "only an instance with an EBS root volume can be stopped, and no one-time Spot "
-    "instance: fence this node by another means",
+    "UnsupportedOperation": "EC2 cannot stop a one-time Spot instance or an instance without an EBS root "
+    "volume. Fence this node with another method",
 }
 NOT_FOUND_STEP = (
-    "correct the instance id or the region; if it was terminated long ago, confirm that it is off: kage "
-    "in-service NAME --owner-is-off NODE"
+    "correct the instance ID or the region. If the instance was terminated long ago, confirm that the node "
+    "is off with `kage in-service NAME --owner-is-off NODE`"
 )
 
 
 @dataclass
 class _Progress:
-    """What is known of one fencing so far."""
+    """The state of one attempt to stop an EC2 instance and confirm that it has stopped."""
 
-    accepted: bool = False  # EC2 has taken the stop
-    taken_once: bool = False  # it has taken one at least
+    accepted: bool = False  # EC2 accepted the latest stop request, so no new request is needed yet.
+    taken_once: bool = False  # EC2 has accepted at least one stop request.
     switched_off: SwitchedOff = field(default_factory=SwitchedOff)
     skip_os_shutdown: bool = True
     refusal: AwsError | None = None
-    seen: str = "no answer"
+    seen: str = "EC2 has not responded"  # The latest observation, for the timeout message.
 
 
 class Ec2Fence:
-    """Stops the other nodes' instances."""
+    """A fencing method that force-stops the EC2 instances of other nodes."""
 
     def __init__(self, me: NodeId, targets: Mapping[NodeId, Ec2Target], ec2: Ec2) -> None:
         self._me, self._targets, self._ec2 = me, targets, ec2
 
     @staticmethod
     def permissions(targets: Collection[Ec2Target]) -> tuple[Permission, ...]:
-        """Stop these instances, start those that are to be rebooted, and see their state."""
+        """Return the IAM permissions to stop and describe `targets`, and to start those with the `reboot`
+        action.
+        """
 
         def arns(action: str) -> tuple[str, ...]:
             instance = "arn:{partition}:ec2:{region}:{account}:instance/"
-            return tuple(instance + each.instance for each in targets if action in ("stop", each.action))
+            return tuple(
+                instance + target.instance for target in targets if action in ("stop", target.action)
+            )
 
         stop = ("ec2:DescribeInstanceAttribute", "ec2:StopInstances")
         needed = (
@@ -71,17 +79,20 @@ class Ec2Fence:
             Permission(why="StartFenced", actions=("ec2:StartInstances",), resources=arns("reboot")),
             Permission(why="SeeInstances", actions=("ec2:DescribeInstances",)),
         )
-        return tuple(each for each in needed if targets and each.resources)
+        return tuple(permission for permission in needed if targets and permission.resources)
 
     async def fence(self, node: NodeId) -> str:
-        """Stop the node's instance; see agent.fencing.contract.Fence."""
+        """Force-stop the node's instance, and return the evidence that it is off (see `FencingMethod.fence`).
+
+        For the `reboot` action, start the instance again afterwards.
+        """
         target, progress = self._target(node), _Progress()
         try:
             async with asyncio.timeout(target.limit_ms / 1_000):
                 state = await self._stop(target.instance, progress)
         except TimeoutError as error:
-            limit_s = target.limit_ms / 1_000
-            text = f"{target.instance} isn't known to be stopped after {limit_s:g} s: {progress.seen}"
+            timeout_s = target.limit_ms / 1_000
+            text = f"could not confirm within {timeout_s:g} s that {target.instance} stopped: {progress.seen}"
             raise FenceUnanswered(text) from error
         evidence = f"{target.instance} is {state}"
         if target.action == "reboot" and state == "stopped":
@@ -90,15 +101,22 @@ class Ec2Fence:
 
     def _target(self, node: NodeId) -> Ec2Target:
         if node not in self._targets:
-            raise FenceFailed(f"no instance is configured for {node}", "configure one")
+            raise FenceFailed(
+                f"no EC2 instance is configured for {node}", "add the node's instance ID to the fencing level"
+            )
         target, own = self._targets[node], self._targets.get(self._me)
         if node == self._me or (own is not None and target.instance == own.instance):
-            raise FenceFailed(f"{target.instance} is this node's own instance", "correct the instance ids")
+            raise FenceFailed(
+                f"refusing to stop {target.instance} because it is this node's own instance",
+                "correct the instance IDs in the fencing level",
+            )
         return target
 
     async def _stop(self, instance: str, progress: _Progress) -> str:
-        """Ask until EC2 has taken the stop, and look until the instance is harmless; its state then."""
-        clock, pause_s, before = asyncio.get_running_loop().time, POLL_S, None
+        """Request a stop and poll until the instance is confirmed to be off. Return "stopped" or
+        "terminated".
+        """
+        clock, pause_s, previous_state = asyncio.get_running_loop().time, POLL_S, None
         while True:
             if not progress.accepted and await self._ask(instance, progress) == "stopped":
                 return "stopped"
@@ -109,19 +127,25 @@ class Ec2Fence:
                 return state
             if progress.refusal is not None:
                 raise _failure(instance, progress.refusal)
-            if state in {"running", "stopped"}:  # not begun yet, started by somebody, or done: asking tells
+            # The stop has not begun, the instance was started again, or the stop is complete. The response to
+            # another stop request shows which.
+            if state in {"running", "stopped"}:
                 progress.accepted = False
-            pause_s, before = min(pause_s * 1.5, POLL_MAX_S) if state == before else POLL_S, state
+            pause_s, previous_state = (
+                min(pause_s * 1.5, POLL_MAX_S) if state == previous_state else POLL_S,
+                state,
+            )
             await asyncio.sleep(pause_s * random.uniform(0.8, 1.0))  # noqa: S311 (jitter)
 
     async def _ask(self, instance: str, progress: _Progress) -> str | None:
-        """Send one StopInstances; the instance's state before it, None if that isn't told.
+        """Call StopInstances, and return the instance's previous state, or None if it is unknown.
 
-        A refusal is kept, for the instance may be terminated already; after a stop that was taken it is none.
+        A rejection is stored in `progress` instead of being raised, because the instance may already be
+        terminated. A rejection that follows an accepted stop request is ignored.
         """
         skip: dict[str, Any] = {"SkipOsShutdown": True} if progress.skip_os_shutdown else {}
         try:
-            answer = await self._ec2(
+            response = await self._ec2(
                 "stop_instances", authority=ALWAYS, InstanceIds=[instance], Force=True, **skip
             )
         except AwsError as error:
@@ -129,40 +153,56 @@ class Ec2Fence:
             if error.unanswered or error.code in NOT_NOW:
                 return None
             if error.kind is AwsFault.REFUSED and progress.skip_os_shutdown:
-                progress.skip_os_shutdown = False  # not everywhere; the plain force is the next try
+                # SkipOsShutdown is not supported everywhere, so retry with Force alone.
+                progress.skip_os_shutdown = False
                 return await self._ask(instance, progress)
             progress.refusal = None if progress.taken_once else error
             return None
         progress.accepted = progress.taken_once = True
-        progress.switched_off.forget()  # this answer is newer than all descriptions
-        told = (each for each in answer.get("StoppingInstances", ()) if each.get("InstanceId") == instance)
-        return next((each.get("PreviousState", {}).get("Name") for each in told), None)
+        progress.switched_off.forget()  # This response is newer than all earlier DescribeInstances results.
+        changes = (
+            change for change in response.get("StoppingInstances", ()) if change.get("InstanceId") == instance
+        )
+        return next((change.get("PreviousState", {}).get("Name") for change in changes), None)
 
     async def _look(self, instance: str, progress: _Progress) -> str | None:
-        """The instance's state; None while nobody can tell. Raises FenceFailed when that can't change."""
+        """Return the instance's state from DescribeInstances, or None if it is currently unknown.
+
+        Raise `FenceFailedError` if EC2 rejects the request permanently.
+        """
         try:
-            answer = await self._ec2("describe_instances", InstanceIds=[instance])
+            response = await self._ec2("describe_instances", InstanceIds=[instance])
         except AwsError as error:
             if not error.unanswered:
                 raise _failure(instance, progress.refusal or error) from error
             progress.seen = str(error)
             return None
-        state = _state(answer, instance)
-        progress.seen = f"it is {state}" if state else "DescribeInstances doesn't list it"
+        state = _state(response, instance)
+        progress.seen = (
+            f"the instance is {state}" if state else "DescribeInstances does not list the instance"
+        )
         if state == "stopped":
-            progress.seen = "DescribeInstances says so, but that answer may be older than its last start"
+            progress.seen = (
+                "DescribeInstances reports the instance as stopped, but that may predate its last start"
+            )
         return state
 
     async def _start(self, instance: str) -> str:
-        """Start it again. The node is harmless in any case: a failure is only told."""
+        """Start a fenced instance again, and return the outcome as a suffix for the evidence text.
+
+        A failure is only reported, because the node has been fenced either way.
+        """
         try:
             await self._ec2("start_instances", authority=ALWAYS, InstanceIds=[instance])
         except AwsError as error:
-            return f"; starting it again failed: {error}"
-        return ", and starts again"
+            return f"; restarting the instance failed: {error}"
+        return ", and is starting again"
 
     async def findings(self) -> list[Finding]:
-        """Whether each target exists and may be stopped; changes nothing."""
+        """Check that every other node's instance exists and can be stopped, and return any problems.
+
+        The check changes nothing.
+        """
         found: list[Finding] = []
         for node, target in self._targets.items():
             if node != self._me:
@@ -173,14 +213,14 @@ class Ec2Fence:
         instance = target.instance
         try:
             if _state(await self._ec2("describe_instances", InstanceIds=[instance]), instance) is None:
-                problem = f"DescribeInstances doesn't list {instance}"
+                problem = f"DescribeInstances does not list the instance {instance}"
                 return [_finding(node, FenceFailed(problem, NOT_FOUND_STEP))]
-            asked = await self._ec2(
+            attribute = await self._ec2(
                 "describe_instance_attribute", InstanceId=instance, Attribute="disableApiStop"
             )
-            if asked.get("DisableApiStop", {}).get("Value"):
-                step = STEPS["OperationNotPermitted"].format(instance=instance)
-                return [_finding(node, FenceFailed(f"{instance} is protected against being stopped", step))]
+            if attribute.get("DisableApiStop", {}).get("Value"):
+                remedy = STEPS["OperationNotPermitted"].format(instance=instance)
+                return [_finding(node, FenceFailed(f"{instance} has EC2 stop protection enabled", remedy))]
             await self._dry_run("stop_instances", instance)
             if target.action == "reboot":
                 await self._dry_run("start_instances", instance)
@@ -189,7 +229,9 @@ class Ec2Fence:
         return []
 
     async def _dry_run(self, operation: str, instance: str) -> None:
-        """Ask whether it would be permitted; raises AwsError if not."""
+        """Check with a dry run that `operation` is permitted on the instance. Raise `AwsError` if it is
+        not.
+        """
         try:
             await self._ec2(operation, authority=ALWAYS, InstanceIds=[instance], DryRun=True)
         except AwsError as error:
@@ -202,18 +244,18 @@ def _finding(node: NodeId, failure: FenceFailed, *, certain: bool = True) -> Fin
 
 
 def _state(answer: Mapping[str, Any], instance: str) -> str | None:
-    """The state of that instance in an answer of DescribeInstances; None if it isn't told."""
+    """Return the state of `instance` in a DescribeInstances response, or None if the response has none."""
     for reservation in answer.get("Reservations", ()):
-        for each in reservation.get("Instances", ()):
-            if each.get("InstanceId") == instance:
-                state: str | None = each.get("State", {}).get("Name")
+        for description in reservation.get("Instances", ()):
+            if description.get("InstanceId") == instance:
+                state: str | None = description.get("State", {}).get("Name")
                 return state
     return None
 
 
 def _failure(instance: str, error: AwsError) -> FenceFailed:
-    """An answer that won't change by itself, with what the operator can do."""
-    step = error.step or STEPS.get(error.code, "").format(instance=instance)
+    """Convert a permanent AWS error to a `FenceFailedError` with a remedy for the operator."""
+    remedy = error.step or STEPS.get(error.code, "").format(instance=instance)
     if error.kind is AwsFault.NOT_FOUND:
-        step = NOT_FOUND_STEP
-    return FenceFailed(f"{instance}: {error.operation}: {error.code}: {error.text}", step)
+        remedy = NOT_FOUND_STEP
+    return FenceFailed(f"{instance}: {error.operation}: {error.code}: {error.text}", remedy)

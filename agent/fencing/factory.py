@@ -1,4 +1,4 @@
-"""From the configuration to fencing levels that work, and to what AWS must allow for them."""
+"""Creation of fencing levels from the configuration, and the IAM permissions that they need."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from recovery_kits.contract import Ec2, Permission
 
 
 def open_levels(levels: Sequence[FencingLevel], me: NodeId, ec2: Ec2) -> Levels:
-    """The configured levels, as this node uses them against others."""
+    """Create the configured fencing levels, with which the node `me` fences other nodes."""
     return Levels(
-        [Level(name=each.name, fence=open_fence(each, me, ec2), tries=each.tries) for each in levels]
+        [Level(name=level.name, fence=open_fence(level, me, ec2), tries=level.tries) for level in levels]
     )
 
 
 def open_fence(level: FencingLevel, me: NodeId, ec2: Ec2) -> Ec2Fence | ClusterLabsFence:
-    """One level's means."""
+    """Create the fencing method of one configured level."""
     match level:
         case Ec2Level():
             return Ec2Fence(me, level.targets, ec2)
@@ -29,9 +29,12 @@ def open_fence(level: FencingLevel, me: NodeId, ec2: Ec2) -> Ec2Fence | ClusterL
 
 
 def level_permissions(level: FencingLevel, me: NodeId | None) -> tuple[Permission, ...]:
-    """What AWS must allow `me` (None: every node) to fence the others by it."""
+    """Return the IAM permissions that the node `me` needs to fence the other nodes with `level`.
+
+    If `me` is None, return the permissions for a role that all nodes share.
+    """
     match level:
         case Ec2Level():
             return Ec2Fence.permissions([target for node, target in level.targets.items() if node != me])
         case AgentLevel():
-            return ()  # a fence agent has credentials of its own
+            return ()  # A fence agent has its own credentials.

@@ -1,7 +1,11 @@
-"""One guardian as its agent sees it: the memory that they share, the lock that says it lives, the FIFO.
+"""The agent's interface to a guardian process: the shared deadline file, its lock, and the wake-up FIFO.
 
-Keeps: a guardian's lock is the guardian's alone. It is taken before the guardian is started, handed over
-with the open file, and ends with it; so whoever can take it has found a dead one.
+The guardian is a separate process that self-fences the node if the agent hangs or dies (`guardian.py`).
+
+Invariants:
+- Only the guardian holds the lock on its shared file. The lock is taken before the guardian starts, is
+  inherited with the open file, and is released when the guardian exits. If the lock can be taken, the
+  guardian is dead.
 """
 
 from __future__ import annotations
@@ -21,24 +25,25 @@ from pathlib import Path
 from agent.fencing import guardian
 
 PROGRAM = Path(guardian.__file__)
-START_LIMIT_S = 5.0  # until a guardian is ready
+START_LIMIT_S = 5.0  # How long a new guardian may take to become ready.
 _REAP_S = 0.1
 _MEMORY = ".guardian"
-_SAID_BYTES = 4_096  # of what it says when it is ready, or of why it isn't
-_LAUNCHER = ("nice", "-n", "0", "--")  # in memory: a dead disk keeps it waiting, and not the agent's loop
+_SAID_BYTES = 4_096  # Limits the guardian's readiness message or startup error.
+# nice(1) is in the page cache, so a failed disk blocks the launcher instead of the agent's event loop.
+_LAUNCHER = ("nice", "-n", "0", "--")
 
 
 @dataclass(frozen=True)
 class GuardianLink:
-    """A guardian: alive when it was found or launched."""
+    """The agent's open handles to one guardian process, which was alive when it was found or launched."""
 
     path: Path
-    memory: int
-    poker: int
+    memory: int  # The descriptor of the shared file.
+    poker: int  # The descriptor of the FIFO's write end.
 
     @classmethod
     def open(cls, path: Path) -> GuardianLink:
-        """Raises OSError for one that can't be reached."""
+        """Open a guardian's shared file at `path` and its FIFO. Raise OSError if either cannot be opened."""
         memory = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
             return cls(path, memory, os.open(_poker(path), os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC))
@@ -47,56 +52,64 @@ class GuardianLink:
             raise
 
     def read(self) -> int:
-        """What `write` wrote last; 0 for a file that is cut short."""
+        """Return the deadline value in the shared file, or 0 if the file has been emptied."""
         return int.from_bytes(os.pread(self.memory, guardian.WORD, 0), "little")
 
     def write(self, word: int) -> None:
-        """The instant (milliseconds of CLOCK_BOOTTIME), DISARMED or RETIRE."""
+        """Write the self-fence deadline (milliseconds of CLOCK_BOOTTIME), `DISARMED` or `RETIRE` to the
+        shared file.
+        """
         os.pwrite(self.memory, word.to_bytes(guardian.WORD, "little"), 0)
 
     def poke(self) -> None:
-        """Make it look at once."""
-        with suppress(BlockingIOError, BrokenPipeError):  # it has pokes enough, or has ended
+        """Wake the guardian so that it rereads the deadline immediately."""
+        # The FIFO is full of wake-ups, or the guardian has exited.
+        with suppress(BlockingIOError, BrokenPipeError):
             os.write(self.poker, b"!")
 
     def retire(self) -> None:
-        """Tell it to end."""
+        """Order the guardian to exit."""
         self.write(guardian.RETIRE)
         self.poke()
 
     def told(self) -> bytes:
-        """What it is for, in the words that it was launched with."""
+        """Return the encoded settings with which the guardian was launched."""
         return os.pread(self.memory, os.fstat(self.memory).st_size, guardian.TOLD_AT)
 
     def process(self) -> int | None:
-        """A handle (pidfd) of its process, for the caller to close; None when it has ended or isn't ready."""
-        number = int.from_bytes(os.pread(self.memory, guardian.WORD, guardian.WORD), "little")
+        """Return a pidfd for the guardian, which the caller must close, or None if it has exited or is not
+        ready.
+        """
+        pid = int.from_bytes(os.pread(self.memory, guardian.WORD, guardian.WORD), "little")
         try:
-            handle = os.pidfd_open(number)
+            pidfd = os.pidfd_open(pid)
         except (OSError, OverflowError):
             return None
         if _is_locked(self.memory):
-            return handle
-        os.close(handle)  # another process has that number by now
+            return pidfd
+        os.close(pidfd)  # The guardian has exited, and another process has reused its PID.
         return None
 
     def close(self) -> None:
-        """Let go of it; it lives on."""
+        """Close the agent's descriptors. The guardian keeps running."""
         os.close(self.memory)
         os.close(self.poker)
 
     def remove(self) -> None:
-        """Remove the files of one that has ended."""
+        """Delete the shared file and the FIFO of a guardian that has exited."""
         _remove(self.path)
 
 
 def find(directory: Path) -> Iterator[GuardianLink]:
-    """The living guardians of a directory; the files of dead ones are removed. Raises OSError."""
+    """Yield a link to each running guardian in `directory`, and delete the files of dead guardians.
+
+    Raise OSError on a filesystem error.
+    """
     for path in sorted(directory.glob(f"*{_MEMORY}")):
         try:
             link = GuardianLink.open(path)
         except OSError as error:
-            if error.errno == errno.ENXIO:  # nobody reads its FIFO: it has ended
+            if error.errno == errno.ENXIO:  # The FIFO has no reader, so the guardian has exited.
                 _remove(path)
             continue
         if _is_locked(link.memory):
@@ -107,42 +120,45 @@ def find(directory: Path) -> Iterator[GuardianLink]:
 
 
 async def launch(directory: Path, told: bytes, word: int) -> tuple[GuardianLink, str]:
-    """Start a guardian, armed with `word`; returns it when it is ready, and what it wasn't permitted.
+    """Start a guardian with the encoded `settings` and the initial `deadline`, and wait until it is ready.
 
-    Raises OSError; ChildProcessError, which is one, with what it says where it doesn't get ready in time.
+    Return the link and a description of the process protections that the guardian could not apply. Raise
+    OSError on failure. If the guardian does not become ready in time, the error is a ChildProcessError with
+    its output.
     """
     link, reader, process = _start(directory / f"{secrets.token_hex(4)}{_MEMORY}", told, word)
     try:
         return link, await _until_ready(reader)
-    except BaseException:  # nobody waits for it any more: if it comes late, it ends
+    except BaseException:  # Make sure that a guardian that becomes ready too late exits.
         link.retire()
         link.close()
         process.kill()
         raise
     finally:
         os.close(reader)
-        with suppress(subprocess.TimeoutExpired):  # it has gone already, its child is the guardian
+        # The launched process has normally exited already, because the guardian is its forked child.
+        with suppress(subprocess.TimeoutExpired):
             process.wait(_REAP_S)
 
 
 def _start(path: Path, told: bytes, word: int) -> tuple[GuardianLink, int, subprocess.Popen[bytes]]:
-    """Start its process; returns the link, the pipe that it speaks into, and the process."""
+    """Create a guardian's files and start its process. Return the link, its output pipe and the process."""
     content = word.to_bytes(guardian.WORD, "little") + bytes(guardian.WORD) + told
-    with ExitStack() as lent, ExitStack() as undo:
+    with ExitStack() as inherited, ExitStack() as undo:
         undo.callback(_remove, path)
-        memory = _lend(lent, os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+        memory = _lend(inherited, os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
         fcntl.flock(memory, fcntl.LOCK_EX | fcntl.LOCK_NB)
         os.pwrite(memory, content, 0)
         os.mkfifo(_poker(path), 0o600)
-        pokes = _lend(lent, os.open(_poker(path), os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+        fifo_reader = _lend(inherited, os.open(_poker(path), os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
         link = GuardianLink.open(path)
         undo.callback(link.close)
         reader, writer = os.pipe2(os.O_CLOEXEC)
         undo.callback(os.close, reader)
-        _lend(lent, writer)
+        _lend(inherited, writer)
         process = subprocess.Popen(
             (*_LAUNCHER, sys.executable, "-I", "-S", str(PROGRAM), str(memory)),
-            stdin=pokes,
+            stdin=fifo_reader,
             stdout=writer,
             stderr=writer,
             pass_fds=(memory,),
@@ -150,41 +166,47 @@ def _start(path: Path, told: bytes, word: int) -> tuple[GuardianLink, int, subpr
             env={},
             start_new_session=True,
         )
-        undo.pop_all()  # the caller's from here on
+        undo.pop_all()  # The caller now owns these resources.
     return link, reader, process
 
 
 async def _until_ready(reader: int) -> str:
-    """Read what it says until it says no more."""
+    """Read a new guardian's output until end-of-file or the timeout, and return the text after its ready
+    line.
+
+    Raise ChildProcessError with the output if the guardian did not report that it is ready.
+    """
     loop = asyncio.get_running_loop()
-    ended: asyncio.Future[None] = loop.create_future()
-    said = b""
+    eof: asyncio.Future[None] = loop.create_future()
+    output = b""
 
     def read() -> None:
-        nonlocal said
-        said += (more := os.read(reader, _SAID_BYTES))
-        if not more and not ended.done():
-            ended.set_result(None)
+        nonlocal output
+        output += (more := os.read(reader, _SAID_BYTES))
+        if not more and not eof.done():
+            eof.set_result(None)
 
     loop.add_reader(reader, read)
     try:
-        await asyncio.wait([ended], timeout=START_LIMIT_S)
+        await asyncio.wait([eof], timeout=START_LIMIT_S)
     finally:
         loop.remove_reader(reader)
-    first, _, rest = said.decode(errors="replace").partition("\n")
+    first, _, rest = output.decode(errors="replace").partition("\n")
     if first != guardian.READY:
-        raise ChildProcessError((first + rest)[-_SAID_BYTES:] or f"no answer within {START_LIMIT_S:g} s")
+        raise ChildProcessError(
+            (first + rest)[-_SAID_BYTES:] or f"the process did not become ready within {START_LIMIT_S:g} s"
+        )
     return rest
 
 
 def _lend(lent: ExitStack, file: int) -> int:
-    """The guardian gets this file; the agent doesn't keep it."""
+    """Schedule the closing of the agent's copy of a descriptor that the guardian inherits, and return it."""
     lent.callback(os.close, file)
     return file
 
 
 def _is_locked(memory: int) -> bool:
-    """Does another process hold this file?"""
+    """Return whether another process holds the lock on the guardian's shared file."""
     try:
         fcntl.flock(memory, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

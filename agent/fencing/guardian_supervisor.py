@@ -1,16 +1,19 @@
-"""The guard: what the agent holds of its guardian, the process that outlives it (`guardian.py`).
+"""The agent's supervision of the guardian, a process that outlives the agent (`guardian.py`).
 
-It covers what the watchdog does, an agent that hangs, is stopped or is killed while its node runs
-something, and needs no device. Invariants:
-- a node that was guarded stays so: another guardian (other means, another edition of the program, or the
-  former one died) is ready, and as strict as the former, before the former is told to end;
-- `set` never waits: it writes eight bytes into memory, and pokes the guardian only when that would look
-  too late by itself;
-- a guardian is alive as long as its file is locked; the lock is its own, and ends with it. An agent that
-  starts again finds it by that, and goes on with it.
+Like a watchdog, the guardian fences the node if the agent hangs, is stopped or is killed while resources are
+in service. Unlike a watchdog, it needs no device.
 
-Its directory belongs on a tmpfs that outlives the agent (/run/kagemusha/guard). Two files are one
-guardian's, its memory and a FIFO; those of a dead one are removed when the next starts.
+Invariants:
+- Replacing a guardian leaves no gap in protection. A replacement is needed if the settings or the program
+  changed, or if the guardian died. The new guardian is ready, with the same deadline, before the old one is
+  ordered to exit.
+- `GuardianSupervisor.set_deadline` never blocks. It writes eight bytes to a file in memory, and wakes the
+  guardian only if the guardian would otherwise read the new deadline too late.
+- A guardian is alive exactly as long as its file is locked. A restarted agent uses the lock to find the
+  running guardian and adopt it.
+
+The directory must be on a tmpfs that outlives the agent (/run/kagemusha/guard). Each guardian has two files
+there, the shared file and a FIFO. The files of a dead guardian are deleted when the next one starts.
 """
 
 from __future__ import annotations
@@ -26,12 +29,12 @@ from agent.fencing import guardian
 from agent.fencing.guardian_ipc import PROGRAM, GuardianLink, find, launch
 from recovery_kits.contract import Finding
 
-END_LIMIT_S = 2.0  # from telling it until it has ended
+END_LIMIT_S = 2.0  # How long a guardian may take to exit after it is ordered to.
 _NO_INSTANT = (guardian.DISARMED, guardian.RETIRE)
 
 
 class GuardFailed(Exception):
-    """There is no guardian, or one that doesn't end; `finding` says why, and what fixes it."""
+    """The guardian process cannot be started or does not exit. `finding` has the cause and the remedy."""
 
     def __init__(self, problem: str, remedy: str) -> None:
         super().__init__(f"{problem} ({remedy})")
@@ -39,7 +42,7 @@ class GuardFailed(Exception):
 
 
 class Guard:
-    """This node's guardian, from `start` to `close`."""
+    """Starts or adopts this node's guardian process, and keeps its self-fence deadline up to date."""
 
     def __init__(
         self,
@@ -51,86 +54,92 @@ class Guard:
         kernel_log: str = guardian.KERNEL_LOG,
         command_limit_ms: int = guardian.COMMAND_LIMIT_MS,
     ) -> None:
-        """`grace_ms`: what an agent has for asking, on a machine that stood still: the takeover margin."""
+        """Prepare the guardian's settings without starting it.
+
+        `grace_ms` is the takeover margin. After the host was paused, the agent has that long to renew its
+        lease.
+        """
         self._directory = directory
-        edition = hashlib.sha256(PROGRAM.read_bytes()).hexdigest()
-        means, command = ",".join(order.order), order.command or ()
-        told = (edition, grace_ms, command_limit_ms, sysrq, kernel_log, means, *command)
-        self._told = b"\0".join(os.fsencode(str(each)) for each in told)
+        program_hash = hashlib.sha256(PROGRAM.read_bytes()).hexdigest()
+        methods, command = ",".join(order.order), order.command or ()
+        settings = (program_hash, grace_ms, command_limit_ms, sysrq, kernel_log, methods, *command)
+        self._told = b"\0".join(os.fsencode(str(setting)) for setting in settings)
         self._link: GuardianLink | None = None
-        self._process: int | None = None  # a handle while it lives, on the loop
+        self._process: int | None = None  # The guardian's pidfd, which the event loop watches.
         self._gone = asyncio.Event()
         self._gone.set()
-        self._word: int | None = None  # None: this life of the agent has said nothing yet
+        self._word: int | None = None  # None until this run of the agent has set or inherited a deadline.
 
     @property
     def alive(self) -> bool:
-        """Is there a guardian?"""
+        """Return whether a guardian process is running under this supervisor."""
         return not self._gone.is_set()
 
     @property
     def is_disarmed(self) -> bool:
-        """Is there one, and has it no instant? One that was killed has passed none on."""
+        """Return whether a guardian is running and has no deadline.
+
+        A guardian that was killed before the agent started has not passed its deadline on to the current one.
+        """
         return self.alive and self._word == guardian.DISARMED
 
     async def died(self) -> None:
-        """Return once there is none: raise an alarm, and `start` another."""
+        """Wait until no guardian is running. The caller should then raise an alarm and `start` a new one."""
         await self._gone.wait()
 
     async def start(self) -> str:
-        """Find the guardian of the former life or start one, before the first restore; says which.
+        """Adopt the guardian of the agent's previous run or launch a new one, and return a description for
+        the log.
 
-        It is as strict as the former ones until `set` says more. Raises GuardFailed.
+        Call this before the first resource is restored. Until `set_deadline` is called, the guardian has the
+        earliest deadline of any previous guardian. Raise `GuardianError` on failure.
         """
-        assert not self.alive, "there is one"
+        assert not self.alive, "a guardian is already running"
         former: list[GuardianLink] = []
         try:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             former += find(self._directory)
             if self._word is None:
-                armed = [word for each in former if (word := each.read()) not in _NO_INSTANT]
+                armed = [deadline for link in former if (deadline := link.read()) not in _NO_INSTANT]
                 self._word = min(armed, default=guardian.DISARMED)
-            adopted = any(self._adopt(each) for each in former)
-            report = (
-                ("the guardian that the agent started before its restart")
-                if adopted
-                else await self._launch()
-            )
-            for each in former:
-                if each is not self._link:
-                    each.retire()
+            adopted = any(self._adopt(link) for link in former)
+            report = ("the guardian from the agent's previous run") if adopted else await self._launch()
+            for link in former:
+                if link is not self._link:
+                    link.retire()
         except OSError as error:
             raise GuardFailed(
-                f"no guardian can be started: {error}", "fix that, or use a watchdog"
+                f"cannot start the guardian process: {error}", "fix the cause, or configure a watchdog"
             ) from error
         finally:
-            for each in former:
-                if each is not self._link:
-                    each.close()
+            for link in former:
+                if link is not self._link:
+                    link.close()
         return report
 
     def set(self, harmless_by: Instant | None) -> None:
-        """Let this node go on until that instant at most; cheap, and never waits.
+        """Set the time at which the guardian fences this node. This method is cheap and never blocks.
 
-        `harmless_by`: the end of authority plus takeover margin of the hierarchy in service here whose
-        authority ends first; None when nothing is in service here, FOREVER when nobody waits for an end.
-        While there is no guardian it is kept for the next one.
+        `deadline` is the earliest lease expiry, plus the takeover margin, among the hierarchies in service on
+        this node. None (nothing is in service) and `FOREVER` (no other node is waiting for a lease to expire)
+        disarm the guardian. If no guardian is running, the deadline is saved for the next one.
         """
-        nothing = harmless_by is None or harmless_by >= FOREVER
-        word = guardian.DISARMED if nothing else max(harmless_by or 0, 1)
-        if word == self._word:
+        disarm = harmless_by is None or harmless_by >= FOREVER
+        value = guardian.DISARMED if disarm else max(harmless_by or 0, 1)
+        if value == self._word:
             return
-        former, self._word = self._word, word
+        previous, self._word = self._word, value
         if self._link is not None:
-            self._link.write(word)
-            if word != guardian.DISARMED and (not former or word < former):
-                self._link.poke()  # it sleeps until a later instant, or for ever
+            self._link.write(value)
+            if value != guardian.DISARMED and (not previous or value < previous):
+                self._link.poke()  # The guardian is sleeping until a later deadline, or indefinitely.
 
     async def close(self, *, disarm: bool) -> None:
-        """Let go of it. Disarm it only when nothing is in service here, or nobody may take that over.
+        """Detach from the guardian, and with `disarm`, also make it exit.
 
-        One that isn't disarmed goes on guarding; it ends by itself when it was told of nothing to guard.
-        Raises GuardFailed when one that was disarmed hasn't ended within END_LIMIT_S.
+        Disarm only if nothing is in service on this node, or if no other node may take it over. Without
+        `disarm`, the guardian keeps enforcing its deadline, or exits by itself if it has none. Raise
+        `GuardianError` if a disarmed guardian does not exit within `EXIT_TIMEOUT_S`.
         """
         link = self._link
         if link is None:
@@ -142,36 +151,45 @@ class Guard:
                     await self.died()
                 link.remove()
         except TimeoutError as error:
-            raise GuardFailed(f"the old guardian of {link.path} doesn't end", "kill it") from error
+            raise GuardFailed(
+                f"the guardian process that uses {link.path} did not exit when ordered to",
+                "kill the process manually",
+            ) from error
         finally:
             self._drop()
 
     def _adopt(self, link: GuardianLink) -> bool:
-        """Go on with this one if it is for the same, and lives."""
+        """Adopt an existing guardian if it is alive, has the same settings and is not exiting. Return whether
+        it was.
+        """
         return link.told() == self._told and link.read() != guardian.RETIRE and self._hold(link)
 
     async def _launch(self) -> str:
-        """Start another; what is to be told of it."""
+        """Launch a new guardian, and return a description of it for the log."""
         link, refused = await launch(self._directory, self._told, self._word or guardian.DISARMED)
         if not self._hold(link):
             link.close()
-            raise ChildProcessError("it ended as soon as it was ready")
-        return f"a new guardian, not permitted: {refused}" if refused else "a new guardian"
+            raise ChildProcessError("the process exited immediately after it became ready")
+        return f"a new guardian, which could not obtain: {refused}" if refused else "a new guardian"
 
     def _hold(self, link: GuardianLink) -> bool:
-        """Tell it what was said meanwhile, and watch over it; False if it has ended."""
-        process = link.process()
-        if process is None:
+        """Pass the current deadline to a guardian and start monitoring its process. Return False if it has
+        exited.
+        """
+        pidfd = link.process()
+        if pidfd is None:
             return False
-        self._link, self._process = link, process
+        self._link, self._process = link, pidfd
         link.write(self._word or guardian.DISARMED)
         link.poke()
         self._gone.clear()
-        asyncio.get_running_loop().add_reader(process, self._drop)
+        asyncio.get_running_loop().add_reader(pidfd, self._drop)
         return True
 
     def _drop(self) -> None:
-        """Forget it: dead, or let go."""
+        """Close the handles of the current guardian, after it has exited or when the agent detaches from
+        it.
+        """
         if self._process is not None:
             asyncio.get_running_loop().remove_reader(self._process)
             os.close(self._process)

@@ -1,11 +1,11 @@
-"""Fencing levels: several means, tried in order until one gives evidence.
+"""Fencing levels: fencing methods that are tried in order until one confirms that the node is off.
 
 Invariants:
-- the next level is tried only when the one before has failed for certain, or went unanswered `tries`
-  times; the first evidence ends it;
-- it is bounded: each fence keeps its own time limit, and nothing is repeated beyond `tries`. Whether to
-  begin again is decided by who asked;
-- without a level nothing is ever fenced, and that is said, not passed over.
+- The next level is tried only after the previous one has failed permanently or has been unconfirmed `tries`
+  times. The first confirmation ends the sequence.
+- The total time is bounded, because each method has its own timeout and is called at most `tries` times. The
+  caller decides whether to start over.
+- If no level is configured, fencing fails with an explicit error instead of being skipped.
 """
 
 from __future__ import annotations
@@ -17,52 +17,60 @@ from dataclasses import dataclass
 from agent.core.ids import NodeId
 from agent.fencing.contract import FenceFailed, FenceUnanswered, FencingMethod
 
-PAUSE_S = 1.0  # before a level that wasn't answered is tried again
+PAUSE_S = 1.0  # The delay before a level is retried after an unconfirmed attempt.
 
 
 @dataclass(frozen=True, kw_only=True)
 class Level:
-    """One means."""
+    """One fencing method, with its configured name and number of attempts."""
 
-    name: str  # "ipmi": the [fencing.NAME] of the TOML
+    name: str  # The level's name in the configuration, such as "ipmi".
     fence: FencingMethod
-    tries: int = 2  # while nobody answers; a certain failure isn't repeated
+    tries: int = 2  # The maximum number of attempts. A permanent failure is not retried.
 
 
 @dataclass(frozen=True)
 class Fenced:
-    """A node is harmless: by which level, and how that is known."""
+    """The result of successful fencing: the node, the level that fenced it, and the evidence that it is
+    off.
+    """
 
     node: NodeId
     level: str
     evidence: str
 
     def __str__(self) -> str:
-        """`db-01 is fenced by ec2: i-0abc… is stopped`."""
-        return f"{self.node} is fenced by {self.level}: {self.evidence}"
+        """Return a summary such as "db-01 was fenced by ec2: i-0abc… is stopped"."""
+        return f"{self.node} was fenced by {self.level}: {self.evidence}"
 
 
 class NotFenced(Exception):
-    """No level gave evidence: the node may still run anything. `failures` are (level, what it said)."""
+    """No fencing level confirmed that the node is off, so the node may still be running resources.
+
+    `failures` has the name and the last error message of each level.
+    """
 
     def __init__(self, node: NodeId, failures: Sequence[tuple[str, str]]) -> None:
-        told = "; ".join(f"{level}: {text}" for level, text in failures)
-        super().__init__(f"{node} is not fenced: {told or 'no fencing is configured'}")
+        details = "; ".join(f"{level}: {text}" for level, text in failures)
+        super().__init__(f"could not fence {node}: {details or 'no fencing is configured'}")
         self.node, self.failures = node, tuple(failures)
 
 
 class Levels:
-    """The configured levels, the first tried first; none of them is `fencing = "none"`."""
+    """The configured fencing levels, in the order in which they are tried. Empty for `fencing = "none"`."""
 
     def __init__(self, levels: Sequence[Level]) -> None:
         self._levels = tuple(levels)
 
     def __bool__(self) -> bool:
-        """Whether any fencing is configured."""
+        """Return whether any fencing level is configured."""
         return bool(self._levels)
 
     async def fence(self, node: NodeId) -> Fenced:
-        """Make the node harmless; raises NotFenced, with what each level said last."""
+        """Fence `node` with the first level that succeeds.
+
+        If all levels fail, raise `NotFencedError` with the last error of each.
+        """
         failures: list[tuple[str, str]] = []
         for level in self._levels:
             try:
@@ -73,7 +81,10 @@ class Levels:
 
 
 async def _try(level: Level, node: NodeId) -> str:
-    """The level's evidence; raises FenceFailed at once, FenceUnanswered after its last try."""
+    """Fence `node` with one level, and return the evidence.
+
+    `FenceFailedError` propagates immediately, and `FenceUnconfirmedError` only after the last attempt.
+    """
     for _ in range(level.tries - 1):
         try:
             return await level.fence.fence(node)

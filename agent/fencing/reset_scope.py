@@ -1,7 +1,8 @@
-"""What a node ends that ends itself: just itself, or the machine that hosts its container.
+"""Detection of whether self-fencing would reset only this node, or the host of the container that it runs in.
 
-/proc/sysrq-trigger is the kernel's, which containers share with their machine. This only tells; a node that
-must be harmless acts all the same, for another may run its hierarchies by then.
+/proc/sysrq-trigger belongs to the kernel, which containers share with their host. The result is only used for
+warnings. A node that must self-fence does so regardless, because another node may already be taking over its
+hierarchies.
 """
 
 from __future__ import annotations
@@ -13,29 +14,31 @@ from pathlib import Path
 from agent.config.model import SelfFence
 from agent.fencing.self_fence import SYSRQ
 
-FIRST = 0xEFFFFFFC  # PID_NS_INIT_INO of linux/nsfs.h: the same on every machine since Linux 3.8
+FIRST = 0xEFFFFFFC  # PID_NS_INIT_INO from linux/nsfs.h, which is constant since Linux 3.8.
 _NAMESPACE = Path("/proc/self/ns/pid")
-_BARE = "in a container without a [self_fence] command, a node that fences itself"
+_BARE = "this node runs in a container and has no [self_fence] command"
 
 
 class ResetScope(Enum):
-    """What goes down with the node; the text is for people."""
+    """The effect that self-fencing would have on this node and its host. Each value is a message for the
+    operator.
+    """
 
-    ITSELF = "nothing else"
-    HOST = f"{_BARE} resets the machine that hosts it"
-    NOTHING = f"{_BARE} can't: {SYSRQ} can't be written to"
-    UNKNOWN = f"it is unknown whether this is a container: {_NAMESPACE} can't be read"
+    ITSELF = "self-fencing resets only this node"
+    HOST = f"{_BARE}, so self-fencing would reset the container's host"
+    NOTHING = f"{_BARE}, and cannot self-fence because {SYSRQ} is not writable"
+    UNKNOWN = f"cannot determine whether this node runs in a container: {_NAMESPACE} is not readable"
 
     @property
     def wrong(self) -> bool:
-        """Whether it is certainly not what it should be."""
+        """Return whether self-fencing is known to reset the container's host or to have no effect."""
         return self in {ResetScope.HOST, ResetScope.NOTHING}
 
 
 def reach(namespace: int | None, *, has_command: bool, sysrq_usable: bool) -> ResetScope:
-    """Decide by the number of this process's PID namespace; None: nobody could tell it.
+    """Return the effect of self-fencing, given the inode of the agent's PID namespace (None if unknown).
 
-    A container that shares its machine's process numbers (`--pid=host`) counts as the machine.
+    A container that shares its host's PID namespace (`--pid=host`) is treated as the host.
     """
     if has_command or namespace == FIRST:
         return ResetScope.ITSELF
@@ -45,9 +48,11 @@ def reach(namespace: int | None, *, has_command: bool, sysrq_usable: bool) -> Re
 
 
 def look(setup: SelfFence) -> ResetScope:
-    """The same for this process; quick, for it asks no disk."""
+    """Return the effect that self-fencing would have from this process. This function performs no disk
+    I/O.
+    """
     try:
-        namespace = os.stat(_NAMESPACE).st_ino  # noqa: PTH116 (called on the event loop, and never waits)
+        namespace = os.stat(_NAMESPACE).st_ino  # noqa: PTH116 (runs on the event loop and never blocks)
     except OSError:
         namespace = None
     return reach(namespace, has_command=setup.command is not None, sysrq_usable=os.access(SYSRQ, os.W_OK))

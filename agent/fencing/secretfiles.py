@@ -1,6 +1,8 @@
-"""The files that hold fencing's secrets: whoever reads one can switch the nodes' power.
+"""Permission checks for the secret files of fence agents. Anyone who can read one can power off the nodes.
 
-Keeps: one that other users can read is never taken into force. Fencing goes on with what is in force already.
+Invariants:
+- A configuration that adds a secret file readable by other users is never activated.
+- Fencing continues to use such a file if it is already part of the active configuration.
 """
 
 from __future__ import annotations
@@ -14,26 +16,40 @@ from agent.config.schema.fencing import AgentLevel, ClusterLabsTarget, FencingLe
 
 
 def exposed(target: ClusterLabsTarget) -> Iterator[tuple[str, str]]:
-    """Each of its files that other users can read: what is wrong, and what fixes it. Blocks."""
+    """Yield (problem, remedy) for each secret file of `target` that other users can read.
+
+    This function performs blocking disk I/O.
+    """
     for secret in target.secrets:
         key, _, path = secret.partition("=")
         try:
             status = Path(path).stat()
-        except OSError:  # reading it tells
+        except OSError:  # The error is reported when the file is read.
             continue
         if (mode := status.st_mode & 0o777) & 0o077:
-            yield f"{key}: {path} has mode {mode:04o}: others can read it", f"chmod 0400 {path}"
+            yield f"{key}: {path} has mode {mode:04o}, so other users can access it", f"chmod 0400 {path}"
         if status.st_uid not in {0, os.geteuid()}:
-            yield f"{key}: {path} belongs to uid {status.st_uid}, who can read it", f"chown root {path}"
+            yield (
+                f"{key}: {path} is owned by uid {status.st_uid}, so that user can read it",
+                f"chown root {path}",
+            )
 
 
 def all_exposed(levels: Sequence[FencingLevel]) -> list[str]:
-    """The same of every target, each file once, with what fixes it. Blocks."""
-    targets = [each for level in levels if isinstance(level, AgentLevel) for each in level.targets.values()]
-    return list(dict.fromkeys(": ".join(each) for target in targets for each in exposed(target)))
+    """Return a "problem: remedy" message for each secret file in `levels` that other users can read.
+
+    Duplicates are omitted. This function performs blocking disk I/O.
+    """
+    targets = [
+        target for level in levels if isinstance(level, AgentLevel) for target in level.targets.values()
+    ]
+    return list(dict.fromkeys(": ".join(exposure) for target in targets for exposure in exposed(target)))
 
 
 def exposed_by(new: Config, before: Config | None) -> list[str]:
-    """What a new configuration would bring into force of these; `before` is in force. Blocks."""
-    borne = all_exposed(before.fencing_levels) if before is not None else ()
-    return [each for each in all_exposed(new.fencing_levels) if each not in borne]
+    """Return the messages for insecure secret files that `new` adds to the active configuration `before`.
+
+    This function performs blocking disk I/O.
+    """
+    grandfathered = all_exposed(before.fencing_levels) if before is not None else ()
+    return [problem for problem in all_exposed(new.fencing_levels) if problem not in grandfathered]

@@ -1,8 +1,9 @@
-"""Making this node harmless at once, when what it runs can't be stopped cleanly.
+"""Immediate self-fencing by the agent, for when this node's resources cannot be stopped cleanly.
 
-Keeps: it doesn't return, and nothing stops it: not a disk that hangs, not a process that doesn't end, not
-a journal that takes no more. What it needs is loaded before; a reboot through the kernel needs no disk, no
-process and no network. Where it doesn't work the next means is tried, round and round.
+Invariants:
+- Self-fencing never returns. A hung disk, an unkillable process or a blocked system journal cannot stop it.
+- All the code that it needs is loaded in advance. A reboot through sysrq needs no disk, process or network.
+- If a method fails, the next one is tried, in an endless cycle.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from agent.system.command import run
 
 SYSRQ, KERNEL_LOG = Path(guardian.SYSRQ), Path(guardian.KERNEL_LOG)
 _COMMAND_LIMIT_S = guardian.COMMAND_LIMIT_MS / 1_000
-_LOG_LIMIT_S = 0.05  # the journal may sit on the disk that hangs
+_LOG_LIMIT_S = 0.05  # The system journal may be on the disk that is hung.
 _AFTER_S = guardian.AFTER_S
 
 _log = logging.getLogger(__name__)
@@ -37,38 +38,42 @@ async def fence_myself(
     kernel_log: Path = KERNEL_LOG,
     command_limit_s: float = _COMMAND_LIMIT_S,
 ) -> NoReturn:
-    """Try the configured means in their order, again and again, until the node is no more."""
-    tell = _Teller(kernel_log)
-    for means in cycle(setup.order):
-        tell(f"fencing this node by {means}: {reason}")
+    """Try the configured self-fencing methods in order, repeatedly, until this node is down."""
+    log = _Teller(kernel_log)
+    for method in cycle(setup.order):
+        log(f"self-fencing this node by {method}: {reason}")
         try:
-            match means:
+            match method:
                 case "command":
                     assert setup.command is not None
-                    await _run(setup.command, command_limit_s, tell)
+                    await _run(setup.command, command_limit_s, log)
                 case "reboot":
-                    sysrq.write_bytes(guardian.REBOOT)  # noqa: ASYNC240 (doesn't return where it works)
+                    sysrq.write_bytes(guardian.REBOOT)  # noqa: ASYNC240 (does not return if it succeeds)
                 case "poweroff":
                     sysrq.write_bytes(guardian.POWER_OFF)  # noqa: ASYNC240
         except OSError as error:
-            tell(f"fencing this node by {means} failed: {error}")
-        await asyncio.sleep(_AFTER_S[means])
-    raise AssertionError("cycle() ends only when it is empty")
+            log(f"self-fencing this node by {method} failed: {error}")
+        await asyncio.sleep(_AFTER_S[method])
+    raise AssertionError("no self-fencing method is configured")
 
 
 async def _run(command: tuple[str, ...], limit_s: float, tell: Callable[[str], None]) -> None:
-    """Run the command, and tell if it didn't work."""
-    ended = await run(command, "", limit_s)
-    if ended.code is None:
-        tell(f"{command[0]} didn't end within {limit_s:g} s")
-    elif ended.code != 0:
-        tell(f"{command[0]} ended with {ended.code}: {ended.output.strip() or '(no output)'}")
+    """Run the configured self-fence command, and log a timeout or a nonzero exit code."""
+    result = await run(command, "", limit_s)
+    if result.code is None:
+        tell(f"the self-fence command {command[0]} timed out after {limit_s:g} s")
+    elif result.code != 0:
+        tell(
+            f"the self-fence command {command[0]} exited with code {result.code}: "
+            f"{result.output.strip() or '(no output)'}"
+        )
 
 
 class _Teller:
-    """Tells the kernel log, which the console shows after a reboot, and the journal, which may lose it.
+    """Writes self-fencing messages to the kernel log and to the agent's log, without blocking on either.
 
-    Doesn't wait for them: while one line hangs the others are dropped.
+    The serial console still shows the kernel log after a reboot, whereas the system journal may lose the
+    message. While one write is blocked, further messages are dropped.
     """
 
     def __init__(self, kernel_log: Path) -> None:
@@ -78,15 +83,16 @@ class _Teller:
     def __call__(self, text: str) -> None:
         if self._thread is not None and self._thread.is_alive():
             return
-        self._thread = Thread(target=self._tell, args=(text,), name="last words", daemon=True)
+        self._thread = Thread(target=self._tell, args=(text,), name="self-fence log", daemon=True)
         self._thread.start()
         self._thread.join(_LOG_LIMIT_S)
 
     def _tell(self, text: str) -> None:
-        with suppress(OSError):  # a container has none
+        with suppress(OSError):  # A container has no kernel log.
             log = os.open(self._kernel_log, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
             try:
-                os.write(log, f"<2>kagemusha: {text}\n".encode())  # 2: critical; one record for each write
+                # Priority 2 is critical. Each write becomes one record.
+                os.write(log, f"<2>kagemusha: {text}\n".encode())
             finally:
                 os.close(log)
         _log.critical("%s", text)

@@ -1,14 +1,18 @@
-"""The Linux watchdog: the kernel resets this machine unless it is fed in time.
+"""Self-fencing with the Linux watchdog: the kernel resets this host unless the agent feeds the device in
+time.
 
-It covers what nothing else can: an agent that hangs, is stopped or is killed while its node runs
-something. Invariants:
-- a feeding lets the node live until `harmless_by` at most, the instant by which a node that has lost its
-  authority must be harmless. Devices count whole seconds, so the timeout is changed to the longest that
-  ends in time; where even the shortest is too long, the device isn't fed;
-- opening feeds too (the kernel does that), and is held to the same rule;
-- it is disarmed (the magic 'V') only when told so; closed in any other way it goes on counting;
-- the loop never waits for the device. One thread does, and it looks at the clock just before it writes:
-  a feeding that comes too late is dropped.
+The watchdog needs no running process, so it also works if the agent hangs, is stopped or is killed while
+resources are in service.
+
+Invariants:
+- Feeding never extends the node's life beyond the self-fence deadline, by which a node that has lost its
+  lease must be down. Devices count whole seconds, so each feed selects the longest timeout that expires by
+  the deadline. If even the shortest timeout is too long, the device is not fed.
+- Opening the device also feeds it, so opening follows the same rule.
+- The device is disarmed (with the magic 'V') only on request. If it is closed in any other way, it keeps
+  counting.
+- The event loop never waits for the device. A dedicated thread does the I/O and checks the clock just before
+  writing, so a feed that comes too late is dropped.
 """
 
 from __future__ import annotations
@@ -29,11 +33,13 @@ from agent.fencing.watchdog_device import DeviceFile, DeviceInfo, RawDevice
 from recovery_kits.contract import Finding
 
 T = TypeVar("T")
-DEVICE_LIMIT_S = 2.0  # for opening and closing it
+DEVICE_LIMIT_S = 2.0  # For opening and for closing the device.
 
 
 class WatchdogFailed(Exception):
-    """The device can't protect this node; `finding` says why, and what fixes it."""
+    """The watchdog device cannot protect this node or cannot be closed. `finding` has the cause and the
+    remedy.
+    """
 
     def __init__(self, problem: str, remedy: str) -> None:
         super().__init__(f"{problem} ({remedy})")
@@ -42,17 +48,17 @@ class WatchdogFailed(Exception):
 
 @dataclass
 class _Armed:
-    """An open device; only the device's thread changes it."""
+    """The state of an open, running watchdog device. Only the device's thread modifies it."""
 
     raw: RawDevice
     info: DeviceInfo
-    timeouts_s: tuple[int, ...]  # those it takes exactly as asked, the longest first
-    timeout_s: int  # in force
+    timeouts_s: tuple[int, ...]  # The timeouts that the device supports exactly, longest first.
+    timeout_s: int  # The timeout that is currently set.
     fires_at: Instant
 
 
 class Watchdog:
-    """One device, from `open` to `close`."""
+    """Controls one watchdog device, so that the host resets no later than its self-fence deadline."""
 
     def __init__(
         self,
@@ -68,51 +74,56 @@ class Watchdog:
         self._feeding: Future[None] | None = None
 
     async def open(self, harmless_by: Instant | None) -> str:
-        """Open and arm it, before the first restore; `harmless_by` as for `feed`. Returns what it is.
+        """Open and arm the device, and return its name and timeout for the log.
 
-        Raises WatchdogFailed when it can't protect this node. It is then disarmed again if nothing is
-        in service here; otherwise one that was armed, by this or an earlier life, fires.
+        Call this before the first resource is restored. `deadline` has the same meaning as in `feed`. Raise
+        `WatchdogError` if the device cannot protect this node. In that case, the device is disarmed again if
+        nothing is in service on this node. Otherwise, a device that this run or a previous run of the agent
+        armed will reset the host.
         """
         opening = self._thread.submit(self._open, harmless_by)
         try:
             self._armed = await _within_limit(opening)
         except TimeoutError as error:
-            text = f"{self._path} can't be opened within {DEVICE_LIMIT_S:g} s"
-            raise WatchdogFailed(text, "use another device, such as softdog's") from error
+            text = f"opening the watchdog device {self._path} timed out after {DEVICE_LIMIT_S:g} s"
+            raise WatchdogFailed(text, "use another watchdog device, such as softdog") from error
         finally:
-            if self._armed is None:  # nobody waits for it any more: if it comes late, it is let go
+            if self._armed is None:  # Close the device if the abandoned open still succeeds later.
                 opening.add_done_callback(lambda late: _drop(late, disarm=harmless_by is None))
         return f"{self._armed.info.identity}, {self._timeout_s} s"
 
     def feed(self, harmless_by: Instant | None) -> None:
-        """Let the node live on, but not beyond that instant; never waits.
+        """Feed the watchdog so that it fires no later than `deadline`. This method never blocks.
 
-        `harmless_by`: the end of authority plus takeover margin of the hierarchy in service here whose
-        authority ends first; None when nothing is in service here. While an earlier feeding still waits
-        for the device nothing is done.
+        `deadline` is the earliest lease expiry, plus the takeover margin, among the hierarchies in service on
+        this node, or None if nothing is in service. The call does nothing while an earlier feed is still
+        waiting for the device.
         """
-        assert self._armed is not None, "open it first"
+        assert self._armed is not None, "the watchdog is not open"
         if self._feeding is None or self._feeding.done():
             self._feeding = self._thread.submit(self._feed, self._armed, harmless_by)
 
     @property
     def shortest_ms(self) -> int:
-        """Of the timeouts that it is set to."""
-        assert self._armed is not None, "open it first"
+        """Return the shortest timeout that the device can be set to, in milliseconds."""
+        assert self._armed is not None, "the watchdog is not open"
         return self._armed.timeouts_s[-1] * 1_000
 
     @property
     def trouble(self) -> str:
-        """Why the last feeding failed; empty when it didn't, or isn't done."""
+        """Return the error message of the last feed, or an empty string if it succeeded or is still in
+        progress.
+        """
         if self._feeding is None or not self._feeding.done():
             return ""
         error = self._feeding.exception()
-        return f"{self._path} can't be fed: {error}" if error else ""
+        return f"cannot feed the watchdog device {self._path}: {error}" if error else ""
 
     async def close(self, *, disarm: bool) -> None:
-        """Let go of it. Disarm it only when nothing is in service here, or nobody may take that over.
+        """Close the device, and with `disarm`, also stop its timer.
 
-        Raises WatchdogFailed when it couldn't be disarmed: it fires soon.
+        Disarm only if nothing is in service on this node, or if no other node may take it over. Raise
+        `WatchdogError` if closing fails, in which case the watchdog will soon reset the host.
         """
         armed, self._armed = self._armed, None
         if armed is None:
@@ -121,102 +132,133 @@ class Watchdog:
         self._thread.shutdown(wait=False)
         try:
             await _within_limit(closing)
-        except OSError as error:  # TimeoutError is one
-            text = f"{self._path} can't be closed: {str(error) or 'it hangs'}"
-            raise WatchdogFailed(text, "it will reset this machine") from error
+        except OSError as error:  # OSError includes TimeoutError.
+            text = f"cannot close the watchdog device {self._path}: {str(error) or 'the call timed out'}"
+            raise WatchdogFailed(text, "the watchdog will reset this host") from error
 
     def _open(self, harmless_by: Instant | None) -> _Armed:
         if harmless_by is not None and self._clock() + self._timeout_s * 1_000 > harmless_by:
-            text = f"opening {self._path} now could let this node run longer than it may"
-            raise WatchdogFailed(text, "it is opened when a majority has renewed this node's votes")
+            text = (
+                f"cannot open the watchdog device {self._path} yet, because its timeout would expire after "
+                "this node's self-fence deadline"
+            )
+            raise WatchdogFailed(
+                text, "the device will be opened once a majority has renewed this node's lease"
+            )
         try:
             raw = self._opener(self._path)
         except OSError as error:
-            raise WatchdogFailed(f"{self._path} can't be opened: {error}", _remedy(error)) from error
+            raise WatchdogFailed(
+                f"cannot open the watchdog device {self._path}: {error}", _remedy(error)
+            ) from error
         try:
             info = watchdog_device.read_info(raw)
         except OSError as error:
             watchdog_device.close(raw, disarm=False)
-            raise WatchdogFailed(f"{self._path} isn't a watchdog: {error}", "name another device") from error
+            raise WatchdogFailed(
+                f"{self._path} is not a watchdog device: {error}", "set watchdog.device to another device"
+            ) from error
         return self._arm(raw, info, disarm=harmless_by is None)
 
     def _arm(self, raw: RawDevice, info: DeviceInfo, *, disarm: bool) -> _Armed:
-        """Set the timeout; raises WatchdogFailed, the device closed, when it isn't fit."""
+        """Test which timeouts the open device supports, and leave it set to the longest.
+
+        If the device is unsuitable, close it and raise `WatchdogError`.
+        """
         wanted = sorted({1, self._sure_s, self._timeout_s})
         try:
-            real = {each: watchdog_device.set_timeout(raw, each) for each in wanted}
+            actual = {seconds: watchdog_device.set_timeout(raw, seconds) for seconds in wanted}
         except OSError as error:
             watchdog_device.close(raw, disarm=disarm)
-            raise WatchdogFailed(f"{self._path} has no timeout: {error}", "use softdog") from error
+            raise WatchdogFailed(
+                f"cannot set the timeout of the watchdog device {self._path}: {error}", "use softdog"
+            ) from error
         needed = (self._timeout_s, self._sure_s)
-        if unfit := next(filter(None, (_unfit(self._path, info, real[each], each) for each in needed)), None):
+        if problem := next(
+            filter(None, (_unfit(self._path, info, actual[seconds], seconds) for seconds in needed)), None
+        ):
             watchdog_device.close(raw, disarm=disarm)
-            raise unfit
-        usable = tuple(each for each in reversed(wanted) if real[each] == each)
+            raise problem
+        usable = tuple(seconds for seconds in reversed(wanted) if actual[seconds] == seconds)
         return _Armed(raw, info, usable, self._timeout_s, later(self._clock(), self._timeout_s * 1_000))
 
     def _feed(self, armed: _Armed, harmless_by: Instant | None) -> None:
         now = self._clock()
         in_time = (
-            each for each in armed.timeouts_s if harmless_by is None or now + each * 1_000 <= harmless_by
+            seconds
+            for seconds in armed.timeouts_s
+            if harmless_by is None or now + seconds * 1_000 <= harmless_by
         )
         timeout_s = next(in_time, None)
         if timeout_s is None:
             return
         fires_at = later(now, timeout_s * 1_000)
         too_late = harmless_by is not None and armed.fires_at > harmless_by
-        if fires_at <= armed.fires_at and not too_late:  # it would only shorten what was granted before
+        if fires_at <= armed.fires_at and not too_late:  # Feeding would only bring the reset forward.
             return
         if timeout_s == armed.timeout_s:
             watchdog_device.feed(armed.raw)
-        elif (real_s := watchdog_device.set_timeout(armed.raw, timeout_s)) != timeout_s:  # which feeds, too
-            raise OSError(errno.EINVAL, f"it accepted {timeout_s} s before, and now sets {real_s} s")
+        # Setting the timeout also feeds the device.
+        elif (actual_s := watchdog_device.set_timeout(armed.raw, timeout_s)) != timeout_s:
+            raise OSError(
+                errno.EINVAL,
+                f"the device accepted a timeout of {timeout_s} s earlier, but now uses {actual_s} s",
+            )
         armed.timeout_s, armed.fires_at = timeout_s, fires_at
 
 
 def findings(setup: WatchdogSetup, cluster: Cluster) -> list[Finding]:
-    """What can be told without opening the device, which would arm it."""
+    """Return the watchdog problems that can be detected without opening the device, which would arm it."""
     found = []
     if timeouts_for(cluster) is None:
-        has_ms, enough_ms = cluster.heartbeat.dead_after_ms, least_dead_after_ms(cluster)
-        problem = f"no watchdog is used with a dead_after of {has_ms} ms: they count whole seconds"
-        found.append(Finding(problem, f"make dead_after {enough_ms}ms or longer, or configure fencing"))
+        actual_ms, required_ms = cluster.heartbeat.dead_after_ms, least_dead_after_ms(cluster)
+        problem = (
+            f"the watchdog is not used because dead_after ({actual_ms} ms) is too short for a device that "
+            "counts whole seconds"
+        )
+        found.append(Finding(problem, f"set dead_after to {required_ms}ms or more, or configure fencing"))
     if not setup.device.is_char_device():
-        found.append(Finding(f"there is no device {setup.device}", "modprobe softdog"))
+        found.append(Finding(f"there is no watchdog device at {setup.device}", "run `modprobe softdog`"))
     return found
 
 
 def _unfit(path: Path, info: DeviceInfo, timeout_s: int, wanted_s: int) -> WatchdogFailed | None:
-    name = f"{path} ({info.identity})"
+    name = f"the watchdog device {path} ({info.identity})"
     if timeout_s != wanted_s:
-        text = f"{name} fires after {timeout_s} s and can't be set to {wanted_s} s"
-        return WatchdogFailed(text, "use softdog, make dead_after longer, or configure fencing")
+        text = f"{name} has a timeout of {timeout_s} s and cannot be set to {wanted_s} s"
+        return WatchdogFailed(text, "use softdog, increase dead_after, or configure fencing")
     if info.alarm_only:
-        return WatchdogFailed(f"{name} raises an alarm and doesn't reset the machine", "use softdog")
+        return WatchdogFailed(f"{name} only raises an alarm and does not reset the host", "use softdog")
     if not info.magic_close:
-        return WatchdogFailed(f"{name} is switched off when the agent dies", "use softdog")
+        return WatchdogFailed(f"{name} lacks magic close, so it stops when the agent dies", "use softdog")
     return None
 
 
 def _remedy(error: OSError) -> str:
-    """What the operator can do about a device that can't be opened."""
+    """Return the action that the operator should take when opening the watchdog device fails with `error`."""
     match error.errno:
         case errno.EBUSY:
-            return "another process has it: systemd with RuntimeWatchdogSec, or a watchdog daemon"
+            return "another process has the device open: systemd (RuntimeWatchdogSec) or a watchdog daemon"
         case errno.ENOENT | errno.ENODEV | errno.ENXIO:
-            return "modprobe softdog; at every boot: systemctl enable kagemusha-softdog.service"
+            return (
+                "run `modprobe softdog`, and `systemctl enable kagemusha-softdog.service` to load the module "
+                "at every boot"
+            )
         case errno.EACCES | errno.EPERM:
-            return "the agent needs root to open it"
-    return "use another device, such as softdog's"
+            return "run the agent as root"
+    return "use another watchdog device, such as softdog"
 
 
 async def _within_limit(call: Future[T]) -> T:
-    """What the device's thread returns; raises TimeoutError while it goes on."""
+    """Wait for a call in the device's thread, and return its result.
+
+    Raise TimeoutError after `DEVICE_TIMEOUT_S`. The call itself is not cancelled.
+    """
     async with asyncio.timeout(DEVICE_LIMIT_S):
         return await asyncio.shield(asyncio.wrap_future(call))
 
 
 def _drop(late: Future[_Armed], *, disarm: bool) -> None:
-    """A device that was opened after nobody waited for it any more."""
+    """Close a watchdog device that was opened after the caller had stopped waiting for it."""
     if late.exception() is None:
         watchdog_device.close(late.result().raw, disarm=disarm)

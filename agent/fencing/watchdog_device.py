@@ -1,7 +1,9 @@
-"""A watchdog device as Linux offers it: linux/watchdog.h and Documentation/watchdog/watchdog-api.rst.
+"""Low-level access to a Linux watchdog device. See linux/watchdog.h and
+Documentation/watchdog/watchdog-api.rst.
 
-Opening it starts it and every write feeds it; a write that holds a 'V' allows the next close to stop it.
-Everything here may block, and raises OSError.
+Opening the device starts its timer, and every write restarts the timer. After a write that contains 'V'
+(magic close), closing the device stops the timer. Every function in this module may block and may raise
+OSError.
 """
 
 from __future__ import annotations
@@ -14,60 +16,62 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-# Numbers of the generic ioctl encoding (x86, ARM): direction << 30 | size << 16 | 'W' << 8 | number.
+# These use the generic ioctl encoding (x86, ARM): direction << 30 | size << 16 | 'W' << 8 | number.
 WDIOC_GETSUPPORT = 0x80285700
 WDIOC_SETTIMEOUT = 0xC0045706
 WDIOC_GETTIMEOUT = 0x80045707
 WDIOF_MAGICCLOSE = 0x0100
 WDIOF_ALARMONLY = 0x0400
-INFO = struct.Struct("=II32s")  # options, firmware version, identity
+INFO = struct.Struct("=II32s")  # Options, firmware version and identity.
 SECONDS = struct.Struct("=i")
 FOOD, MAGIC = b"\0", b"V"
 
 
 class RawDevice(Protocol):
-    """An open device file."""
+    """An open watchdog device file."""
 
     def ioctl(self, request: int, argument: bytearray) -> None:
-        """Send a request; the kernel changes the argument in place."""
+        """Perform an ioctl on the device. The kernel modifies `argument` in place."""
 
     def write(self, data: bytes) -> None:
-        """Feed it."""
+        """Write to the device, which restarts the watchdog timer."""
 
     def close(self) -> None:
-        """Let go of it."""
+        """Close the device file."""
 
 
 @dataclass(frozen=True)
 class DeviceInfo:
-    """What the device says of itself."""
+    """The name and capabilities that a watchdog driver reports."""
 
-    identity: str  # "Software Watchdog"
-    magic_close: bool  # False: it stops whenever it is closed, so when the agent dies as well
-    alarm_only: bool  # True: it doesn't reset the machine
+    identity: str  # For example, "Software Watchdog".
+    magic_close: bool  # If False, the timer stops whenever the device is closed, even if the agent dies.
+    alarm_only: bool  # If True, the device does not reset the host.
 
 
 class DeviceFile:
-    """The real one. Opening it arms it."""
+    """The `RawDevice` for a real watchdog device file. Creating an instance opens and thereby arms the
+    device.
+    """
 
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
 
     def ioctl(self, request: int, argument: bytearray) -> None:
-        """See Raw."""
+        """Perform an ioctl on the device. The kernel modifies `argument` in place."""
         fcntl.ioctl(self._file, request, argument)
 
     def write(self, data: bytes) -> None:
-        """See Raw."""
+        """Write to the device, which restarts the watchdog timer."""
         os.write(self._file, data)
 
     def close(self) -> None:
-        """See Raw."""
+        """Close the device file."""
         os.close(self._file)
 
 
 def read_info(raw: RawDevice) -> DeviceInfo:
-    """Ask what it is; raises OSError (ENOTTY) for a file that isn't a watchdog."""
+    """Return the watchdog's name and capabilities. Raise OSError (ENOTTY) if the file is not a watchdog."""
     argument = bytearray(INFO.size)
     raw.ioctl(WDIOC_GETSUPPORT, argument)
     options, _, identity = INFO.unpack(argument)
@@ -79,7 +83,9 @@ def read_info(raw: RawDevice) -> DeviceInfo:
 
 
 def set_timeout(raw: RawDevice, seconds: int) -> int:
-    """Ask for a timeout in seconds; the one in force then: the driver may round or refuse."""
+    """Request a watchdog timeout in seconds, and return the actual one, since the driver may round or
+    refuse.
+    """
     try:
         raw.ioctl(WDIOC_SETTIMEOUT, bytearray(SECONDS.pack(seconds)))
     except OSError as error:
@@ -87,17 +93,17 @@ def set_timeout(raw: RawDevice, seconds: int) -> int:
             raise
     argument = bytearray(SECONDS.size)
     raw.ioctl(WDIOC_GETTIMEOUT, argument)
-    (real,) = SECONDS.unpack(argument)
-    return int(real)
+    (actual,) = SECONDS.unpack(argument)
+    return int(actual)
 
 
 def feed(raw: RawDevice) -> None:
-    """Start its time anew."""
+    """Restart the watchdog timer."""
     raw.write(FOOD)
 
 
 def close(raw: RawDevice, *, disarm: bool) -> None:
-    """Let go of it, stopped or counting on. A device set to `nowayout` counts on in any case."""
+    """Close the watchdog device, and stop its timer if `disarm` is set. A `nowayout` device never stops."""
     try:
         if disarm:
             raw.write(MAGIC)
