@@ -1,1 +1,3 @@
-"""Helpers for the operating system. They know nothing about the cluster."""
+"""Operating-system helpers for files, processes, clocks, logging and systemd. They contain no cluster
+logic.
+"""

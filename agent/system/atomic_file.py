@@ -1,7 +1,9 @@
-"""Small files, written whole or not at all.
+"""Atomic and durable writes of small files.
 
-Keeps: whatever happens, power cuts too, `replace_file` leaves the file before or the new one, whole; once
-it or `create_file` has returned, the new one is on disk, and so is its name.
+Invariants:
+- After any failure, including a power loss, `replace_file` leaves either the complete old file or the
+  complete new one.
+- When `replace_file` or `create_file` returns, both the new content and its directory entry are on disk.
 """
 
 from __future__ import annotations
@@ -12,7 +14,10 @@ from pathlib import Path
 
 
 def replace_file(path: Path, content: bytes, *, mode: int = 0o600) -> None:
-    """Return when it is on disk; raises OSError. Its folder is made if need be; a link to it stays a link."""
+    """Atomically replace or create a file, and return once it is on disk. Raise OSError on failure.
+
+    Missing parent directories are created. If `path` is a symbolic link, its target is replaced.
+    """
     path = path.resolve()
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
@@ -27,7 +32,10 @@ def replace_file(path: Path, content: bytes, *, mode: int = 0o600) -> None:
 
 
 def create_file(path: Path, content: bytes, *, mode: int = 0o600) -> None:
-    """Return when it is on disk; raises OSError, FileExistsError where anything is there already."""
+    """Create a new file, and return once it is on disk.
+
+    Raise FileExistsError if `path` already exists, or another OSError on failure.
+    """
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         _fill(descriptor, content, mode)
@@ -46,7 +54,7 @@ def _fill(descriptor: int, content: bytes, mode: int) -> None:
 
 
 def _sync_folder(folder: Path) -> None:
-    """After a power cut the file's name still leads to what was written last."""
+    """Flush a directory to disk, so that a created or renamed file in it survives a power loss."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

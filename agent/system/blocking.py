@@ -18,25 +18,30 @@ T = TypeVar("T")
 
 
 class Disk:
-    """Does one piece of work at a time, in the order in which it was asked for."""
+    """Runs blocking disk operations in worker threads, one at a time and in FIFO order, each with a
+    timeout.
+    """
 
     def __init__(self, limit_s: float, precede: Callable[[], None] | None = None) -> None:
-        """`precede` is called in each thread before its work: see agent.system.realtime."""
+        """Create the runner. `thread_setup` runs in each worker thread first, for example to raise its
+        priority.
+        """
         self._precede = precede
         self._turn = asyncio.Lock()
         self._accesses = Blocking("the disk", limit_s=limit_s, most=1)
 
     @property
     def under_way(self) -> int:
-        """How many accesses haven't ended: 0 or 1."""
+        """Return the number of unfinished disk operations, which is 0 or 1."""
         return self._accesses.under_way
 
     async def do(self, work: Callable[[], T]) -> T:
-        """What `work` returns or raises, from a thread.
+        """Run `work` in a thread after all earlier operations, and return its result or raise its exception.
 
-        Raises TimeoutError (an OSError, with a strerror) after the limit, and at once while earlier
-        work hangs. What ran out of time may still be done when the disk comes back. Work whose caller
-        is cancelled keeps its turn to its end, or its limit: the next in turn, a close, waits for it.
+        Raise TimeoutError (an OSError with a strerror) when the timeout expires, or immediately if an earlier
+        operation is still hung. An operation that timed out may still complete when the disk recovers. If the
+        caller is cancelled, the operation keeps its turn until it completes or times out, so the next
+        operation, such as a close, waits for it.
         """
         await self._turn.acquire()
         access = asyncio.ensure_future(self._accesses.do(lambda: self._begin(work)))
@@ -50,7 +55,10 @@ class Disk:
 
 
 class Blocking:
-    """Threads for accesses to one thing, whose name begins every complaint."""
+    """Runs blocking calls to one device or service in worker threads, with a timeout and a concurrency limit.
+
+    `name`, such as "the disk", identifies the device or service in error messages.
+    """
 
     def __init__(self, name: str, *, limit_s: float, most: int = 4) -> None:
         self._name, self._limit_s, self._most = name, limit_s, most
@@ -58,45 +66,47 @@ class Blocking:
 
     @property
     def under_way(self) -> int:
-        """How many accesses haven't ended, also those that nobody waits for any more."""
+        """Return the number of unfinished calls, including those that timed out or were cancelled."""
         self._hanging = {future for future in self._hanging if not future.done()}
         return len(self._hanging)
 
     async def do(self, work: Callable[[], T]) -> T:
-        """What `work` returns or raises.
+        """Run `work` in a thread, and return its result or raise its exception.
 
-        Raises TimeoutError (an OSError, with a strerror) after the limit, and at once while `most` calls
-        hang. What ran out of time may still be done when the disk comes back.
+        Raise TimeoutError (an OSError with a strerror) when the timeout expires, or immediately if
+        `max_pending` calls are unfinished. A call that timed out may still complete later.
         """
         if self.under_way >= self._most:
-            raise TimeoutError(errno.ETIMEDOUT, f"{self._name} hasn't answered earlier requests yet")
+            raise TimeoutError(errno.ETIMEDOUT, f"{self._name} has not responded to earlier requests yet")
         future = self._begin(work)
         self._hanging.add(future)
-        limit = asyncio.timeout(self._limit_s)
+        timeout = asyncio.timeout(self._limit_s)
         try:
-            async with limit:
+            async with timeout:
                 return await asyncio.wrap_future(future)
         except TimeoutError as error:
-            if not limit.expired():
+            if not timeout.expired():
                 raise
-            why = f"{self._name} didn't answer within {self._limit_s:g} s"
-            raise TimeoutError(errno.ETIMEDOUT, why) from error
+            reason = f"{self._name} did not respond within {self._limit_s:g} s"
+            raise TimeoutError(errno.ETIMEDOUT, reason) from error
 
     def _begin(self, work: Callable[[], T]) -> Future[T]:
-        """In a thread of its own: a process that ends doesn't wait for it, as it would for a pool's."""
+        """Start `work` in a daemon thread, which, unlike a thread pool's thread, does not delay process
+        exit.
+        """
         future: Future[T] = Future()
-        future.set_running_or_notify_cancel()  # whoever stops waiting doesn't make it done
+        future.set_running_or_notify_cancel()  # A caller that stops waiting then cannot cancel the future.
         try:
             threading.Thread(target=_work, args=(work, future), name=self._name, daemon=True).start()
-        except RuntimeError as error:  # the machine is out of threads
-            future.set_exception(OSError(errno.EAGAIN, f"no thread for {self._name}: {error}"))
+        except RuntimeError as error:  # The host has run out of threads.
+            future.set_exception(OSError(errno.EAGAIN, f"cannot start a thread for {self._name}: {error}"))
         return future
 
 
 def _work(work: Callable[[], T], future: Future[T]) -> None:
     try:
         result = work()
-    except BaseException as error:  # noqa: BLE001 (handed to whoever waits)
+    except BaseException as error:  # noqa: BLE001 (passed on to the waiting caller)
         future.set_exception(error)
     else:
         future.set_result(result)

@@ -1,7 +1,9 @@
-"""A process that the agent starts and waits for: a kit's command, a fencing command.
+"""A child process that the agent starts and awaits, such as a recovery kit's command or a fence agent.
 
-Keeps: the event loop waits neither for its start, if what is executed is in the page cache, nor for its end;
-nobody else can get its pid before it is reaped, so that a signal meets it and its group alone.
+Invariants:
+- The event loop does not block on the process's exit. It does not block on the start either, provided that
+  the executable is in the page cache.
+- The PID cannot be reused before the process is reaped, so a signal reaches only this process and its group.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ ENVIRONMENT = {"PATH": PATH, "LANG": "C.UTF-8"}
 
 
 class Child:
-    """A started program, in a session and a process group of its own, which have its pid as their number."""
+    """A started child process in its own session and process group, whose IDs equal its PID."""
 
     def __init__(
         self, argv: Sequence[str], env: Mapping[str, str], *, stdin: int, stdout: int, stderr: int
@@ -32,11 +34,11 @@ class Child:
         loop.add_reader(self._pidfd, self._has_exited, loop)
 
     def reap(self) -> int:
-        """Its exit code, negative for a signal, once it has exited."""
+        """Reap the exited process and return its exit code, which is negative if a signal killed it."""
         return self._process.wait()
 
     def leave_behind(self) -> None:
-        """Wait for it no more, and reap it whenever it ends."""
+        """Stop waiting for the process, and reap it in the background whenever it exits."""
         self.exited.add_done_callback(lambda _: self.reap())
 
     def _has_exited(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -46,7 +48,10 @@ class Child:
 
 
 async def to_its_end(ending: Coroutine[None, None, None]) -> None:
-    """Do what ends a process, which takes a bounded time, also when cancelled meanwhile, however often."""
+    """Run `cleanup` to completion even if the caller is cancelled, and then re-raise any cancellation.
+
+    `cleanup`, such as killing a process, must finish in a bounded time.
+    """
     task, cancelled = asyncio.ensure_future(ending), None
     while not task.done():
         try:

@@ -1,4 +1,4 @@
-"""The clocks that the runtime puts into events."""
+"""The system clocks and the boot ID, from which the runtime takes the timestamps of core events."""
 
 from __future__ import annotations
 
@@ -10,12 +10,14 @@ from pathlib import Path
 from agent.core.events import ClockRead
 from agent.core.ids import Instant
 
-SET_MS, LOOK_S = 1_000, 10.0  # a clock that differs by so much was set; what goes by it is told in hours
+# A shift of the wall clock by a second or more counts as a step. Slow polling is sufficient, because the
+# durations that depend on the wall clock are measured in hours.
+SET_MS, LOOK_S = 1_000, 10.0
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 def boottime_ms() -> Instant:
-    """Milliseconds since the machine booted; goes on while it is suspended."""
+    """Return the milliseconds since the host booted, including time spent suspended (CLOCK_BOOTTIME)."""
     return Instant(time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000)
 
 
@@ -23,7 +25,7 @@ class Clock:
     """The system's clocks as one object, so that a simulation can replace them."""
 
     def boottime_ms(self) -> Instant:
-        """Return the time on the core's clock."""
+        """Return the milliseconds since the host booted, which is the time base of the core."""
         return boottime_ms()
 
     def monotonic(self) -> float:
@@ -40,16 +42,16 @@ class Clock:
 
 
 def boot_id() -> str:
-    """Another one after each boot of the machine."""
+    """Return the kernel's boot ID, which changes every time the host boots."""
     return _BOOT_ID.read_text().strip()
 
 
 async def tell_time(feed: Callable[[ClockRead], None]) -> None:
-    """Tell the core what the wall clock shows, and again whenever somebody has set it."""
-    known: int | None = None
+    """Send the wall-clock time to the core at startup and whenever the clock is stepped, until cancelled."""
+    offset_ms: int | None = None
     while True:
         at, unix_ms = boottime_ms(), time.time_ns() // 1_000_000
-        if known is None or abs(unix_ms - at - known) >= SET_MS:
-            known = unix_ms - at
+        if offset_ms is None or abs(unix_ms - at - offset_ms) >= SET_MS:
+            offset_ms = unix_ms - at
             feed(ClockRead(at, unix_ms))
         await asyncio.sleep(LOOK_S)

@@ -1,12 +1,15 @@
-"""Runs a fencing command: secrets on its stdin, what it prints kept, ended by force when its time is up.
+"""Runs an external command, such as a fence agent or a notification script, with a timeout.
+
+The command receives its input, which may contain secrets, on stdin. Its output is captured.
 
 Invariants:
-- it ends within `limit_s` and KILL_S, whatever the command does; one that can't be killed (it waits for a
-  disk) is left behind and reaped whenever it ends;
-- stdin is a file in memory, never a file system's, and never on the command line or in the environment;
-- what is kept of the output is bounded;
-- the loop never waits for the disk that holds a program: nice(1), which is in the page cache, is what
-  is executed here, and nice executes the program.
+- A call ends within `timeout_s` plus `KILL_TIMEOUT_S`, regardless of what the command does. A process that
+  cannot be killed (because it is waiting for a disk) is abandoned, and is reaped whenever it exits.
+- The input is passed in an anonymous in-memory file. It never appears in a filesystem, on the command line or
+  in the environment.
+- The size of the captured output is bounded.
+- The event loop never waits for the disk that holds the program. This module executes nice(1), which is in
+  the page cache, and nice executes the program.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from dataclasses import dataclass
 
 from agent.system.child import ENVIRONMENT, Child, to_its_end
 
-OUTPUT_BYTES = 65_536  # of stdout and stderr together, the last ones
+OUTPUT_BYTES = 65_536  # Only the last this many bytes of stdout and stderr combined are kept.
 KILL_S = 2.0
 _LAUNCHER = ("nice", "-n", "0", "--")
 
@@ -30,24 +33,27 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Ended:
-    """How a command ended."""
+    """The exit code and captured output of an external command."""
 
-    code: int | None  # negative: that signal; None: it was still running when its time was up
-    output: str  # the last OUTPUT_BYTES that it printed
+    code: int | None  # Negative if a signal killed the command, and None if it timed out.
+    output: str  # The end of the command's output, at most `MAX_OUTPUT_BYTES`.
 
     @property
     def missing(self) -> bool:
-        """There is no such program: the launcher says so."""
+        """Return whether the command failed because the program does not exist."""
         return self.code == 127 and self.output.startswith(f"{_LAUNCHER[0]}: ")
 
 
 async def run(argv: Sequence[str], stdin: str, limit_s: float) -> Ended:
-    """Run `argv`, which is never given to a shell, in a session of its own; raises OSError if it can't."""
+    """Run `argv` without a shell, in its own session, and return its exit code and output.
+
+    The command is killed after `timeout_s`. Raise OSError if it cannot be started.
+    """
     command = _Command(argv, stdin)
     try:
         await asyncio.wait([command.child.exited], timeout=limit_s)
         return Ended(command.code, command.output())
-    finally:  # its time is up, or the caller is cancelled
+    finally:  # Kill the command if it timed out or if the caller was cancelled.
         try:
             if command.code is None:
                 await to_its_end(command.kill(argv[0]))
@@ -56,56 +62,64 @@ async def run(argv: Sequence[str], stdin: str, limit_s: float) -> Ended:
 
 
 class _Command:
-    """A started command, and the pipe that it prints into."""
+    """A started external command and the pipe that captures its output."""
 
     def __init__(self, argv: Sequence[str], stdin: str) -> None:
         self._loop = asyncio.get_running_loop()
         self._kept = b""
         self._reader, writer = os.pipe2(os.O_CLOEXEC)
-        given = os.memfd_create("stdin", os.MFD_CLOEXEC)
+        input_file = os.memfd_create("stdin", os.MFD_CLOEXEC)
         try:
-            os.pwrite(given, stdin.encode(), 0)
+            os.pwrite(input_file, stdin.encode(), 0)
             environment = {**ENVIRONMENT, "HOME": "/root"}
-            self.child = Child((*_LAUNCHER, *argv), environment, stdin=given, stdout=writer, stderr=writer)
+            self.child = Child(
+                (*_LAUNCHER, *argv), environment, stdin=input_file, stdout=writer, stderr=writer
+            )
         except OSError:
             os.close(self._reader)
             raise
         finally:
-            os.close(given)
+            os.close(input_file)
             os.close(writer)
         os.set_blocking(self._reader, False)
         self._loop.add_reader(self._reader, self._read)
 
     @property
     def code(self) -> int | None:
-        """None: it runs."""
+        """Return the exit code, or None if the command is still running."""
         return self.child.reap() if self.child.exited.done() else None
 
     async def kill(self, name: str) -> None:
-        """Kill the whole group, and leave behind what doesn't go. Its number is nobody else's until then."""
+        """Kill the command's process group, and abandon the process if it does not exit in time.
+
+        The process has not been reaped yet, so its group ID cannot have been reused.
+        """
         with suppress(ProcessLookupError):
             os.killpg(self.child.pid, signal.SIGKILL)
         await asyncio.wait([self.child.exited], timeout=KILL_S)
         if self.code is None:
-            _log.warning("%s: process %d can't be killed; left behind", name, self.child.pid)
+            _log.warning("%s: cannot kill process %d, so it is left running", name, self.child.pid)
             self.child.leave_behind()
 
     def output(self) -> str:
-        """What it has printed so far, without a first line that isn't whole."""
+        """Return the output so far. If it was truncated, omit the incomplete first line."""
         self._read()
-        cut = len(self._kept) > OUTPUT_BYTES
-        kept = self._kept[-OUTPUT_BYTES:].partition(b"\n")[2] if cut else self._kept
-        return kept.decode(errors="replace")
+        truncated = len(self._kept) > OUTPUT_BYTES
+        tail = self._kept[-OUTPUT_BYTES:].partition(b"\n")[2] if truncated else self._kept
+        return tail.decode(errors="replace")
 
     def close(self) -> None:
-        """Stop listening; a daemon that it left behind gets SIGPIPE."""
+        """Close the output pipe. A daemon that the command left behind gets SIGPIPE if it writes to the
+        pipe.
+        """
         self._loop.remove_reader(self._reader)
         os.close(self._reader)
 
     def _read(self) -> None:
-        """Take what is there, at most what a pipe holds."""
+        """Read the output that is available, up to the capacity of a pipe, without blocking."""
         with suppress(BlockingIOError):
             printed = os.read(self._reader, OUTPUT_BYTES)
-            self._kept = (self._kept + printed)[-OUTPUT_BYTES - 1 :]  # one more tells that there was more
-            if not printed:  # nobody has the other end any more
+            # The extra byte shows that the output was truncated.
+            self._kept = (self._kept + printed)[-OUTPUT_BYTES - 1 :]
+            if not printed:  # All writers have closed the pipe.
                 self._loop.remove_reader(self._reader)

@@ -1,6 +1,7 @@
-"""One agent for one directory: two would overwrite what each other knows, or take each other's socket.
+"""Locks that allow only one agent per state or runtime directory.
 
-One that ends for its next life says so there, for whoever finds no agent meanwhile.
+Two agents would overwrite each other's state or take over each other's socket. An agent that exits in order
+to restart also leaves a marker file, so that a client that finds no agent can tell that it is restarting.
 """
 
 from __future__ import annotations
@@ -16,39 +17,39 @@ _RESTARTS, RESTARTS_WITHIN_S = "restarts", 20.0
 
 
 class AlreadyInUse(Exception):
-    """Another agent has the directory; says what to do."""
+    """Another agent has locked the state or runtime directory. The message includes the remedy."""
 
 
 @contextmanager
 def only_agent(directories: Iterable[Path]) -> Iterator[None]:
-    """Make the directories and hold them; raises AlreadyInUse, or OSError for one that can't be made.
+    """Create the directories and lock them exclusively for the duration of the context.
 
-    The lock is on the directory itself, so a full disk doesn't matter, and ends with the process,
-    however that ends.
+    Raise `DirectoryInUseError` if another agent holds a lock, or OSError if a directory cannot be created.
+    The lock is on the directory itself, so it works on a full disk. It is released however the process exits.
     """
     with ExitStack() as held:
-        for directory in dict.fromkeys(each.resolve() for each in directories):
+        for directory in dict.fromkeys(path.resolve() for path in directories):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-            held.callback(os.close, handle)
+            descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            held.callback(os.close, descriptor)
             try:
-                fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError as error:
                 raise AlreadyInUse(
-                    f"{directory} is in use by another agent; stop that one first, or give this one other "
-                    "directories (--state-dir, --runtime-dir)"
+                    f"{directory} is in use by another agent. Stop that agent first, or choose other "
+                    "directories with --state-dir and --runtime-dir"
                 ) from error
         yield
 
 
 def say_back_soon(directory: Path) -> None:
-    """This agent ends, and is started again at once."""
-    with suppress(OSError):  # then nobody learns why it doesn't answer
+    """Leave a marker file in `directory` to show that the agent is exiting and will restart immediately."""
+    with suppress(OSError):  # Without the marker, clients merely cannot tell that the agent is restarting.
         (directory / _RESTARTS).touch()
 
 
 def is_back_soon(directory: Path) -> bool:
-    """Did one say so a moment ago?"""
+    """Return whether an agent announced a restart in `directory` within the last `RESTART_MARKER_TTL_S`."""
     try:
         return time.time() - (directory / _RESTARTS).stat().st_mtime < RESTARTS_WITHIN_S
     except OSError:

@@ -1,7 +1,9 @@
-"""The agent's log, written beside the event loop.
+"""The agent's logging, which writes from a background thread so that the event loop never blocks.
 
-Keeps: a journal that hangs holds no heartbeat up. Lines wait for it, up to a number; further ones are
-lost, and counted in the next line that can be written.
+Invariants:
+- A blocked system journal does not delay heartbeats.
+- The queue of log records is bounded. Records that do not fit are dropped, and their number is logged as soon
+  as writing resumes.
 """
 
 from __future__ import annotations
@@ -17,20 +19,22 @@ from agent.system import sd_notify
 from agent.system.realtime import precede
 from agent.system.text import one_entry
 
-MOST_WAITING = 1_000  # lines
-LAST_WORDS_S = 1.0  # for what still waits when the process ends
+MOST_WAITING = 1_000
+LAST_WORDS_S = 1.0  # How long the process waits at exit for queued records to be written.
 
 
 def begin() -> None:
-    """To the journal with its priorities where there is one, else to stderr."""
-    everything = logging.getLogger()
-    everything.setLevel(logging.INFO)
-    everything.addHandler(Beside(_handler()))
+    """Configure logging: to the systemd journal, with priorities, if it is available, and otherwise to
+    stderr.
+    """
+    root_logger = logging.getLogger()
+    root_logger.setLevel(logging.INFO)
+    root_logger.addHandler(Beside(_handler()))
     logging.getLogger("uvicorn").setLevel(logging.WARNING)
 
 
 class Beside(logging.handlers.QueueHandler):
-    """Hands each line to another handler, in a thread."""
+    """A logging handler that queues records and passes them to another handler in a background thread."""
 
     queue: queue.Queue[logging.LogRecord]
 
@@ -40,42 +44,48 @@ class Beside(logging.handlers.QueueHandler):
         threading.Thread(target=self._write, name="log", daemon=True).start()
 
     def enqueue(self, record: logging.LogRecord) -> None:
-        """Never waits."""
+        """Queue a record without blocking. If the queue is full, drop the record and count it."""
         try:
             self.queue.put_nowait(record)
         except queue.Full:
             self._lost += 1
 
     def flush(self) -> None:
-        """Wait until all is written, for a moment at most; logging calls it when the process ends."""
+        """Wait up to `FLUSH_TIMEOUT_S` for all queued records to be written. `logging` calls this at exit."""
         with self.queue.all_tasks_done:
             self.queue.all_tasks_done.wait_for(lambda: not self.queue.unfinished_tasks, LAST_WORDS_S)
 
     def _write(self) -> None:
         while True:
             record = self.queue.get()
-            precede()  # whoever holds the interpreter's lock must get a processor
+            precede()  # This thread must not be starved of CPU time while it holds the GIL.
             if self._lost:
-                text, self._lost = f"{self._lost} lines of this log are lost: writing it was blocked", 0
+                text, self._lost = f"Dropped {self._lost} log lines because writing the log was blocked.", 0
                 self._handler.emit(logging.LogRecord("log", logging.WARNING, "", 0, text, (), None))
-            self._handler.emit(record)  # without its lock, which the end of the process would wait for
+            self._handler.emit(record)  # Bypass the handler's lock, which process exit would wait for.
             self.queue.task_done()
 
 
 class Stderr(logging.Handler):
-    """Writes past `sys.stderr`, whose lock the end of the process would wait for."""
+    """A logging handler that writes directly to file descriptor 2.
+
+    It bypasses `sys.stderr`, whose lock could block the process from exiting.
+    """
 
     def emit(self, record: logging.LogRecord) -> None:
-        """One line, and a traceback if it has one; what a script printed begins no other."""
-        left = memoryview(f"{one_entry(self.format(record))}\n".encode())
-        with suppress(OSError):  # nobody reads it any more
-            while left:
-                left = left[os.write(2, left) :]
+        """Write one record, including any traceback.
+
+        Continuation lines are indented, so that a script's output cannot be mistaken for another log entry.
+        """
+        remaining = memoryview(f"{one_entry(self.format(record))}\n".encode())
+        with suppress(OSError):  # The reader of stderr may be gone.
+            while remaining:
+                remaining = remaining[os.write(2, remaining) :]
 
 
 def _handler() -> logging.Handler:
     try:
-        from systemd.journal import JournalHandler  # noqa: PLC0415 (only where systemd-python is installed)
+        from systemd.journal import JournalHandler  # noqa: PLC0415 (systemd-python is optional)
     except ImportError:
         JournalHandler = None  # noqa: N806
     if JournalHandler is not None and sd_notify.under_systemd():

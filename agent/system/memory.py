@@ -1,25 +1,27 @@
-"""What a process has in its memory, and in no file."""
+"""Process memory settings: disabling core dumps, and returning freed memory to the operating system."""
 
 from __future__ import annotations
 
 import ctypes
 
-_PR_SET_DUMPABLE = 4  # linux/prctl.h
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h
-_LARGE_BYTES = 272 * 1024  # asyncio takes 256 KiB for each read from a connection, and gives it back at once
+_PR_SET_DUMPABLE = 4  # From linux/prctl.h.
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # From malloc.h.
+_LARGE_BYTES = 272 * 1024  # Above the 256 KiB that asyncio allocates and frees for each socket read.
 
 
 def keep_from_dumps() -> None:
-    """This process leaves no core dump from now on; the programs that it starts do as before."""
+    """Disable core dumps of this process. Programs that it executes are not affected."""
     ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0)
 
 
 def give_back_large_blocks() -> None:
-    """Have each large block be the system's again as soon as it isn't used.
+    """Configure malloc to return each large block to the operating system as soon as it is freed.
 
-    glibc raises that limit to the largest block that was ever freed, and keeps what is smaller: what an agent
-    needs once, to read what AWS says of a service, would take 8 MB for good. Source: mallopt(3).
+    By default, glibc raises its mmap threshold to the largest block that was ever freed, and retains smaller
+    blocks. The memory that the agent needs once to parse an AWS service model would then occupy 8 MB
+    permanently. Source: mallopt(3).
     """
     mallopt = ctypes.CDLL(None).mallopt
     mallopt(_M_MMAP_THRESHOLD, _LARGE_BYTES)
-    mallopt(_M_TRIM_THRESHOLD, 2 * _LARGE_BYTES)  # or the heap would grow and shrink with each such read
+    # Otherwise, the heap would grow and shrink with each socket read.
+    mallopt(_M_TRIM_THRESHOLD, 2 * _LARGE_BYTES)

@@ -1,4 +1,4 @@
-"""Where the programs are that the agent and its kits run, whoever asks."""
+"""The fixed search path for the programs that the agent and its recovery kits run."""
 
 from __future__ import annotations
 
@@ -8,5 +8,8 @@ PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 def find_program(name: str) -> str | None:
-    """As a command finds it: the PATH of an ordinary user, of `su` and of cron lacks the sbin folders."""
+    """Return the path of a program on the agent's fixed search path, or None if it is not installed.
+
+    The caller's own PATH is ignored, because it lacks the sbin directories for ordinary users, `su` and cron.
+    """
     return shutil.which(name, path=PATH)

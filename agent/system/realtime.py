@@ -1,6 +1,7 @@
-"""Keeping the heartbeat even on a machine that is short of memory and processor time.
+"""Memory locking and real-time scheduling, which keep heartbeats on time when the host is overloaded.
 
-Each of these needs a privilege that the service has and a test may not; what isn't permitted is said.
+Both need privileges that the service has but a test may lack. A setting that is not permitted is reported to
+the caller.
 """
 
 from __future__ import annotations
@@ -9,15 +10,18 @@ import ctypes
 import logging
 import os
 
-_MCL_CURRENT, _MCL_FUTURE, _MCL_ONFAULT = 1, 2, 4  # linux/mman.h: lock what is touched, not what is mapped
+# From linux/mman.h. MCL_ONFAULT locks only the pages that are touched, not every mapped page.
+_MCL_CURRENT, _MCL_FUTURE, _MCL_ONFAULT = 1, 2, 4
 
-_RESET_ON_FORK = os.SCHED_RESET_ON_FORK  # what kits start runs as anything else; new threads do, too
+_RESET_ON_FORK = os.SCHED_RESET_ON_FORK  # Child processes and new threads start at normal priority.
 
 _log = logging.getLogger(__name__)
 
 
 def take_precedence() -> list[str]:
-    """Lock memory and take real-time priority; what wasn't permitted."""
+    """Lock the process's memory and switch to real-time scheduling. Return the settings that were not
+    permitted.
+    """
     refused = []
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.mlockall(_MCL_CURRENT | _MCL_FUTURE | _MCL_ONFAULT) != 0:
@@ -30,11 +34,12 @@ def take_precedence() -> list[str]:
 
 
 def precede() -> None:
-    """Give this thread the event loop's priority for good, if that one has it.
+    """Give the calling thread real-time priority permanently, if the event loop's thread has it.
 
-    For threads whose work decides who runs a service. A thread without it that holds the interpreter's
-    lock, and gets no processor, holds up the event loop, whatever that one's priority.
+    Use this in threads whose work affects failover decisions. It prevents priority inversion: a normal thread
+    that is starved of CPU time while it holds the GIL blocks the event loop, regardless of the loop's
+    priority.
     """
-    first = os.getpid()  # the thread of that number runs the loop
-    if os.sched_getscheduler(first) == os.SCHED_RR | _RESET_ON_FORK:
+    main_thread = os.getpid()  # The thread whose ID equals the PID runs the event loop.
+    if os.sched_getscheduler(main_thread) == os.SCHED_RR | _RESET_ON_FORK:
         os.sched_setscheduler(0, os.SCHED_RR | _RESET_ON_FORK, os.sched_param(1))

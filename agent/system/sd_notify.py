@@ -1,6 +1,7 @@
-"""Telling systemd that the agent is ready, alive and ending; nothing happens where there is no systemd.
+"""Readiness, watchdog and shutdown notifications to systemd. Without systemd, nothing is sent.
 
-Keeps: a systemd that hangs or is gone holds nothing up (systemd-python's `notify` would wait for it).
+Invariants:
+- A hung or missing systemd never blocks the agent. (The `notify` function of systemd-python would block.)
 """
 
 from __future__ import annotations
@@ -12,29 +13,35 @@ from collections.abc import Callable
 
 
 def notify(state: str) -> None:
-    """Send e.g. "READY=1". Source: sd_notify(3)."""
+    """Send a state such as "READY=1" to systemd without blocking. See sd_notify(3)."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if address[:1] not in {"/", "@"}:
         return
-    if address[0] == "@":  # an abstract socket
+    if address[0] == "@":  # The address is in the abstract socket namespace.
         address = f"\0{address[1:]}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
         sock.setblocking(False)
         try:
             sock.sendto(state.encode(), address)
         except OSError:
-            return  # systemd's queue is full or it is gone: the next one will do
+            return  # systemd is gone or its queue is full. The next notification will suffice.
 
 
 def watchdog_period_s() -> float | None:
-    """How often systemd wants to hear from this process; None if it doesn't watch it."""
-    limit_us = os.environ.get("WATCHDOG_USEC", "")
+    """Return the interval in seconds between keep-alive pings to systemd, a third of its watchdog timeout.
+
+    Return None if systemd's watchdog is not enabled for this process.
+    """
+    timeout_us = os.environ.get("WATCHDOG_USEC", "")
     watched = os.environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
-    return int(limit_us) / 1_000_000 / 3 if limit_us.isdigit() and watched else None
+    return int(timeout_us) / 1_000_000 / 3 if timeout_us.isdigit() and watched else None
 
 
 async def feed_watchdog(alive: Callable[[], bool]) -> None:
-    """Say that the loop turns and the core is stepped, until cancelled."""
+    """Ping systemd's service watchdog periodically, whenever `alive()` is true, until cancelled.
+
+    Return immediately if that watchdog is not enabled.
+    """
     period_s = watchdog_period_s()
     while period_s is not None:
         if alive():
@@ -43,5 +50,5 @@ async def feed_watchdog(alive: Callable[[], bool]) -> None:
 
 
 def under_systemd() -> bool:
-    """Does systemd's journal take this process's output?"""
+    """Return whether this process's output is connected to the systemd journal."""
     return "JOURNAL_STREAM" in os.environ

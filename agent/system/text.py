@@ -1,26 +1,30 @@
-"""What others wrote, such as an editor, a script or a service: how it is read, and how it is shown.
+"""Decoding and safe display of untrusted text, such as edited files and the output of scripts and services.
 
-Keeps: where it is shown no character of it moves a cursor, changes a colour or turns the direction of
-writing; and none begins a line where a line is an entry.
+Invariants:
+- Sanitized text cannot move the terminal's cursor, change colours or change the writing direction.
+- Sanitized text cannot forge an entry in a line-oriented log.
 """
 
 from __future__ import annotations
 
 import codecs
 
-UNREADABLE = "\N{REPLACEMENT CHARACTER}"  # in the place of what isn't text
-_BREAKS = (0x2028, 0x2029)  # lines and paragraphs, besides what control characters there are
-_TURNS = (0x061C, 0x200E, 0x200F, *range(0x202A, 0x202F), *range(0x2066, 0x206A))  # the direction of writing
+UNREADABLE = "\N{REPLACEMENT CHARACTER}"  # Replaces undecodable bytes and control characters.
+_BREAKS = (0x2028, 0x2029)  # The Unicode line and paragraph separators.
+# The control characters for bidirectional text.
+_TURNS = (0x061C, 0x200E, 0x200F, *range(0x202A, 0x202F), *range(0x2066, 0x206A))
 _UNPRINTABLE = (*range(32), *range(127, 160), *_BREAKS, *_TURNS)
 _PLAIN = dict.fromkeys(_UNPRINTABLE, UNREADABLE) | {ord("\n"): "\n", ord("\t"): "\t", ord("\r"): ""}
 _ONE_LINE = _PLAIN | dict.fromkeys((ord("\n"), ord("\t"), *_BREAKS), " ")
-_IN_JSON = {code: f"\\u{code:04x}" for code in _UNPRINTABLE if code >= 127}  # the others are escaped already
+# JSON encoders already escape the codes below 32.
+_IN_JSON = {code: f"\\u{code:04x}" for code in _UNPRINTABLE if code >= 127}
 
 
 def decoded(content: bytes, errors: str = "replace") -> str:
-    """The text of a file, without a byte order mark.
+    """Decode the contents of a text file, and remove any byte order mark.
 
-    UTF-8, or UTF-16 as Windows saves it: known by its mark, or by the zero of a first ASCII character.
+    The encoding is UTF-8, or UTF-16 as saved by Windows. UTF-16 is recognized by its byte order mark, or by
+    the zero byte of an initial ASCII character.
     """
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return content.decode("utf-16", errors)
@@ -30,25 +34,29 @@ def decoded(content: bytes, errors: str = "replace") -> str:
 
 
 def first_line(content: bytes) -> str:
-    """Of a file, without its end."""
+    """Decode the contents of a text file, and return the first line without its line ending."""
     return decoded(content).partition("\n")[0].partition("\r")[0]
 
 
 def plain(text: str) -> str:
-    """Its lines, as they are for the rest."""
+    """Return `text` with control characters replaced so that it is safe to print. Newlines and tabs are
+    kept.
+    """
     return text.translate(_PLAIN).encode(errors="replace").decode()
 
 
 def one_line(text: str) -> str:
-    """All of it in one."""
+    """Return `text` as a single line that is safe to print. Newlines and tabs become spaces."""
     return text.translate(_ONE_LINE).encode(errors="replace").decode()
 
 
 def one_entry(text: str) -> str:
-    """Of a log: none of its further lines looks like another entry."""
+    """Sanitize `text` for a log, and indent its continuation lines so that they do not look like new
+    entries.
+    """
     return "\n    ".join(map(one_line, text.splitlines()))
 
 
 def escaped(json: str) -> str:
-    """The same JSON, which also shows as it is on a terminal."""
+    """Return equivalent JSON in which the characters that could control a terminal are escaped."""
     return json.translate(_IN_JSON)

@@ -1,6 +1,7 @@
-"""Long work in the event loop, a little at a time.
+"""Cooperative time slicing of long computations on the event loop.
 
-Keeps: heartbeats and all else have their turn every few milliseconds, and half of the processor's time.
+Invariants:
+- Heartbeats and other tasks get to run every few milliseconds, and get at least half of the CPU time.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ T = TypeVar("T")
 
 
 async def in_slices(work: Generator[None, None, T]) -> T:
-    """What it returns; it yields as often as it can."""
+    """Run the generator `work` in short time slices with pauses in between, and return its return value.
+
+    The generator should yield as often as possible, because a slice can end only at a yield.
+    """
     while True:
         until = time.perf_counter() + SLICE_S
         try:
