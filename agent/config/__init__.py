@@ -1,7 +1,8 @@
-"""Parse TOML into a validated model, reporting all errors at once with file, line and key.
+"""Parser that turns `cluster.toml` into a validated model and reports all errors with file, line and key.
 
-The package exports `load` and `parse` lazily, because kits import it only for `errors.BadParameter`.
-`load` is both the submodule and a callable: one release exported the function and another the module.
+The package exports `load` and `parse` lazily, because recovery kits import it only for `errors.BadParameter`.
+For backward compatibility, `load` is both a submodule and a callable: one release exported the function and
+another the module.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ __all__ = ["load", "parse"]
 
 
 class _CallableLoadModule(ModuleType):
-    """The type of `agent.config.load`. Calling the module calls its function `load`."""
+    """Module type of `agent.config.load`, which forwards a call of the module to its `load` function."""
 
     def __call__(self, path: Path, kits: Any) -> Config:
         config: Config = self.load(path, kits)
@@ -30,7 +31,7 @@ class _CallableLoadModule(ModuleType):
 
 
 class _ConfigPackage(ModuleType):
-    """The type of this package."""
+    """Module type of the `agent.config` package, which imports `load` and `parse` on first access."""
 
     def __getattr__(self, name: str) -> Any:
         if name not in __all__:
@@ -39,7 +40,7 @@ class _ConfigPackage(ModuleType):
         return module if name == "load" else module.parse
 
     def __setattr__(self, name: str, value: object) -> None:
-        # The import system binds the submodule here, whichever statement imports it first.
+        # Every form of import binds the submodule through this method, so the module is always made callable.
         if name == "load" and isinstance(value, ModuleType):
             value.__class__ = _CallableLoadModule
         super().__setattr__(name, value)

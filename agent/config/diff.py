@@ -1,12 +1,16 @@
-"""What it takes to put a new configuration in the place of the one in force.
+"""Comparison of a new configuration with the active configuration, to plan or reject the change.
 
-Keeps:
-- nothing in service anywhere in the cluster is forgotten, or started a second time under another name:
-  a resource is what it touches, not what it is called;
-- what a resource in service touches goes to no other hierarchy: another node could start that before this one
-  has let go of it;
-- what goes on running is removed as it was restored: whoever changes what it touches takes it out first;
-- what rests on a resource that would have to stop isn't stopped for it.
+A resource is identified by the objects that it manages (`Kit.touches`), such as an IP address or a mount
+point, rather than by its tag.
+
+Invariants:
+- No resource that is in service anywhere in the cluster is left running unmanaged, or started a second time
+  under another name.
+- An object that an in-service resource manages never moves to another hierarchy, because another node could
+  start that hierarchy before the current node has released the object.
+- A resource is stopped with parameters that manage the objects it was started with. If a change drops one of
+  those objects, the resource is taken out of service first.
+- A change is rejected if it would stop a resource only because one of its dependencies must stop.
 """
 
 from __future__ import annotations
@@ -22,90 +26,115 @@ from agent.core.enums import Quorum
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.model import Cluster, Hierarchy, Resource, Thing
 
-_RESTART = "restart the agent: systemctl restart kagemusha; applications keep running"
+_RESTART = "restart the agent with `systemctl restart kagemusha` to activate it. Applications keep running."
 _RESTART_ALL = (
-    "nodes that differ in it could both have a majority: undo the change, apply it to all nodes "
-    "(kage config apply FILE), or take every hierarchy out of service, then restart all agents"
+    "nodes with different values could each have a majority (split-brain). Undo the change, apply it to all "
+    "nodes with `kage config apply FILE`, or take every hierarchy out of service and then restart all "
+    "agents."
 )
 _BY_PRESET = ("cluster.heartbeat_interval", "cluster.dead_after")
-# By replicated kit: the optional parameters that may change while the resource is in service.
+# For each replicated kit, the optional parameters that may change while the resource is in service.
 _CHANGEABLE_IN_SERVICE = {"mirror": ("comm_path", "bitmap_chunk_kib")}
 
 
 @dataclass(frozen=True)
 class InService:
-    """A hierarchy that runs, or may run."""
+    """The node on which a hierarchy is, or may be, in service, and the affected resources."""
 
     node: NodeId
-    tags: Collection[Tag]  # the resources that are, or may be, in service there
+    tags: Collection[Tag]  # The resources that are, or may be, in service on that node.
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What a new configuration means for what is there. No `refusals`: it may come into force."""
+    """The effects of a configuration change on the agent and on the resources that are in service.
 
-    restarts: tuple[str, ...]  # what a starting agent takes up alone
-    stops: tuple[str, ...]  # what a starting agent takes up, too, but only while nothing is in service
-    refusals: tuple[str, ...]  # what can't be done to what is in service, and then what can be done
-    replaced: tuple[Tag, ...]  # taken out of service, and started with other parameters
-    removed: tuple[Tag, ...]  # taken out of service, and forgotten
-    retuned: tuple[Tag, ...]  # the same things in other ways: they go on running
-    grown: tuple[Tag, ...]  # they touch more than before: they go on running, and the rest is restored
+    The first three fields are messages for the operator, and the others are resource tags. A change with
+    `refusals` must be rejected.
+    """
+
+    restarts: tuple[str, ...]  # Changed settings that require an agent restart.
+    # Changed settings that need a restart and are unsafe if they differ between nodes.
+    stops: tuple[str, ...]
+    refusals: tuple[str, ...]  # Changes that are unsafe for in-service resources, followed by the next steps.
+    replaced: tuple[Tag, ...]  # Resources that are stopped, then started with the new parameters.
+    removed: tuple[Tag, ...]  # Resources that are stopped and deleted.
+    retuned: tuple[Tag, ...]  # Resources that manage the same objects with new parameters. They keep running.
+    grown: tuple[Tag, ...]  # Resources that keep running and gain objects, which are then restored.
 
     @property
     def retiring(self) -> tuple[Tag, ...]:
-        """What has to be out of service before it comes into force."""
+        """Return the resources that must be stopped before the new configuration is activated."""
         return (*self.replaced, *self.removed)
 
     @property
     def changed(self) -> tuple[Tag, ...]:
-        """The resources that are others from then on."""
+        """Return the in-service resources that remain in the new configuration with a changed definition."""
         return (*self.replaced, *self.retuned, *self.grown)
 
 
 def plan(old: Config, new: Config, running: Mapping[HierarchyId, InService]) -> Plan:
-    """Compare two configurations, as far as `running` says that it matters."""
-    by_vote = Quorum.MAJORITY in (old.cluster.quorum, new.cluster.quorum)
+    """Plan the change from the configuration `old` to `new`, given the hierarchies that are in service."""
+    uses_majority = Quorum.MAJORITY in (old.cluster.quorum, new.cluster.quorum)
     before, after = _settings(old), _settings(new)
     changed = {
-        what: agreed and by_vote for what, (_, agreed) in before.items() if after[what] != before[what]
+        setting: must_match and uses_majority
+        for setting, (_, must_match) in before.items()
+        if after[setting] != before[setting]
     }
     gained = _gained(old, new)
     if _preset(old) != _preset(new) and None not in (_preset(old), _preset(new)):
-        times = [changed.pop(what) for what in _BY_PRESET if what in changed]
-        changed["cluster.preset"] = any(times)
-    found = [
-        _Comparison(old, new, each, running=running[each.name], gained=gained)
-        for each in old.cluster.hierarchies
-        if each.name in running
+        timing_changes = [changed.pop(setting) for setting in _BY_PRESET if setting in changed]
+        changed["cluster.preset"] = any(timing_changes)
+    comparisons = [
+        _Comparison(old, new, hierarchy, running=running[hierarchy.name], gained=gained)
+        for hierarchy in old.cluster.hierarchies
+        if hierarchy.name in running
     ]
     return Plan(
-        restarts=tuple(f"{what} changed; {_RESTART}" for what, agreed in changed.items() if not agreed),
-        stops=tuple(f"{what} changed; {_RESTART_ALL}" for what, agreed in changed.items() if agreed),
-        refusals=tuple(text for each in found if each.refusals for text in (*each.refusals, each.way_out)),
-        replaced=tuple(tag for each in found for tag in each.replaced),
-        removed=tuple(tag for each in found for tag in each.removed),
-        retuned=tuple(tag for each in found for tag in each.retuned),
-        grown=tuple(tag for each in found for tag in each.grown),
+        restarts=tuple(
+            f"{setting} changed; {_RESTART}" for setting, must_match in changed.items() if not must_match
+        ),
+        stops=tuple(
+            f"{setting} changed; {_RESTART_ALL}" for setting, must_match in changed.items() if must_match
+        ),
+        refusals=tuple(
+            text
+            for comparison in comparisons
+            if comparison.refusals
+            for text in (*comparison.refusals, comparison.way_out)
+        ),
+        replaced=tuple(tag for comparison in comparisons for tag in comparison.replaced),
+        removed=tuple(tag for comparison in comparisons for tag in comparison.removed),
+        retuned=tuple(tag for comparison in comparisons for tag in comparison.retuned),
+        grown=tuple(tag for comparison in comparisons for tag in comparison.grown),
     )
 
 
 def unlike(theirs: Cluster, mine: Cluster) -> tuple[HierarchyId, ...]:
-    """The hierarchies of which a resource is another one in these two configurations."""
-    before = {(spec.name, each.tag): each for spec in theirs.hierarchies for each in spec.resources}
+    """Return the hierarchies in which a resource of `mine` would replace the same resource of `theirs`.
+
+    This is the case if the resource has another kit in `mine`, or no longer manages all of the same objects.
+    """
+    before = {
+        (spec.name, resource.tag): resource for spec in theirs.hierarchies for resource in spec.resources
+    }
     return tuple(
         spec.name
         for spec in mine.hierarchies
         if any(
-            _is_another(before[spec.name, each.tag], each)
-            for each in spec.resources
-            if (spec.name, each.tag) in before
+            _is_another(before[spec.name, resource.tag], resource)
+            for resource in spec.resources
+            if (spec.name, resource.tag) in before
         )
     )
 
 
 def _is_another(before: Resource, now: Resource) -> bool:
-    """It would have to be stopped and started. One that touches more than before goes on."""
+    """Return whether a resource must be restarted because its kit changed or it lost a managed object.
+
+    A resource that only gains objects can keep running.
+    """
     return before.kit != now.kit or not set(now.touches) >= set(before.touches)
 
 
@@ -119,51 +148,60 @@ def _may_change_in_service(before: ResourceSetup, after: ResourceSetup, node: No
 
 
 def _preset(config: Config) -> str | None:
-    """The preset whose times a configuration has."""
-    return next((name for name, each in PRESETS.items() if each == config.cluster.heartbeat), None)
+    """Return the name of the preset that matches the configuration's heartbeat timing, or None."""
+    return next((name for name, heartbeat in PRESETS.items() if heartbeat == config.cluster.heartbeat), None)
 
 
 def _settings(config: Config) -> Mapping[str, tuple[object, bool]]:
-    """What an agent takes up once, and whether grants are safe only if all nodes hold it alike."""
+    """Return the settings that an agent reads only at startup, indexed by their name in messages.
+
+    Each entry holds the value, and whether leases are safe only if all nodes use the same value.
+    """
     cluster = config.cluster
     return {
-        "cluster.name": (cluster.name, config.arbiter is not None),  # whose records go by it
-        "the nodes": (sorted(cluster.nodes), True),
-        "cluster.replaced": (sorted(cluster.replaced), True),  # other voters under the same names
-        "the comm paths": (config.paths, False),
+        "cluster.name": (cluster.name, config.arbiter is not None),  # The arbiter's records are keyed by it.
+        "the set of nodes": (sorted(cluster.nodes), True),
+        "cluster.replaced": (sorted(cluster.replaced), True),  # Changes the voters, but not their names.
+        "the comm path configuration": (config.paths, False),
         "cluster.workers": (config.guests, False),
         "cluster.key_file": (config.key_file, False),
         "cluster.heartbeat_interval": (cluster.heartbeat.interval_ms, False),
         "cluster.dead_after": (cluster.heartbeat.dead_after_ms, True),
         "cluster.quorum": (cluster.quorum, True),
-        "cluster.witnesses": (sorted(cluster.witnesses), False),  # their votes are those of nodes
+        "cluster.witnesses": (sorted(cluster.witnesses), False),  # Witnesses vote like any other node.
         "[arbiter]": (
             (config.arbiter, implied_region(config.arbiter, config.aws.region), config.former_arbiter),
             True,
         ),
         "cluster.takeover_margin": (cluster.takeover_margin_ms, True),
-        "cluster.stop_within": (cluster.stop_within_ms, True),
+        "cluster.stop_timeout": (cluster.stop_within_ms, True),
         "cluster.on_authority_lost": (cluster.on_authority_lost, False),
         "[fencing]": ((cluster.fencing, config.fencing_levels), False),
-        "[self_fence]": (config.self_fence.command, False),  # the guardian was told what to do
+        "[self_fence]": (config.self_fence.command, False),  # The guardian receives the command at startup.
         "[watchdog]": (config.watchdog, False),
-        "[aws]": (config.aws, False),  # calls under way would lose their session, and look like failures
+        "[aws]": (config.aws, False),  # Replacing the session would make calls in progress fail.
     }
 
 
 def _gained(old: Config, new: Config) -> Mapping[Thing, Collection[Hierarchy]]:
-    """What resources of these hierarchies touch, and didn't before."""
-    had = {each.tag: each.touches for spec in old.cluster.hierarchies for each in spec.resources}
-    found = defaultdict[Thing, list[Hierarchy]](list)
+    """Map each object that a resource manages in `new` but not in `old` to the hierarchies that gain it."""
+    old_objects = {
+        resource.tag: resource.touches for spec in old.cluster.hierarchies for resource in spec.resources
+    }
+    gained = defaultdict[Thing, list[Hierarchy]](list)
     for spec in new.cluster.hierarchies:
-        for each in spec.resources:
-            for thing in set(each.touches).difference(had.get(each.tag, ())):
-                found[thing].append(spec)
-    return found
+        for resource in spec.resources:
+            for managed in set(resource.touches).difference(old_objects.get(resource.tag, ())):
+                gained[managed].append(spec)
+    return gained
 
 
 class _Comparison:
-    """One hierarchy that is in service, as it is and as it would be."""
+    """Comparison of the old and new definitions of one hierarchy that is in service.
+
+    The constructor sorts the changed resources into `replaced`, `removed`, `retuned` and `grown` (see
+    `Plan`), and lists unsafe changes in `refusals`.
+    """
 
     def __init__(
         self,
@@ -178,122 +216,150 @@ class _Comparison:
         self.refusals = list[str]()
         self.replaced, self.removed = list[Tag](), list[Tag]()
         self.retuned, self.grown = list[Tag](), list[Tag]()
-        self._after = next((each for each in new.cluster.hierarchies if each.name == spec.name), None)
+        self._after = next(
+            (hierarchy for hierarchy in new.cluster.hierarchies if hierarchy.name == spec.name), None
+        )
         self._then = spec.name if self._after is not None else self._new_name()
         if self._after is None:
             self._refuse(spec.name, self._gone())
         elif running.node not in self._after.nodes:
-            self._refuse(spec.name, f"{running.node} may not run it any more")
+            self._refuse(spec.name, f"the new configuration does not allow {running.node} to run it")
         elif new.cluster.replaced.count(running.node) > old.cluster.replaced.count(running.node):
-            self._refuse(spec.name, f"another machine would take the place of {running.node}")
+            self._refuse(spec.name, f"the new configuration replaces the host of {running.node}")
         else:
-            for each in spec.resources:
-                if each.tag in running.tags:
-                    self._compare(each, self._after)
+            for resource in spec.resources:
+                if resource.tag in running.tags:
+                    self._compare(resource, self._after)
             self._spare_what_rests_on_them()
 
     def _refuse(self, what: str, why: str) -> None:
-        self.refusals.append(f"{what} is in service on {self._running.node}, and {why}")
+        self.refusals.append(f"cannot change {what} while it is in service on {self._running.node}: {why}")
 
     @property
     def way_out(self) -> str:
-        """How such a change is made all the same, or not."""
-        name, then = self._spec.name, self._then
-        if to := self._elsewhere():
-            move = f"kage in-service {name} --node {to}"
-            return f"undo the change, or move {name} first: {move}; then make the change again"
-        stop = f"undo the change, or stop {name} for it: kage out-of-service {name}"
-        again = "then kage config apply FILE (or kage config reload on every node)"
-        return f"{stop}, {again}" + (f", then kage in-service {then}" if then is not None else "")
+        """Return instructions that tell the operator how to make the rejected change safely."""
+        name, new_name = self._spec.name, self._then
+        if target := self._elsewhere():
+            move = f"kage in-service {name} --node {target}"
+            return f"Undo the change, or first move {name} with `{move}` and then make the change again."
+        stop = f"Undo the change, or stop {name} with `kage out-of-service {name}`"
+        apply_step = "then run `kage config apply FILE` (or `kage config reload` on every node)"
+        return f"{stop}, {apply_step}" + (
+            f", then run `kage in-service {new_name}`." if new_name is not None else "."
+        )
 
     def _elsewhere(self) -> NodeId | None:
-        """Where it can run before the change and after it, if its node alone is in the way."""
+        """Return a node that may run the hierarchy in both configurations, if its current node no longer may.
+
+        Return None if the current node is still allowed, the hierarchy is deleted, or there is no such node.
+        """
         if self._after is None or self._running.node in self._after.nodes:
             return None
         return next((node for node in self._after.nodes if node in self._spec.nodes), None)
 
     def _gone(self) -> str:
         if self._then is None:
-            return "the new configuration doesn't have it"
-        return f"the new configuration calls it {self._then}: a hierarchy keeps its name while it runs"
+            return "the new configuration deletes it"
+        return f"the new configuration renames it to {self._then}"
 
     def _new_name(self) -> HierarchyId | None:
-        """The new hierarchy that touches the same things."""
-        known = {each.name for each in self._old.cluster.hierarchies}
-        things = {thing for each in self._spec.resources for thing in each.touches}
-        for each in self._new.cluster.hierarchies:
-            if each.name not in known and any(things.intersection(one.touches) for one in each.resources):
-                return each.name
+        """Detect a rename: return a new hierarchy that manages an object of this hierarchy, or None."""
+        known = {hierarchy.name for hierarchy in self._old.cluster.hierarchies}
+        objects = {managed for resource in self._spec.resources for managed in resource.touches}
+        for hierarchy in self._new.cluster.hierarchies:
+            if hierarchy.name not in known and any(
+                objects.intersection(resource.touches) for resource in hierarchy.resources
+            ):
+                return hierarchy.name
         return None
 
     def _compare(self, before: Resource, after: Hierarchy) -> None:
         tag, node = before.tag, self._running.node
-        now = next((each for each in after.resources if each.tag == tag), None)
-        if now is None:
+        updated = next((resource for resource in after.resources if resource.tag == tag), None)
+        if updated is None:
             self._compare_gone(before, after)
             return
         if self._hands_on(before):
             return
-        was, will_be = self._old.resources[tag], self._new.resources[tag]
-        if (was.kit, was.parameters.get(node)) == (will_be.kit, will_be.parameters.get(node)):
+        old_setup, new_setup = self._old.resources[tag], self._new.resources[tag]
+        if (old_setup.kit, old_setup.parameters.get(node)) == (new_setup.kit, new_setup.parameters.get(node)):
             return
-        if before.replicated and not _may_change_in_service(was, will_be, node):
-            self._refuse(tag, "it holds data: its parameters can't change while it runs")
-        elif _is_another(before, now):
+        if before.replicated and not _may_change_in_service(old_setup, new_setup, node):
+            self._refuse(tag, "it holds replicated data, and the new configuration changes its parameters")
+        elif _is_another(before, updated):
             self.replaced.append(tag)
-        elif set(now.touches) == set(before.touches):
+        elif set(updated.touches) == set(before.touches):
             self.retuned.append(tag)
         else:
             self.grown.append(tag)
 
     def _compare_gone(self, before: Resource, after: Hierarchy) -> None:
-        home = next((each.name for each in self._new.cluster.hierarchies if before.tag in _tags(each)), None)
-        if home is not None:
-            self._refuse(before.tag, f"moves from hierarchy {self._spec.name} to {home}")
+        new_hierarchy = next(
+            (hierarchy.name for hierarchy in self._new.cluster.hierarchies if before.tag in _tags(hierarchy)),
+            None,
+        )
+        if new_hierarchy is not None:
+            self._refuse(
+                before.tag,
+                f"the new configuration moves it from hierarchy {self._spec.name} to {new_hierarchy}",
+            )
         elif renamed := _same(
-            before.touches, [each for each in after.resources if each.tag not in _tags(self._spec)]
+            before.touches,
+            [resource for resource in after.resources if resource.tag not in _tags(self._spec)],
         ):
             self._refuse(
                 before.tag,
-                f"the new configuration calls it {renamed}: a resource keeps its tag while it runs",
+                f"the new configuration renames it to {renamed}",
             )
         elif not self._hands_on(before):
             self.removed.append(before.tag)
 
     def _hands_on(self, before: Resource) -> bool:
-        """Refuse it where another hierarchy gets what this resource touches."""
-        for thing in before.touches:
-            for other in self._gained.get(thing, ()):
-                if other.name != self._spec.name and (not thing.local or self._running.node in other.nodes):
+        """Reject the change and return True if an object of the resource moves to another hierarchy."""
+        for managed in before.touches:
+            for other in self._gained.get(managed, ()):
+                if other.name != self._spec.name and (not managed.local or self._running.node in other.nodes):
                     self._refuse(
-                        before.tag, f"{thing.name} goes from hierarchy {self._spec.name} to {other.name}"
+                        before.tag,
+                        f"the new configuration moves {managed.name} from hierarchy {self._spec.name} to "
+                        f"{other.name}",
                     )
                     return True
         return False
 
     def _spare_what_rests_on_them(self) -> None:
-        """Refuse to stop what would have to stop only because of what it rests on."""
-        going = [*self.replaced, *self.removed]
-        rests_on: dict[Tag, set[Tag]] = {}
-        for each in self._spec.resources:  # children first
-            below = set(each.depends_on).union(*(rests_on[child] for child in each.depends_on))
-            rests_on[each.tag] = below
-        for tag in going:
-            above = [each for each in rests_on if tag in rests_on[each] and each not in going]
-            if spared := [each for each in above if each in self._running.tags]:
-                what = "the new configuration doesn't have it" if tag in self.removed else "it changes"
-                self._refuse(tag, f"{what}, and {', '.join(spared)} would have to stop for that")
+        """Reject the change if it replaces or deletes a resource on which other in-service resources depend.
+
+        Dependents that are themselves replaced or deleted do not count.
+        """
+        stopping = [*self.replaced, *self.removed]
+        dependencies: dict[Tag, set[Tag]] = {}
+        for resource in self._spec.resources:  # Dependencies come before their dependents.
+            transitive = set(resource.depends_on).union(
+                *(dependencies[child] for child in resource.depends_on)
+            )
+            dependencies[resource.tag] = transitive
+        for tag in stopping:
+            dependents = [
+                other for other in dependencies if tag in dependencies[other] and other not in stopping
+            ]
+            if affected := [other for other in dependents if other in self._running.tags]:
+                cause = "deleting it" if tag in self.removed else "restarting it with the new parameters"
+                self._refuse(
+                    tag, f"{cause} would also stop the resources that depend on it: {', '.join(affected)}"
+                )
                 if tag in self.removed:
                     self.refusals.append(
-                        f"to avoid the stop: keep {tag} in the file, but remove it from every depends_on; "
-                        "run kage config reload on every node; then delete it"
+                        f"To delete {tag} without stopping its dependents, keep it in the file but remove "
+                        "it from every depends_on, run `kage config reload` on every node, and then delete "
+                        "it."
                     )
 
 
 def _tags(hierarchy: Hierarchy) -> set[Tag]:
-    return {each.tag for each in hierarchy.resources}
+    return {resource.tag for resource in hierarchy.resources}
 
 
 def _same(things: Collection[Thing], resources: Collection[Resource]) -> Tag | None:
-    """The resource that touches one of these."""
-    return next((each.tag for each in resources if set(things).intersection(each.touches)), None)
+    """Return the tag of the first of `resources` that manages one of `objects`, or None."""
+    return next((resource.tag for resource in resources if set(things).intersection(resource.touches)), None)

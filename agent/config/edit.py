@@ -1,6 +1,7 @@
-"""Edits of a configuration's text for `kage node`, `kage extend` and arbiter migration.
+"""Text edits of `cluster.toml` for `kage node`, `kage extend` and arbiter migration.
 
-Each function takes a valid text, returns the edited text, and raises ConfigEditError if it cannot.
+Each `with_` and `without_` function takes a valid configuration text and returns the edited text. It raises
+ConfigEditError if the edit cannot be made.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ def with_nodes(text: str, hierarchy: str, nodes: Sequence[str]) -> str:
 
 
 def own_settings(text: str, node: str) -> dict[str, object]:
-    """Return the node's overrides by TAG.KEY. The name of a fencing level serves as its tag."""
+    """Return the parameter overrides of `node`, keyed by TAG.KEY.
+
+    TAG is the tag of a resource or the name of a fencing level.
+    """
     return {
         f"{path[-1]}.{key}": value
         for path, table in _tables_with_overrides(tomllib.loads(text))
@@ -35,7 +39,7 @@ def own_settings(text: str, node: str) -> dict[str, object]:
 
 
 def with_own_settings(text: str, node: str, settings: Mapping[str, str]) -> str:
-    """Set overrides for one node. The keys of `settings` have the form TAG.KEY."""
+    """Set parameter overrides for `node`. The keys of `settings` have the form TAG.KEY."""
     editor = TomlEditor(text)
     paths = [path for path, _ in _tables_with_overrides(editor.values)]
     for setting, value in settings.items():
@@ -43,14 +47,15 @@ def with_own_settings(text: str, node: str, settings: Mapping[str, str]) -> str:
         if len(matches := [path for path in paths if path[-1] == tag]) != 1:
             tags = ", ".join(str(path[-1]) for path in paths)
             raise ConfigEditError(
-                f"{setting}: name one resource or fencing level before the dot; there are: {tags}"
+                f"invalid setting {setting}: the part before the last dot must name exactly one resource or "
+                f"fencing level. Choose from: {tags}"
             )
         editor.set((*matches[0], "node", node, key), value)
     return editor.text()
 
 
 def with_machine(text: str, node: str, addresses: Mapping[str, str]) -> str:
-    """Record that a new machine replaces `node`, and set its addresses by comm path."""
+    """Add `node` to `cluster.replaced`, and set the address of its new host on each comm path."""
     editor = TomlEditor(text)
     _record_replacement(editor, node)
     for comm_path, address in addresses.items():
@@ -59,7 +64,7 @@ def with_machine(text: str, node: str, addresses: Mapping[str, str]) -> str:
 
 
 def with_node(text: str, node: str, addresses: Mapping[str, str]) -> str:
-    """Add a node with its addresses by comm path."""
+    """Add a node to the configuration text. `addresses` maps each comm path to the node's address."""
     editor = TomlEditor(text)
     for comm_path, address in addresses.items():
         editor.set(("comm_path", comm_path, node), address)
@@ -67,7 +72,7 @@ def with_node(text: str, node: str, addresses: Mapping[str, str]) -> str:
 
 
 def without_node(text: str, node: str) -> str:
-    """Remove a node from every table, and record that its machine no longer votes."""
+    """Remove a node from every table, and add it to `cluster.replaced` so that its host no longer votes."""
     editor = TomlEditor(text)
     _record_replacement(editor, node)
     values = editor.values
@@ -87,9 +92,9 @@ def without_node(text: str, node: str) -> str:
 
 
 def with_former_arbiter(text: str, before: str, region: str | None) -> str:
-    """Add the arbiter of the configuration `before` as the former arbiter.
+    """Copy the [arbiter] table of the old configuration text `before` into [arbiter.former] of `text`.
 
-    `region` is the [aws] region of `before`, which applies if that arbiter names none.
+    `region` is the [aws] region of `before`. It is used if the old arbiter has no region of its own.
     """
     former = {key: value for key, value in tomllib.loads(before)["arbiter"].items() if key != FORMER}
     if region is not None:
@@ -103,7 +108,7 @@ def with_former_arbiter(text: str, before: str, region: str | None) -> str:
 
 
 def without_former_arbiter(text: str) -> str:
-    """Remove the former arbiter."""
+    """Remove the [arbiter.former] table, which completes an arbiter migration."""
     editor = TomlEditor(text)
     editor.delete(("arbiter", FORMER))
     return editor.text()
@@ -114,7 +119,7 @@ def _record_replacement(editor: TomlEditor, node: str) -> None:
 
 
 def _tables_with_overrides(values: dict[str, Any]) -> Iterator[tuple[Where, dict[str, Any]]]:
-    """Yield the path and the content of each table that may contain `node.NODE`."""
+    """Yield the key path and table of each resource and fencing level. These allow per-node overrides."""
     for name, hierarchy in values.get("hierarchy", {}).items():
         for tag, table in hierarchy.get("resource", {}).items():
             yield ("hierarchy", name, "resource", tag), table

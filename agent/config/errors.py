@@ -1,4 +1,4 @@
-"""What is wrong with a configuration, told all at once."""
+"""Exceptions and error records of configuration validation."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from agent.config.toml.positions import Where
 
 
 class BadParameter(ValueError):
-    """A parameter dataclass's `__post_init__` refuses a value: which key, and what to write instead."""
+    """Raised by the `__post_init__` of a parameter dataclass to reject a value.
+
+    `key` names the offending key. `message` says what is wrong and how to fix it.
+    """
 
     def __init__(self, key: str, message: str) -> None:
         super().__init__(f"{key}: {message}")
@@ -19,21 +22,26 @@ class BadParameter(ValueError):
 
 @dataclass(frozen=True, order=True)
 class Problem:
-    """One thing wrong: `cluster.toml:12: hierarchy.app.nodes: no node is called "db-03"`."""
+    """One validation error, with the line and key at which it occurs in the configuration file."""
 
-    line: int  # 1 is the first; 0: the whole file
-    key: str  # dotted, e.g. hierarchy.groupware.resource.ip-vip.device
+    line: int  # Starts at 1; 0 means that the error concerns the whole file.
+    key: str  # Dotted key, such as hierarchy.groupware.resource.ip-vip.device.
     message: str
 
     def text(self, source: Path) -> str:
-        """The problem as people read it."""
+        """Format the error as `FILE:LINE: KEY: MESSAGE`, omitting the line and the key if there are none."""
         where = f"{source}:{self.line}" if self.line else str(source)
         return ": ".join(part for part in (where, self.key, self.message) if part)
 
 
 @dataclass(frozen=True)
 class Clash:
-    """The resource at `where` touches a thing that `holder` has; see agent.config.resolve.conflicts."""
+    """A conflict in which two parts of the configuration claim the same object, such as an IP address.
+
+    `thing` names the object. `holder` is the key path of the resource or comm path address that claimed it
+    first, and `where` is the key path of the resource that claims it again. See
+    `agent.config.resolve.conflicts`.
+    """
 
     thing: str
     holder: Where
@@ -42,23 +50,29 @@ class Clash:
 
 @dataclass(frozen=True)
 class Excess:
-    """There is more of something than is supported, however much more."""
+    """A violation of a size limit, such as the maximum number of resources.
+
+    `what` names the counted items. The count is omitted, so the violation compares equal when the count
+    changes.
+    """
 
     what: str
 
 
 @dataclass(frozen=True)
 class Loopback:
-    """The address at `where` is a loopback address, and another one of its comm path isn't."""
+    """A loopback address, at the key path `where`, on a comm path that also has non-loopback addresses."""
 
     where: Where
 
 
-Borne = Clash | Excess | Loopback  # refused in a new file; no reason to refuse one that is in force with it
+# Violations that can be grandfathered: they are errors in a new configuration, but only warnings if the
+# active configuration already has them.
+Borne = Clash | Excess | Loopback
 
 
 class ConfigError(Exception):
-    """A configuration that can't be used; `problems` are all of them, by line."""
+    """Raised for an unreadable or invalid configuration. `problems` lists all errors, sorted by line."""
 
     def __init__(self, source: Path, problems: Sequence[Problem]) -> None:
         super().__init__("\n".join(problem.text(source) for problem in problems))

@@ -1,4 +1,4 @@
-"""A TOML file to a checked `Config`, or a `ConfigError` with everything that is wrong with it."""
+"""Loader that turns a TOML file into a validated `Config`, or raises a `ConfigError` with all errors."""
 
 from __future__ import annotations
 
@@ -43,98 +43,130 @@ from agent.core.model import Cluster, CommPath
 from agent.system.text import decoded
 
 T = TypeVar("T")
-_Faults = dict[Borne, tuple[Where, str]]  # each with its place, and what to do
+_Faults = dict[Borne, tuple[Where, str]]  # The key path and the error message of each violation.
 
-MAX_BYTES = 1 << 20  # a thousand resources fit in a tenth of it
-MOST_RESOURCES, MOST_HIERARCHIES, MOST_VOTING = 1_000, 100, 32  # docs/limits.md
-_SPLIT = "split them into two clusters"
+MAX_BYTES = 1 << 20  # A thousand resources need about a tenth of this size.
+MOST_RESOURCES, MOST_HIERARCHIES, MOST_VOTING = 1_000, 100, 32  # See docs/limits.md.
+_SPLIT = "Split them into two clusters"
 _TOP_KEYS = (
     *("cluster", "comm_path", "hierarchy", "arbiter", "fencing", "watchdog", "aws", "self_fence"),
     *("notify", "console", "pool", "rule", "class", "health"),
 )
 _POSITION = re.compile(r" \(at (?:line (\d+), column (\d+)|end of document)\)\Z")
 _KEY_TUPLE, _KEY = re.compile(r"\('.*\)"), re.compile(r"'([^']*)'")
-_REMEDIES = (  # how tomllib's messages begin, and what to do
-    ("Invalid value", 'a string needs straight quotes ("), a list brackets; true and false are lower case'),
-    ("Cannot overwrite a value", "this key or table is there twice; keep one of them"),
-    ("Unclosed array", "a list ends with ]"),
-    ("Cannot declare", "put all keys of a table under one header"),
-    ("Expected newline", "one key = value on each line; a number can't begin with 0"),
-    ("Expected '='", 'write key = "value"'),
-    ("Illegal character '\\n'", "a string ends on the line where it begins"),
-    ("Found invalid character '\\n'", "a string ends on the line where it begins"),
-    ("Found invalid character '\\r'", "save the file with the line ends of Unix or Windows"),
-    ("Unescaped '\\' in a string", "write \\\\ for a backslash, or put the string in single quotes"),
+_REMEDIES = (  # Prefixes of tomllib's error messages, each with a hint for the user.
+    (
+        "Invalid value",
+        'Strings need straight quotes ("), lists need brackets, and true and false must be lower case.',
+    ),
+    ("Cannot overwrite a value", "This key or table is defined twice. Remove one of the definitions."),
+    ("Unclosed array", "Close the list with ]."),
+    ("Cannot declare", "Put all keys of a table under a single header."),
+    ("Expected newline", "Put each key = value pair on its own line, and do not start a number with 0."),
+    ("Expected '='", 'Use the form key = "value".'),
+    ("Illegal character '\\n'", "Close the string on the line where it starts."),
+    ("Found invalid character '\\n'", "Close the string on the line where it starts."),
+    ("Found invalid character '\\r'", "Save the file with Unix (LF) or Windows (CRLF) line endings."),
+    ("Unescaped '\\' in a string", "Use \\\\ for a backslash, or put the string in single quotes."),
 )
 
 
 def load(path: Path, kits: Kits, borne: Collection[Borne] | None = ()) -> Config:
-    """Read and check the file at `path`; raises ConfigError, also for a file that can't be read.
+    """Read and validate the configuration file at `path`.
 
-    `borne`: as for `parse`.
+    Raise ConfigError if the file is unreadable or invalid. `borne` lists the grandfathered violations, which
+    are reported as warnings instead of errors; see `parse`.
     """
     return parse(read_text(path), path, kits, borne)
 
 
 def read_text(path: Path) -> str:
-    """The text of a configuration file; raises ConfigError."""
+    """Return the text of a configuration file.
+
+    Raise ConfigError unless it is a readable, non-empty, regular UTF-8 file of at most 1 MiB.
+    """
     try:
         if not stat.S_ISREG(path.stat().st_mode):
-            raise ConfigError(path, [Problem(0, "", "is not a regular file; name the cluster's TOML file")])
+            raise ConfigError(
+                path, [Problem(0, "", "not a regular file. Specify the path of the cluster's TOML file.")]
+            )
         with path.open("rb") as file:
             data = file.read(MAX_BYTES + 1)
     except FileNotFoundError as error:
-        raise ConfigError(path, [Problem(0, "", "doesn't exist: create it, or name another file")]) from error
+        raise ConfigError(
+            path,
+            [Problem(0, "", "the file does not exist. Create it, or specify another configuration file.")],
+        ) from error
     except OSError as error:
-        raise ConfigError(path, [Problem(0, "", f"can't be read: {error.strerror or error}")]) from error
+        raise ConfigError(
+            path, [Problem(0, "", f"cannot read the file: {error.strerror or error}")]
+        ) from error
     if not data:
         problem = (
-            "is empty, perhaps because the power failed just after it was written; copy it from another node"
+            "the file is empty, possibly because of a power failure just after it was written. Copy it from "
+            "another node."
         )
         raise ConfigError(path, [Problem(0, "", problem)])
     if len(data) > MAX_BYTES:
-        raise ConfigError(path, [Problem(0, "", "is larger than 1 MiB; a configuration is a few kilobytes")])
+        raise ConfigError(
+            path,
+            [
+                Problem(
+                    0,
+                    "",
+                    "the file exceeds the limit of 1 MiB. Check the path: a typical configuration is only a "
+                    "few kilobytes.",
+                )
+            ],
+        )
     try:
         return decoded(data, "strict")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise ConfigError(path, [Problem(line, "", "is not UTF-8 text; save the file as UTF-8")]) from error
+        raise ConfigError(
+            path, [Problem(line, "", "the file is not valid UTF-8. Save it with UTF-8 encoding.")]
+        ) from error
 
 
 def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None = ()) -> Config:
-    """Check the text of a configuration file; raises ConfigError. `source` is named in its messages.
+    """Validate the text of a configuration file and return its model. Raise ConfigError if it is invalid.
 
-    `borne` is what has been in force since before it was refused: it is told as notes. None: the whole file
-    is in force, so all of that is borne.
+    `source` is the file name for error messages. `borne` lists the grandfathered violations: those that the
+    active configuration already had before the check for them was introduced. They become warnings in
+    `Config.notes` instead of errors. Pass None to grandfather all such violations, if `text` is itself the
+    active configuration.
     """
     document, lines = _decode(text, source)
-    large = _too_large(document)  # before each is read, which would take long
-    if refused := _not_borne(large, borne):
-        raise ConfigError(source, [Problem(0, show_key(where), why) for where, why in refused])
+    oversize = _too_large(document)  # Checked first, because reading too many resources would be slow.
+    if rejected := _not_borne(oversize, borne):
+        raise ConfigError(source, [Problem(0, show_key(where), reason) for where, reason in rejected])
     problems = Problems(lines)
     draft = _read_all(document, kits, problems)
-    run = [*draft.hierarchies, *(pool.instance for pool in draft.pools)]
-    faults = large | _too_many_voting(draft.nodes)
-    faults |= {each: (each.where, clash_text(each, problems)) for each in find_clashes(draft.paths, run)}
-    faults |= {Loopback(where): (where, why) for where, why in comm_paths.loopbacks(draft.paths)}
-    for where, why in _not_borne(faults, borne):
-        problems.add(where, why)
-    if found := problems.sorted():
-        raise ConfigError(source, found)
-    assert draft.cluster is not None, "a refused table has a problem"
-    assert draft.aws is not None, "a refused table has a problem"
-    assert draft.self_fence is not None, "a refused table has a problem"
+    runnable = [*draft.hierarchies, *(pool.instance for pool in draft.pools)]
+    violations = oversize | _too_many_voting(draft.nodes)
+    violations |= {
+        clash: (clash.where, clash_text(clash, problems)) for clash in find_clashes(draft.paths, runnable)
+    }
+    violations |= {Loopback(where): (where, reason) for where, reason in comm_paths.loopbacks(draft.paths)}
+    for where, reason in _not_borne(violations, borne):
+        problems.add(where, reason)
+    if errors := problems.sorted():
+        raise ConfigError(source, errors)
+    assert draft.cluster is not None, "an invalid [cluster] table must have produced an error"
+    assert draft.aws is not None, "an invalid [aws] table must have produced an error"
+    assert draft.self_fence is not None, "an invalid [self_fence] table must have produced an error"
     paths = comm_paths.finish_paths(draft.paths, draft.cluster, draft.nodes)
     cluster = _finish_cluster(draft, draft.cluster, paths)
     return Config(
         source=source,
         text=text,
-        digest=digest_of(json.dumps([document, draft.nodes], sort_keys=True)),  # the nodes' order counts
+        # The order of the nodes is significant, so it is hashed separately from the sorted keys.
+        digest=digest_of(json.dumps([document, draft.nodes], sort_keys=True)),
         text_digest=digest_of(text),
         cluster=cluster,
         key_file=draft.cluster.key_file,
         paths=paths,
-        resources=hierarchies.finish_setups(run),
+        resources=hierarchies.finish_setups(runnable),
         pools=tuple(pool.finish() for pool in draft.pools),
         guests=workers.addresses_of(draft.workers, draft.paths),
         aws=draft.aws,
@@ -154,53 +186,63 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
         notes=(
             *comm_paths.notes(paths),
             *quorum.notes(cluster, draft.watchdog),
-            *hierarchies.notes(run),
+            *hierarchies.notes(runnable),
             *address_warnings.notes(draft.hierarchies),
-            *(f"{show_key(where)}: {why}." for where, why in faults.values()),
+            *(f"{show_key(where)}: {reason}" for where, reason in violations.values()),
         ),
-        borne=tuple(faults),
+        borne=tuple(violations),
     )
 
 
 def _not_borne(faults: _Faults, borne: Collection[Borne] | None) -> list[tuple[Where, str]]:
-    return [told for each, told in faults.items() if borne is not None and each not in borne]
+    """Return the key path and message of each violation that is not grandfathered."""
+    return [report for violation, report in faults.items() if borne is not None and violation not in borne]
 
 
 def _too_large(document: Table) -> _Faults:
-    """Of hierarchies, and of pools, which workers run alike. What isn't a table is refused elsewhere."""
-    faults: _Faults = {}
+    """Check the numbers of hierarchies, pools and their resources against the supported maximums.
+
+    Pools have the same limits as hierarchies, because a worker runs each pool instance as a hierarchy. Values
+    that are not tables are skipped, because other checks report them.
+    """
+    violations: _Faults = {}
     for key, groups, members in (
         ("hierarchy", "hierarchies", "resources"),
         ("pool", "pools", "resources of pools"),
     ):
         tables = document.get(key)
-        each_table = tables.values() if isinstance(tables, dict) else ()
-        resources = [each.get("resource") for each in each_table if isinstance(each, dict)]
-        for count, what, most in (
-            (sum(len(each) for each in resources if isinstance(each, dict)), members, MOST_RESOURCES),
+        group_tables = tables.values() if isinstance(tables, dict) else ()
+        resources = [table.get("resource") for table in group_tables if isinstance(table, dict)]
+        for count, noun, maximum in (
+            (sum(len(table) for table in resources if isinstance(table, dict)), members, MOST_RESOURCES),
             (len(resources), groups, MOST_HIERARCHIES),
         ):
-            if count > most:
-                why = f"there are {count:,} {what}, and an agent supports at most {most:,}: {_SPLIT}"
-                faults[Excess(what)] = (key,), why
-    return faults
+            if count > maximum:
+                reason = (
+                    f"the configuration has {count:,} {noun}, but an agent supports at most {maximum:,}. "
+                    f"{_SPLIT}."
+                )
+                violations[Excess(noun)] = (key,), reason
+    return violations
 
 
 def _too_many_voting(nodes: Collection[NodeId]) -> _Faults:
     if len(nodes) <= MOST_VOTING:
         return {}
-    why = f"there are {len(nodes)} nodes that vote, and a cluster supports at most {MOST_VOTING}"
-    return {Excess("nodes"): (("comm_path",), f"{why}: {_SPLIT}, or name some in cluster.workers")}
+    reason = f"the configuration has {len(nodes)} voting nodes, but a cluster supports at most {MOST_VOTING}"
+    return {
+        Excess("nodes"): (("comm_path",), f"{reason}. {_SPLIT}, or list some of them in cluster.workers.")
+    }
 
 
 def digest_of(text: str) -> str:
-    """The same for the same text; 12 hex digits."""
+    """Return the first 12 hex digits of the SHA-256 hash of `text`."""
     return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:12]
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Draft:
-    """Every table as far as it could be read; None where there is none, or it was refused."""
+    """The partially validated tables of a configuration. None marks an absent or invalid table."""
 
     cluster: ClusterTable | None
     paths: list[comm_paths.PathDraft]
@@ -221,14 +263,14 @@ class _Draft:
 
 
 def _read_all(document: Table, kits: Kits, problems: Problems) -> _Draft:
-    """Read every table, and check what depends on several."""
+    """Read every table of the document and run the checks across tables, adding errors to `problems`."""
     refuse_unknown(document, _TOP_KEYS, (), problems)
     if "cluster" not in document:
-        problems.add((), "the table [cluster] is missing; write one with a name and a key_file")
+        problems.add((), "the [cluster] table is missing. Add it, with the keys name and key_file.")
     paths = comm_paths.read_paths(document, problems)
-    everybody = comm_paths.nodes_of(paths)
-    working = workers.read_workers(document, everybody, problems)
-    nodes = [node for node in everybody if node not in working]
+    all_nodes = comm_paths.nodes_of(paths)
+    worker_nodes = workers.read_workers(document, all_nodes, problems)
+    nodes = [node for node in all_nodes if node not in worker_nodes]
     voting = quorum.read_authority(document, nodes, problems)
     drafts = hierarchies.read_hierarchies(
         managed_pools.for_balancers(document, paths),
@@ -236,7 +278,7 @@ def _read_all(document: Table, kits: Kits, problems: Problems) -> _Draft:
         voting.witnesses,
         kits=kits,
         problems=problems,
-        workers=working,
+        workers=worker_nodes,
         placed=managed_pools.run_here(document),
     )
     start_order.check_order(drafts, problems)
@@ -244,14 +286,16 @@ def _read_all(document: Table, kits: Kits, problems: Problems) -> _Draft:
     running = {node for draft in drafts for node in draft.nodes}
     fencing = read_fencing(document, nodes, running, problems)
     quorum.check_votes(voting, document, nodes, fencing=fencing, problems=problems)
-    pools = managed_pools.read_instances(document, working, drafts, kits=kits, problems=problems)
-    run = [HierarchyId(each.name) for each in (*drafts, *(pool.instance for pool in pools))]
+    pools = managed_pools.read_instances(document, worker_nodes, drafts, kits=kits, problems=problems)
+    policy_targets = [
+        HierarchyId(runnable.name) for runnable in (*drafts, *(pool.instance for pool in pools))
+    ]
     balanced = [HierarchyId(pool.instance.name) for pool in pools if pool.is_balanced]
     return _Draft(
         cluster=_read_table(ClusterTable, document, "cluster", problems) if "cluster" in document else None,
         paths=paths,
         nodes=nodes,
-        workers=working,
+        workers=worker_nodes,
         witnesses=voting.witnesses,
         hierarchies=drafts,
         pools=pools,
@@ -265,7 +309,7 @@ def _read_all(document: Table, kits: Kits, problems: Problems) -> _Draft:
         self_fence=_read_table(SelfFenceTable, document, "self_fence", problems),
         notify=read_notify(document, [draft.name for draft in drafts], problems),
         console=read_console(document, problems),
-        health=read_health(document, run, balanced, problems),
+        health=read_health(document, policy_targets, balanced, problems),
     )
 
 
@@ -280,13 +324,15 @@ def _finish_cluster(draft: _Draft, table: ClusterTable, paths: tuple[PathAddress
         name=table.name,
         nodes=tuple(draft.nodes),
         paths=tuple(CommPath(name=path.name, priority=path.priority) for path in paths),
-        hierarchies=tuple(hierarchies.finish_hierarchy(each) for each in draft.hierarchies),
+        hierarchies=tuple(hierarchies.finish_hierarchy(hierarchy) for hierarchy in draft.hierarchies),
         heartbeat=table.heartbeat(),
         quorum=table.quorum,
         witnesses=tuple(NodeId(witness) for witness in draft.witnesses),
         arbiter=draft.arbiter is not None,
         arbiters=tuple(
-            membership.arbiter_mark(each, region) for each in (draft.former_arbiter, draft.arbiter) if each
+            membership.arbiter_mark(arbiter, region)
+            for arbiter in (draft.former_arbiter, draft.arbiter)
+            if arbiter
         ),
         replaced=tuple(NodeId(node) for node in table.replaced),
         voters_mark=membership.mark(
@@ -306,28 +352,35 @@ def _decode(text: str, source: Path) -> tuple[dict[str, Any], dict[Where, int]]:
     try:
         return tomllib.loads(text), find_lines(text)
     except RecursionError as error:
-        raise ConfigError(source, [Problem(0, "", "is nested too deeply to be a configuration")]) from error
+        raise ConfigError(
+            source, [Problem(0, "", "cannot parse the file: its lists or tables are nested too deeply")]
+        ) from error
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(source, [_syntax_problem(str(error), text)]) from error
-    except ValueError as error:  # an integer of thousands of digits; tomllib lets int's own error out
-        raise ConfigError(source, [Problem(0, "", f"is not valid TOML: {error}")]) from error
+    except ValueError as error:  # tomllib propagates int()'s error for a number with thousands of digits.
+        raise ConfigError(source, [Problem(0, "", f"invalid TOML: {error}")]) from error
 
 
 def _syntax_problem(message: str, text: str) -> Problem:
+    """Convert a tomllib error message to a `Problem` with a line number and, if possible, a hint."""
     position = _POSITION.search(message)
     reason = _KEY_TUPLE.sub(lambda keys: f"[{'.'.join(_KEY.findall(keys[0]))}]", _POSITION.sub("", message))
     at_end = position is None or position[1] is None
     line = text.rstrip().count("\n") + 1 if at_end or position is None else int(position[1])
-    remedy = next((remedy for start, remedy in _REMEDIES if reason.startswith(start)), "")
+    hint = next((hint for start, hint in _REMEDIES if reason.startswith(start)), "")
     if position is not None and not at_end:
-        remedy = _foreign_character(text.split("\n")[line - 1], int(position[2])) or remedy
-    return Problem(line, "", f"not valid TOML: {reason}" + (f": {remedy}" if remedy else ""))
+        hint = _foreign_character(text.split("\n")[line - 1], int(position[2])) or hint
+    return Problem(line, "", f"invalid TOML: {reason}" + (f". {hint}" if hint else ""))
 
 
 def _foreign_character(line: str, column: int) -> str:
-    """One that looks like a space, a quote or nothing: web pages and Japanese keyboards bring such."""
-    found = line[column - 1 : column]
-    if found.isascii():
+    """Return a hint that names the character at the 1-based `column` if it is not ASCII, otherwise "".
+
+    Text from web pages or Japanese keyboards often contains characters that are invisible or that look like a
+    space or a quote.
+    """
+    char = line[column - 1 : column]
+    if char.isascii():
         return ""
-    name = unicodedata.name(found, f"U+{ord(found):04X}")
-    return f"column {column} holds the character {name}; outside strings and comments write ASCII only"
+    name = unicodedata.name(char, f"U+{ord(char):04X}")
+    return f"Column {column} contains the character {name}. Use only ASCII outside strings and comments."

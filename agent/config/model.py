@@ -1,4 +1,4 @@
-"""The whole configuration, checked: what the core decides by, and what the runtime needs beside it."""
+"""The validated configuration: the cluster model of the core, plus the settings that the runtime needs."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SelfFenceMeans = Literal["command", "reboot", "poweroff"]
 
 @dataclass(frozen=True, kw_only=True)
 class PathAddresses:
-    """Where each node listens on one comm path: UDP heartbeats and TCP messages on the same port number."""
+    """The node addresses of one comm path. UDP heartbeats and TCP messages use the same port number."""
 
     name: PathId
     priority: int
@@ -40,7 +40,7 @@ class PathAddresses:
 
 @dataclass(frozen=True, kw_only=True)
 class ResourceSetup:
-    """A resource's kit and its parameters on each node that may run it (an instance of Kit.Parameters)."""
+    """The recovery kit of a resource, and a `Kit.Parameters` instance for each node that may run it."""
 
     tag: Tag
     kit: str
@@ -49,37 +49,42 @@ class ResourceSetup:
 
 @dataclass(frozen=True, kw_only=True)
 class AwsSetup:
-    """[aws]: how AWS is reached; credentials come from the instance role (or the environment)."""
+    """The [aws] table: settings for AWS API calls. Credentials come from the instance role or environment."""
 
     region: Annotated[
-        Region | None, Meta(description="The region; else the instance's own, asked of IMDSv2.")
+        Region | None,
+        Meta(
+            description="The AWS region. Defaults to the region of the EC2 instance, which is read from "
+            "IMDSv2."
+        ),
     ] = None
     connect_timeout_ms: Annotated[
-        int, Meta(description="How long connecting to an API may take.", ge=100, le=60_000)
+        int, Meta(description="Timeout for connecting to an AWS API endpoint.", ge=100, le=60_000)
     ] = 1_000
     read_timeout_ms: Annotated[
-        int, Meta(description="How long an API may take to answer.", ge=100, le=60_000)
+        int, Meta(description="Timeout for the response to an AWS API request.", ge=100, le=60_000)
     ] = 2_000
     announcements: Annotated[
         Literal["ask", "move"] | None,
         Meta(
-            description="What to do about a reboot, a retirement or a Spot interruption that AWS announces: "
-            '"ask" makes it a task, "move" moves its services away 15 min before. Without it '
-            "the agent ignores them."
+            description="How to react when AWS announces a reboot, retirement or Spot interruption of a "
+            "node. `ask` creates a task for an operator to approve; `move` moves the node's services to "
+            "other nodes 15 minutes before the event. If this is not set, announcements are ignored."
         ),
     ] = None
 
 
 @dataclass(frozen=True, kw_only=True)
 class SelfFenceTable:
-    """[self_fence]"""
+    """The [self_fence] table, which replaces the way in which a node resets itself with a custom command."""
 
     command: Annotated[
         tuple[str, ...] | None,
         Meta(
-            description="A program with its arguments (no shell), by absolute path, that is run again and "
-            "again in place of a reboot or power-off: for containers and tests. Without it they go "
-            "through /proc/sysrq-trigger, at once.",
+            description="A command that self-fences the node instead of a reboot or power-off, for "
+            "containers and tests. Give the absolute path of the program and its arguments; no shell is "
+            "used. The command is run repeatedly. If this is not set, the node reboots or powers off "
+            "immediately through /proc/sysrq-trigger.",
             min_length=1,
         ),
     ] = None
@@ -88,20 +93,20 @@ class SelfFenceTable:
         if self.command and not self.command[0].startswith("/"):
             raise BadParameter(
                 "command",
-                f'write the program\'s absolute path such as "/sbin/reboot", not "{self.command[0]}"',
+                f'the program must be an absolute path such as "/sbin/reboot", but got "{self.command[0]}"',
             )
 
 
 @dataclass(frozen=True, kw_only=True)
 class SelfFence:
-    """What a node does when it must be harmless at once."""
+    """The settings that determine how a node self-fences: by custom command, reboot or power-off."""
 
     command: tuple[str, ...] | None = None
     on_authority_lost: OnAuthorityLost = OnAuthorityLost.REBOOT
 
     @property
     def order(self) -> tuple[SelfFenceMeans, ...]:
-        """What is tried, the first first, and round and round."""
+        """Return the self-fencing methods to try, in order. They are repeated until one takes effect."""
         if self.command:
             return ("command",)
         return ("poweroff", "reboot") if self.on_authority_lost is OnAuthorityLost.POWEROFF else ("reboot",)
@@ -109,38 +114,41 @@ class SelfFence:
 
 @dataclass(frozen=True, kw_only=True)
 class Config:
-    """One checked configuration file."""
+    """A validated configuration file."""
 
     source: Path
     text: str = field(repr=False)
-    digest: str  # of what it says: comments, line ends and the order of keys don't count; 12 hex digits
-    text_digest: str  # of the file as it is written, by which agents of version 0.1 compare
+    # Hash of the parsed content, as 12 hex digits. It ignores comments, line endings and the order of keys.
+    digest: str
+    text_digest: str  # Hash of the raw text, which agents of version 0.1 compare.
     cluster: Cluster
     key_file: Path
-    paths: tuple[PathAddresses, ...]  # by priority
+    paths: tuple[PathAddresses, ...]  # Sorted by priority.
     resources: Mapping[Tag, ResourceSetup]
     aws: AwsSetup
     self_fence: SelfFence
     arbiter: ArbiterParameters | None = None
-    former_arbiter: ArbiterParameters | None = None  # votes with it until all nodes have the new one
-    fencing_levels: tuple[FencingLevel, ...] = ()  # the first tried first; `cluster.fencing` says what for
+    # During an arbiter migration: the old arbiter, which votes jointly with the new arbiter.
+    former_arbiter: ArbiterParameters | None = None
+    # Sorted by priority. `cluster.fencing` determines whether a takeover waits for fencing.
+    fencing_levels: tuple[FencingLevel, ...] = ()
     watchdog: WatchdogSetup | None = None
     isolation_check: tuple[HostPort, ...] = ()
-    notify: tuple[NotifySetup, ...] = ()  # in the order of the file
-    console: ConsoleSetup | None = None  # None: on 127.0.0.1 alone
-    pools: tuple[PoolSpec, ...] = ()  # that the cluster runs
+    notify: tuple[NotifySetup, ...] = ()  # Notification destinations, in file order.
+    console: ConsoleSetup | None = None  # If None, the consoles listen only on 127.0.0.1.
+    pools: tuple[PoolSpec, ...] = ()  # The managed pools, whose instances the cluster runs.
     health: tuple[HealthSetup, ...] = ()
-    guests: Mapping[NodeId, Mapping[PathId, Address]] = field(
-        default_factory=dict
-    )  # `agent.config.resolve.workers`
-    compare: Mapping[HierarchyId, tuple[Path, ...]] = field(default_factory=dict)  # files, between its nodes
-    after: Mapping[HierarchyId, tuple[HierarchyId, ...]] = field(
-        default_factory=dict
-    )  # `agent.config.resolve.start_order`
-    notes: tuple[str, ...] = ()  # what is allowed but not wise, one sentence each
-    borne: tuple[Borne, ...] = ()  # in force since before they were looked for; else they are refused
+    # Addresses of the peers outside `cluster.nodes`: the workers or, in a worker's view, the voting nodes.
+    # See `agent.config.resolve.workers`.
+    guests: Mapping[NodeId, Mapping[PathId, Address]] = field(default_factory=dict)
+    # Additional files that `kage ready` compares between the nodes of each hierarchy.
+    compare: Mapping[HierarchyId, tuple[Path, ...]] = field(default_factory=dict)
+    # For each hierarchy, the hierarchies that start before it. See `agent.config.resolve.start_order`.
+    after: Mapping[HierarchyId, tuple[HierarchyId, ...]] = field(default_factory=dict)
+    notes: tuple[str, ...] = ()  # Warnings about settings that are valid but risky.
+    borne: tuple[Borne, ...] = ()  # Grandfathered violations, which were active before their check existed.
 
     @property
     def arbiters(self) -> tuple[ArbiterParameters, ...]:
-        """Those that vote as one, in the order in which they are asked."""
-        return tuple(each for each in (self.former_arbiter, self.arbiter) if each is not None)
+        """Return the arbiters that jointly cast the arbiter vote, in request order (former arbiter first)."""
+        return tuple(arbiter for arbiter in (self.former_arbiter, self.arbiter) if arbiter is not None)

@@ -1,4 +1,4 @@
-"""The TOML reference (docs/reference/toml.md), made from the same types that read the file."""
+"""Generator of the TOML reference (docs/reference/toml.md) from the dataclasses that parse the file."""
 
 from __future__ import annotations
 
@@ -33,69 +33,82 @@ from agent.config.toml.values import Duration, expected, show, unwrap
 _INTRODUCTION = f"""\
 # cluster.toml
 
-Written from the code by `make reference`; a test compares the two.
+This page is generated from the code by `make reference`. A test checks that it is up to date.
 
-One file describes the cluster; it is the same on every node. `kage check FILE` names everything that is
-wrong with it, each with line and key. Durations are strings of a whole number and a unit: `ms`, `s`,
-`min` or `h`. Names have at most 63 letters, digits, `-`, `_` and `.`. Paths are absolute.
-A cluster has at most {MOST_VOTING} nodes that vote, {MOST_HIERARCHIES} hierarchies and \
+One file describes the whole cluster and is identical on every node. `kage check FILE` reports every error in
+it, with the line and the key.
+
+- A duration is a string with a number and a unit (`ms`, `s`, `min` or `h`), such as `"30s"`.
+- A name has at most 63 characters: letters, digits, `-`, `_` and `.`.
+- Paths must be absolute.
+- A cluster has at most {MOST_VOTING} voting nodes, {MOST_HIERARCHIES} hierarchies and \
 {MOST_RESOURCES:,} resources.
 """
 
 _PATH_NOTE = """\
-Besides these keys it holds the address of each node: `db-01 = "10.0.3.4"`. The cluster's nodes are those
-named here, and every comm path names every node. Use at least two, over networks that fail independently.
+A comm path is a network that carries heartbeats and messages between the nodes. In addition to the keys
+below, the table contains the address of each node, such as `db-01 = "10.0.3.4"`. These entries define the
+nodes of the cluster, and every comm path must list every node. One comm path works, but two or more, on
+networks that fail independently, are recommended.
 """
 
 _RESOURCE_NOTE = """\
-The parameters of its kit ([kits.md](kits.md)) stand in the same table. Where they differ between nodes,
-`[hierarchy.NAME.resource.TAG.node.NODE]` overrides them for one node.
+Put the parameters of the resource's recovery kit ([kits.md](kits.md)) in the same table. To override a
+parameter for one node, set it in `[hierarchy.NAME.resource.TAG.node.NODE]`.
 """
 
 _POOL_NOTE = """\
-Members that answer the same requests. The kit [`haproxy`](kits.md#haproxy) names it: `pool = "shop"`.
+A pool is a group of backends behind a load balancer. A resource with the
+[`haproxy`](kits.md#haproxy) kit refers to it by name: `pool = "shop"`.
 """
 
 _INSTANCES_NOTE = """\
-With `nodes` the cluster runs the members itself, on [workers](../pools.md). Their resources stand in
-`[pool.NAME.resource.TAG]`, as a hierarchy's do. All keys above but `members` can be there for a balancer.
+If a pool has the key `nodes`, the cluster itself runs the backends, as instances on [workers](../pools.md).
+Define the resources of an instance in `[pool.NAME.resource.TAG]`, with the same keys as in a hierarchy. The
+load balancer keys of the previous section also apply, except `members` and `members_by`.
 """
 
 _HEALTH_NOTE = """\
-When something that passes its checks should be restarted: [how it works](../pools.md#health-policies).
+A health policy restarts a hierarchy or pool instance that passes its checks but is too old, too slow, or uses
+too much memory. See [health policies](../pools.md#health-policies).
 """
 
 _RULE_NOTE = """\
-Requests that load balancers answer themselves. The first rule in the file that matches and is on applies.
+A rule makes the load balancers answer matching HTTP requests themselves, or send them to another pool. A
+request matches if it meets every condition that is set. The first enabled rule in the file that matches
+applies.
 """
 
 _CLASS_NOTE = """\
-The order of requests that wait for a pool with `requests_at_once`. The first class that matches applies.
+Request classes set the priority of the requests that are queued for a pool with `max_concurrent_requests`.
+The first class in the file that matches applies.
 """
 
 _LEVEL_NOTE = """\
-The parameters of its kind stand in the same table. Where they differ between nodes,
-`[fencing.level.NAME.node.NODE]` overrides them for one node, as in `node.db-01.instance = "i-…"`. Every node
-that may run a hierarchy needs a target of its own.
+A fencing level is one method of fencing a node. Put the parameters for its `kind` in the same table. To
+override a parameter for one node, set it in `[fencing.level.NAME.node.NODE]`, as in
+`node.db-01.instance = "i-…"`. Every node that may run a hierarchy needs its own fencing target.
 """
 
 _FORMER_NOTE = """\
-The arbiter before this one, with the same keys. `kage config apply` of another arbiter writes it, and removes
-it once all nodes have the new one. Until then both have to give their vote.
+The previous arbiter during an arbiter migration, with the same keys as `[arbiter]`. When you change the
+arbiter, `kage config apply` adds this table, and removes it once all nodes use the new arbiter. Until then,
+the arbiter vote counts only if both arbiters grant it.
 """
 
 _NOTIFY_NOTE = """\
-Any number of them; the parameters of its kind stand in the same table. What each does:
-[notices.md](../notices.md).
+Each table defines one notification destination, and there can be any number of them. Put the parameters for
+its `kind` in the same table. [notices.md](../notices.md) describes each kind.
 """
 
 _CONSOLE_NOTE = """\
-Without it the consoles listen on 127.0.0.1 alone. [How to set it up](../console.md#over-the-network).
+This table makes the web consoles reachable over the network. Without it, they listen only on 127.0.0.1. See
+[how to set it up](../console.md#over-the-network).
 """
 
 
 def reference() -> str:
-    """The whole page, as Markdown; what the kits add is on a page of its own."""
+    """Return the TOML reference page as Markdown. The parameters of recovery kits are on a separate page."""
     sections = [
         _INTRODUCTION,
         _section("[cluster]", ClusterTable),
@@ -104,7 +117,7 @@ def reference() -> str:
         _section("[hierarchy.NAME]", HierarchyTable),
         _section("[hierarchy.NAME.confirm_failover]", ConfirmTable),
         _section("[hierarchy.NAME.resource.TAG]", ResourceTable, _RESOURCE_NOTE),
-        _section("[hierarchy.NAME.resource.TAG.limits]", LimitsTable),
+        _section("[hierarchy.NAME.resource.TAG.timeouts]", LimitsTable),
         _section("[pool.NAME]", PoolTable, _POOL_NOTE),
         _section("[pool.NAME], run by the cluster", InstancesTable, _INSTANCES_NOTE),
         _section("[health.NAME]", HealthTable, _HEALTH_NOTE),
@@ -130,9 +143,9 @@ def reference() -> str:
 
 
 def table_of(cls: type[Any]) -> str:
-    """The table of all keys that a dataclass reads, as Markdown."""
+    """Return a Markdown table that documents every TOML key of the dataclass `cls`."""
     rows = [_row(parameter) for parameter in parameters_of(cls).values()]
-    return "\n".join(["| key | write | default | |", "|---|---|---|---|", *rows])
+    return "\n".join(["| key | value | default | description |", "|---|---|---|---|", *rows])
 
 
 def _section(title: str, cls: type[Any], note: str = "", level: str = "##") -> str:
@@ -145,15 +158,15 @@ def _row(parameter: Parameter) -> str:
 
 
 def written(parameter: Parameter) -> str:
-    """What to write for it, in words."""
+    """Describe the values that a parameter accepts, such as "an integer from 1 to 65535"."""
     if (inner := inner_table(parameter.hint)) is not None:
         return "the NAME of a `[pool.NAME]`" if inner is Pool else "a table"
-    words = expected(parameter.hint)
-    return words.partition(" such as ")[0] if unwrap(parameter.hint)[0] == (Duration,) else words
+    description = expected(parameter.hint)
+    return description.partition(" such as ")[0] if unwrap(parameter.hint)[0] == (Duration,) else description
 
 
 def default_of(parameter: Parameter) -> str:
-    """Its default as TOML has it; "" where there is none, or nothing to write."""
+    """Return the default of a parameter in TOML syntax, or "" if there is no default to show."""
     default = parameter.default
     if default is None or default == {} or inner_table(parameter.hint) is not None:
         return ""
@@ -171,7 +184,8 @@ def _default(parameter: Parameter) -> str:
 
 def _presets() -> str:
     rows = [
-        f"| `{name}` | {format_duration(beat.interval_ms)} | {format_duration(beat.dead_after_ms)} |"
-        for name, beat in PRESETS.items()
+        f"| `{name}` | {format_duration(heartbeat.interval_ms)} | "
+        f"{format_duration(heartbeat.dead_after_ms)} |"
+        for name, heartbeat in PRESETS.items()
     ]
     return "\n".join(["| preset | heartbeat_interval | dead_after |", "|---|---|---|", *rows, ""])

@@ -1,8 +1,8 @@
-"""The tables of cluster.toml as they are written, with the bounds of each value.
+"""Dataclasses for the cluster, comm path, hierarchy and resource tables of `cluster.toml`.
 
-What spans several tables is checked where they are put together (resolve/comm_paths.py,
-resolve/hierarchies.py). Defaults that the core has too are taken from there, but for `quorum`: whoever writes
-a file gets a majority.
+They declare the type and bounds of each key. Constraints that span several tables are checked in
+`agent.config.resolve`. Defaults are taken from the core's model where it has them, except that `quorum`
+defaults to `majority` in a configuration file.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from agent.core.model import Cluster, Confirmation, Heartbeat, Hierarchy, Limits
 DAY_MS = 86_400_000
 
 Preset = Literal["fast", "balanced", "conservative"]
-# The interval is about an eighth of dead_after: several heartbeats may be lost before a node is.
+# The interval is about an eighth of dead_after, so a few dropped heartbeats do not cause a failover.
 PRESETS: dict[str, Heartbeat] = {
     "fast": Heartbeat(interval_ms=37, dead_after_ms=300),
     "balanced": Heartbeat(interval_ms=250, dead_after_ms=2_000),
     "conservative": Heartbeat(interval_ms=1_250, dead_after_ms=10_000),
 }
 
-# Names appear in commands, messages and file names: they are kept plain.
+# Names appear in commands, messages and file names, so they are restricted to safe characters.
 Name = Annotated[
     str,
     Meta(
-        title="a name of at most 63 letters, digits, - _ . that begins with a letter or digit,",
+        title='a name of at most 63 letters, digits, "-", "_" or "." that starts with a letter or digit,',
         pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}\Z",
         examples=["app-01"],
     ),
@@ -41,37 +41,40 @@ Name = Annotated[
 Port = Annotated[int, Meta(ge=1, le=65_535)]
 Region = Annotated[
     str,
-    Meta(title="a region", pattern=r"^[a-z]{2,4}(-[a-z]+)+-[0-9]{1,2}\Z", examples=["ap-northeast-1"]),
+    Meta(title="an AWS region", pattern=r"^[a-z]{2,4}(-[a-z]+)+-[0-9]{1,2}\Z", examples=["ap-northeast-1"]),
 ]
 ActionLimit = Annotated[int, Meta(ge=10, le=DAY_MS)]
 
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterTable:
-    """[cluster]"""
+    """The [cluster] table: name, key file, and the heartbeat, quorum and self-fencing settings."""
 
-    name: Annotated[Name, Meta(description="What the cluster is called in reports and notices.")]
+    name: Annotated[Name, Meta(description="The name of the cluster, as shown in reports and notifications.")]
     key_file: Annotated[
         Path,
         Meta(
-            description="The 32-byte key that encrypts and authenticates all traffic between the nodes, "
-            "made by `kage keygen`; the same on every node, mode 0400.",
+            description="The file with the 32-byte key that encrypts and authenticates all traffic between "
+            "the nodes. Create it with `kage keygen`. It must be identical on every node and have mode 0400.",
             examples=["/etc/kagemusha/cluster.key"],
         ),
     ]
     preset: Annotated[
         Preset,
-        Meta(description="Sets heartbeat_interval and dead_after; see the presets below."),
+        Meta(
+            description="A predefined pair of values for `heartbeat_interval` and `dead_after`. The table "
+            "below lists the presets."
+        ),
     ] = "balanced"
     heartbeat_interval_ms: Annotated[
         int | None,
-        Meta(description="Time between heartbeats; overrides the preset.", ge=10, le=60_000),
+        Meta(description="The interval between heartbeats. Overrides the preset.", ge=10, le=60_000),
     ] = None
     dead_after_ms: Annotated[
         int | None,
         Meta(
-            description="A node that isn't heard on any comm path for this long is lost; overrides the "
-            "preset. At least three heartbeat intervals.",
+            description="A node is declared lost if no heartbeat from it arrives on any comm path for this "
+            "long. Must be at least three times `heartbeat_interval`. Overrides the preset.",
             ge=30,
             le=600_000,
         ),
@@ -79,33 +82,38 @@ class ClusterTable:
     quorum: Annotated[
         Quorum,
         Meta(
-            description="Who must agree before a hierarchy may run. `majority`: more than half of all nodes, "
-            "witnesses and the arbiter; `none`: the nodes that are alive decide alone."
+            description="The quorum that a node needs to run a hierarchy. `majority` requires more than "
+            "half of all votes, counting the nodes, the witnesses and the arbiter. With `none`, the nodes "
+            "that are alive decide without a vote, so a network partition can cause split-brain unless "
+            "fencing is configured."
         ),
     ] = Quorum.MAJORITY
     witnesses: Annotated[
         tuple[str, ...],
-        Meta(description="Nodes that vote and run nothing; every comm path has their addresses, too."),
+        Meta(
+            description="Nodes that vote but run no resources. Their addresses must be listed in every comm "
+            "path."
+        ),
     ] = ()
     workers: Annotated[
         tuple[str, ...],
         Meta(
-            description="Nodes that run instances of pools and nothing else, and don't vote; every comm path "
-            "has their addresses, too."
+            description="Nodes that run only pool instances and do not vote. Their addresses must be listed "
+            "in every comm path."
         ),
     ] = ()
     replaced: Annotated[
         tuple[str, ...],
         Meta(
-            description="Nodes whose machine was removed or replaced, once for each time: the former one "
-            "has no vote any more, should it come back. `kage node replace` adds to it."
+            description="Nodes whose host was removed or replaced, with one entry for each time. A former "
+            "host cannot vote if it comes back. `kage node replace` adds entries to this list."
         ),
     ] = ()
     takeover_margin_ms: Annotated[
         int,
         Meta(
-            description="How long another node waits after the end of a grant before it takes over: by "
-            "then the old owner is harmless.",
+            description="How long a node waits after the lease of the previous owner has expired before it "
+            "takes over a hierarchy. The previous owner self-fences within this time.",
             ge=20,
             le=10_000,
         ),
@@ -113,9 +121,9 @@ class ClusterTable:
     arbiter_silence_ms: Annotated[
         int,
         Meta(
-            description="How long a node keeps its services running while it hears no other node and the "
-            "arbiter doesn't answer. If it dies while it is alone, another node waits as long before it "
-            "takes over. `0s`: no longer than `dead_after`.",
+            description="How long a node keeps its services running while it can reach neither another node "
+            "nor the arbiter. If the node fails while it is the only node up, a takeover is delayed by the "
+            "same time. With `0s`, the limit is `dead_after`.",
             ge=0,
             le=600_000,
         ),
@@ -123,16 +131,17 @@ class ClusterTable:
     on_authority_lost: Annotated[
         OnAuthorityLost,
         Meta(
-            description="What a node that runs something does when it has lost its majority: `reboot` and "
-            "`poweroff` act at once, `stop` stops everything within `stop_within`. `poweroff` is also used "
-            "where a resource can't be removed."
+            description="What a node does if it loses quorum while it runs resources. `reboot` and "
+            "`poweroff` self-fence the node immediately; `stop` stops all resources within `stop_timeout`. "
+            "With `poweroff`, the node also powers off instead of rebooting if a resource cannot be stopped."
         ),
     ] = Cluster.on_authority_lost
     stop_within_ms: Annotated[
         int | None,
         Meta(
-            description='With on_authority_lost = "stop": how long stopping may take. Every other node waits '
-            "as long before it takes over; a node that hasn't stopped by then reboots.",
+            description='With `on_authority_lost = "stop"`, the time allowed for stopping all resources. '
+            "The other nodes delay a takeover by this time, and a node that has not stopped its resources "
+            "by then reboots.",
             ge=100,
             le=3_600_000,
         ),
@@ -140,23 +149,26 @@ class ClusterTable:
     isolation_check: Annotated[
         tuple[HostPort, ...],
         Meta(
-            description="TCP ports outside the cluster: a node that reaches fewer than half of them takes "
-            "nothing over.",
+            description="TCP endpoints outside the cluster that each node probes to detect that it is "
+            "isolated. A node that can reach fewer than half of them does not take over any hierarchy.",
             max_length=16,
         ),
     ] = ()
     startup_grace_ms: Annotated[
         int,
         Meta(
-            description="How long a starting cluster waits for nodes that aren't heard yet.",
+            description="When the cluster starts, how long a node waits for peers that have not yet sent a "
+            "heartbeat.",
             ge=0,
             le=3_600_000,
         ),
     ] = Cluster.startup_grace_ms
-    port: Annotated[Port, Meta(description="UDP port of the heartbeats and TCP port of the messages.")] = 7400
+    port: Annotated[
+        Port, Meta(description="The UDP port for heartbeats and the TCP port for messages between the nodes.")
+    ] = 7400
 
     def heartbeat(self) -> Heartbeat:
-        """The preset, with what overrides it."""
+        """Return the heartbeat timing of the preset, with any explicit overrides applied."""
         preset = PRESETS[self.preset]
         return Heartbeat(
             interval_ms=self.heartbeat_interval_ms or preset.interval_ms,
@@ -164,62 +176,82 @@ class ClusterTable:
         )
 
     def __post_init__(self) -> None:
-        beat = self.heartbeat()
-        if beat.dead_after_ms < 3 * beat.interval_ms:
+        heartbeat = self.heartbeat()
+        if heartbeat.dead_after_ms < 3 * heartbeat.interval_ms:
             key = "heartbeat_interval_ms" if self.dead_after_ms is None else "dead_after_ms"
             raise BadParameter(
                 key,
-                f"{format_duration(beat.dead_after_ms)} of silence is less than three intervals of "
-                f"{format_duration(beat.interval_ms)}: write a dead_after of at least "
-                f'"{format_duration(3 * beat.interval_ms)}" or a shorter heartbeat_interval',
+                f"dead_after ({format_duration(heartbeat.dead_after_ms)}) must be at least three times "
+                f"heartbeat_interval ({format_duration(heartbeat.interval_ms)}). Set dead_after to at least "
+                f'"{format_duration(3 * heartbeat.interval_ms)}", or shorten heartbeat_interval.',
             )
 
 
 @dataclass(frozen=True, kw_only=True)
 class PathTable:
-    """[comm_path.NAME] without the nodes' addresses"""
+    """The fixed keys of a [comm_path.NAME] table, excluding the addresses of the nodes."""
 
     priority: Annotated[
-        int, Meta(description="1 is tried first for messages; heartbeats use every path.", ge=1, le=1_000)
+        int,
+        Meta(
+            description="The order in which comm paths are tried for messages, starting with 1. Heartbeats "
+            "are sent on all comm paths.",
+            ge=1,
+            le=1_000,
+        ),
     ]
-    port: Annotated[Port | None, Meta(description="The port on this path, if not the cluster's.")] = None
+    port: Annotated[
+        Port | None, Meta(description="The port for this comm path. Defaults to `cluster.port`.")
+    ] = None
 
 
 @dataclass(frozen=True, kw_only=True)
 class ConfirmTable:
-    """[hierarchy.NAME] confirm_failover"""
+    """The `confirm_failover` table of a hierarchy, which makes a failover wait for an operator's approval."""
 
     within_ms: Annotated[
-        int, Meta(description="How long to wait for an answer (`kage confirm`).", ge=1_000, le=DAY_MS)
+        int,
+        Meta(
+            description="How long to wait for an operator to approve or reject the failover with `kage "
+            "confirm`.",
+            ge=1_000,
+            le=DAY_MS,
+        ),
     ]
     default: Annotated[
-        Literal["yes", "no"], Meta(description="What to do without an answer: `yes` takes it over.")
+        Literal["yes", "no"],
+        Meta(
+            description="The decision if no operator responds in time: `yes` performs the failover, and "
+            "`no` does not."
+        ),
     ]
 
     def confirmation(self) -> Confirmation:
-        """The same in the core's words."""
+        """Convert the table to the core's `Confirmation` model."""
         return Confirmation(within_ms=self.within_ms, default=self.default == "yes")
 
 
 @dataclass(frozen=True, kw_only=True)
 class HierarchyTable:
-    """[hierarchy.NAME] without its resources"""
+    """The keys of a [hierarchy.NAME] table, excluding its resources."""
 
     nodes: Annotated[
         tuple[str, ...],
-        Meta(description="The nodes that may run it, highest priority first.", min_length=1),
+        Meta(description="The nodes that may run the hierarchy, highest priority first.", min_length=1),
     ]
     switchback: Annotated[
         Switchback,
         Meta(
-            description="When a node of higher priority returns: `intelligent` stays where it is until an "
-            "operator asks, `automatic` goes back."
+            description="What happens when a node with a higher priority becomes available again. With "
+            "`intelligent`, the hierarchy stays on its current node until an operator moves it. With "
+            "`automatic`, it moves back."
         ),
     ] = Hierarchy.switchback
     switchback_after_ms: Annotated[
         int,
         Meta(
-            description="With `automatic`: how long that node must be ready before it gets it back.",
+            description='With `switchback = "automatic"`, how long the node with the higher priority must '
+            "be eligible before the hierarchy moves back to it.",
             ge=0,
             le=DAY_MS,
         ),
@@ -227,7 +259,8 @@ class HierarchyTable:
     failure_timeout_ms: Annotated[
         int,
         Meta(
-            description="How long a node isn't tried again after it failed to run it.",
+            description="How long a node is excluded from running the hierarchy after the hierarchy has "
+            "failed on it.",
             ge=1_000,
             le=7 * DAY_MS,
         ),
@@ -235,87 +268,123 @@ class HierarchyTable:
     on_shutdown: Annotated[
         OnShutdown,
         Meta(
-            description="When the machine that runs it is shut down or rebooted cleanly: `switch-over` "
-            "hands it to another node first, `stop` stops it until that machine is back."
+            description="What happens to the hierarchy when its host is shut down or rebooted cleanly. "
+            "`switch-over` first moves it to another node; `stop` stops it until the host is back."
         ),
     ] = Hierarchy.on_shutdown
     confirm_failover: Annotated[
         ConfirmTable | None,
-        Meta(description="Ask an operator before another node takes it over from a lost one."),
+        Meta(
+            description="If set, an operator is asked for confirmation before the hierarchy fails over from "
+            "a lost node."
+        ),
     ] = None
     compare: Annotated[
         tuple[Path, ...],
         Meta(
-            description="More files that `kage ready` compares between its nodes, such as an application's "
-            "configuration. For a certificate, only its expiry date is compared.",
+            description="Additional files that `kage ready` compares between the nodes of the hierarchy, "
+            "such as an application's configuration. For a certificate, only the expiry date is compared.",
         ),
     ] = ()
     after: Annotated[
         tuple[str, ...],
         Meta(
-            description="Hierarchies that `kage in-service --all` starts before this one, and `kage "
-            "out-of-service --all` stops after it. A failover waits for none."
+            description="Hierarchies that `kage in-service --all` starts before this hierarchy, and that "
+            "`kage out-of-service --all` stops after it. Failovers ignore this order."
         ),
     ] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
 class LimitsTable:
-    """How long each action of a resource may take"""
+    """The `timeouts` table of a resource, with the timeout of each recovery kit action."""
 
-    restore_ms: Annotated[ActionLimit, Meta(description="Bringing it in service.")] = Limits.restore_ms
-    remove_ms: Annotated[ActionLimit, Meta(description="Taking it out of service.")] = Limits.remove_ms
-    quick_check_ms: Annotated[ActionLimit, Meta(description="One check.")] = Limits.check_ms
-    recover_ms: Annotated[ActionLimit, Meta(description="Repairing it in place.")] = Limits.recover_ms
+    restore_ms: Annotated[ActionLimit, Meta(description="Timeout for bringing the resource in service.")] = (
+        Limits.restore_ms
+    )
+    remove_ms: Annotated[ActionLimit, Meta(description="Timeout for taking the resource out of service.")] = (
+        Limits.remove_ms
+    )
+    quick_check_ms: Annotated[
+        ActionLimit, Meta(description="Timeout for one health check of the resource.")
+    ] = Limits.check_ms
+    recover_ms: Annotated[
+        ActionLimit,
+        Meta(description="Timeout for a local recovery, which repairs the resource on the same node."),
+    ] = Limits.recover_ms
     restore_most_ms: Annotated[
         ActionLimit,
         Meta(
-            description="How long `restore` and `recover` may take in all while their kit sees progress, "
-            "as in a database's recovery after a crash: each progress renews their own limits."
+            description="The maximum total duration of a restore or local recovery. The `restore` and "
+            "`recover` timeouts restart whenever the kit detects progress, for example during a database's "
+            "crash recovery, up to this limit."
         ),
     ] = Limits.restore_most_ms
 
 
 @dataclass(frozen=True, kw_only=True)
 class ResourceTable:
-    """[hierarchy.NAME.resource.TAG] without its kit's own parameters"""
+    """The keys of [hierarchy.NAME.resource.TAG] that all resources share, excluding the kit's parameters."""
 
-    kit: Annotated[str, Meta(description="Which recovery kit runs it.", examples=["ip"])]
+    kit: Annotated[str, Meta(description="The recovery kit that manages the resource.", examples=["ip"])]
     depends_on: Annotated[
         tuple[str, ...],
-        Meta(description="Tags of the same hierarchy that must be in service before it."),
+        Meta(
+            description="The tags of the resources in the same hierarchy that must be in service before "
+            "this resource starts."
+        ),
     ] = Resource.depends_on
     check_interval_ms: Annotated[
         int | None,
-        Meta(description="Time between two checks; if not set, the kit's default.", ge=100, le=DAY_MS),
+        Meta(
+            description="The interval between health checks. The default depends on the kit.",
+            ge=100,
+            le=DAY_MS,
+        ),
     ] = None
     check_failures: Annotated[
         int,
         Meta(
-            description="How many checks in a row must run out of time to count as a failure.", ge=1, le=1_000
+            description="The number of consecutive health checks that must time out before the resource "
+            "counts as failed.",
+            ge=1,
+            le=1_000,
         ),
     ] = Resource.check_failures
-    local_recovery: Annotated[bool, Meta(description="Try to repair it in place before a failover.")] = (
-        Resource.local_recovery
-    )
+    local_recovery: Annotated[
+        bool,
+        Meta(description="Whether to try to repair a failed resource on the same node before failing over."),
+    ] = Resource.local_recovery
     max_recoveries: Annotated[
         int,
         Meta(
-            description="After more local recoveries than this within `recovery_window` it fails over.",
+            description="The maximum number of local recoveries within `recovery_window`. A further failure "
+            "causes a failover.",
             ge=0,
             le=1_000,
         ),
     ] = Resource.max_recoveries
     recovery_window_ms: Annotated[
-        int, Meta(description="The time over which `max_recoveries` counts.", ge=1_000, le=30 * DAY_MS)
+        int,
+        Meta(
+            description="The period over which local recoveries are counted for `max_recoveries`.",
+            ge=1_000,
+            le=30 * DAY_MS,
+        ),
     ] = Resource.recovery_window_ms
     failover: Annotated[
-        bool, Meta(description="Move the hierarchy when a failure can't be repaired in place.")
+        bool,
+        Meta(
+            description="Whether the hierarchy fails over if this resource fails and cannot be recovered "
+            "locally."
+        ),
     ] = Resource.failover
-    limits: Annotated[LimitsTable, Meta(description="How long each action may take.")] = LimitsTable()
+    limits: Annotated[LimitsTable, Meta(description="The timeout of each action on the resource.")] = (
+        LimitsTable()
+    )
 
     def core_limits(self) -> Limits:
-        """The same in the core's words."""
+        """Convert the action timeouts of the resource to the core's `Limits` model."""
         return Limits(
             restore_ms=self.limits.restore_ms,
             remove_ms=self.limits.remove_ms,

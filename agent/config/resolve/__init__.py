@@ -1,1 +1,1 @@
-"""Validation across tables, which turns the declarations into the cluster's model."""
+"""Validation across the tables of `cluster.toml`, and their conversion to the cluster model."""

@@ -1,4 +1,7 @@
-"""Whether clients reach a hierarchy's addresses: where one is mistyped, every action and check works."""
+"""Warnings about a virtual IP address that does not match the routes of its hierarchy.
+
+With a mistyped address, every action and health check succeeds, but clients cannot reach the service.
+"""
 
 from __future__ import annotations
 
@@ -8,17 +11,17 @@ from agent.config.resolve.hierarchies import HierarchyDraft
 
 
 def notes(hierarchies: Iterable[HierarchyDraft]) -> Iterator[str]:
-    """Each address to which nothing leads, beside each resource that leads here what no other answers on."""
+    """Yield a warning for each pair of an unrouted virtual address and a route that matches no address."""
     for hierarchy in hierarchies:
         resources = hierarchy.resources.values()
-        addresses = [(each.tag, address) for each in resources for address in each.answers_on]
-        networks = [(each.tag, network) for each in resources for network in each.leads]
+        addresses = [(resource.tag, address) for resource in resources for address in resource.answers_on]
+        networks = [(resource.tag, network) for resource in resources for network in resource.leads]
         for tag, address in addresses:
             if any(address in network for _, network in networks):
                 continue
-            for way, network in networks:
-                if address.version == network.version and not any(one in network for _, one in addresses):
+            for route_tag, network in networks:
+                if address.version == network.version and not any(other in network for _, other in addresses):
                     yield (
-                        f"{tag} has the address {address}, and {way} leads {network} here: clients can "
-                        "reach neither. Write the same address in both."
+                        f"{tag} has the address {address}, but {route_tag} routes {network} to the node, so "
+                        "clients can reach neither. Use the same address in both resources."
                     )

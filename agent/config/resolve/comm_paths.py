@@ -1,4 +1,4 @@
-"""The cluster and its comm paths: who the nodes are, and how they reach each other."""
+"""Validation of the [comm_path.NAME] tables, which define the cluster's nodes and their addresses."""
 
 from __future__ import annotations
 
@@ -15,37 +15,37 @@ from agent.core.ids import NodeId, PathId
 
 @dataclass(frozen=True)
 class PathDraft:
-    """A comm path as far as it could be read; kept to compare it with the others."""
+    """A partially validated comm path, which can be compared with the others even if it has errors."""
 
     name: str
     settings: PathTable | None
     priority: int | None
-    addresses: Mapping[str, Address | None]  # None: there is one, but it was refused
+    addresses: Mapping[str, Address | None]  # None marks an address that is present but invalid.
 
     def where(self, *keys: str) -> Where:
-        """Where a key of this path stands."""
+        """Return the key path of `keys` within the table of this comm path."""
         return ("comm_path", self.name, *keys)
 
 
 def check_named(key: str, given: Sequence[str], nodes: Sequence[NodeId], problems: Problems) -> None:
-    """Are those of `cluster.KEY` nodes of the comm paths, each of them once?"""
+    """Report the entries of the node list `cluster.KEY` that are duplicates or are not in any comm path."""
     for position, node in enumerate(given):
         where = ("cluster", key, position)
         if node in given[:position]:
-            problems.add(where, f"{show(node)} is listed twice")
+            problems.add(where, f"{show(node)} is listed more than once")
         elif nodes and node not in nodes:
-            hint = did_you_mean(node, nodes) or f"; they name {', '.join(nodes)}"
-            problems.add(where, f"no comm path names {show(node)}{hint}")
+            hint = did_you_mean(node, nodes) or f"; the comm paths define these nodes: {', '.join(nodes)}"
+            problems.add(where, f"unknown node {show(node)}{hint}")
 
 
 def read_paths(document: Table, problems: Problems) -> list[PathDraft]:
-    """Every [comm_path.NAME], checked one by one and against each other."""
+    """Read every [comm_path.NAME] table, and validate the comm paths individually and against each other."""
     tables = subtables(document, "comm_path", "NAME", where=(), problems=problems)
     if "comm_path" not in document:
         problems.add(
             (),
-            "comm paths are missing; for every network between the nodes write a table [comm_path.NAME] "
-            "with a priority and each node's address",
+            "no comm path is defined. For each network between the nodes, add a [comm_path.NAME] table with "
+            "a priority and the address of each node.",
         )
     drafts = [_read_path(name, table, problems) for name, table in tables.items()]
     nodes = nodes_of(drafts)
@@ -54,7 +54,8 @@ def read_paths(document: Table, problems: Problems) -> list[PathDraft]:
         convert(Name, node, first.where(node), problems)
     if drafts and len(nodes) < 2:
         problems.add(
-            ("comm_path",), "a cluster has at least two nodes: give the address of each on every comm path"
+            ("comm_path",),
+            "a cluster needs at least two nodes. List the address of each node in every comm path.",
         )
     for draft in drafts:
         _check_nodes(draft, nodes, drafts, problems)
@@ -65,35 +66,38 @@ def read_paths(document: Table, problems: Problems) -> list[PathDraft]:
 
 
 def nodes_of(drafts: list[PathDraft]) -> list[NodeId]:
-    """Every node that any comm path names, in the order of the file."""
+    """Return every node that appears in any comm path, in file order."""
     return list(dict.fromkeys(NodeId(node) for draft in drafts for node in draft.addresses))
 
 
 def finish_paths(
     drafts: list[PathDraft], cluster: ClusterTable, nodes: Collection[NodeId]
 ) -> tuple[PathAddresses, ...]:
-    """The comm paths between these nodes by priority, once nothing is wrong with any."""
+    """Build the validated comm paths, sorted by priority and restricted to the addresses of `nodes`."""
     return tuple(sorted((_finish(draft, cluster, nodes) for draft in drafts), key=lambda path: path.priority))
 
 
 def notes(paths: tuple[PathAddresses, ...]) -> Iterator[str]:
-    """What is allowed but not wise, one sentence each."""
+    """Yield a warning if the cluster has only one comm path."""
     if len(paths) == 1:
         yield (
-            f"{paths[0].name} is the only comm path: a fault of that one network looks like a lost node; "
-            "add a second comm path."
+            f"The cluster has only one comm path ({paths[0].name}), so a failure of that network cannot be "
+            "distinguished from a node failure. Add a second comm path."
         )
 
 
 def loopbacks(drafts: list[PathDraft]) -> Iterator[tuple[Where, str]]:
-    """Each address that other machines can't reach. Agents on one machine may have such addresses alone."""
+    """Yield the key path and error message for each loopback address that a peer cannot reach.
+
+    A comm path with only loopback addresses is valid, because all agents may run on one host.
+    """
     for draft in drafts:
         known = {node: address for node, address in draft.addresses.items() if address is not None}
         other = next((node for node, address in known.items() if not address.is_loopback), None)
         for node, address in known.items():
             if other is not None and address.is_loopback:
-                why = f"{address} is a loopback address, which {show(other)} can't reach"
-                yield draft.where(node), f"{why}: write this node's address on the network"
+                reason = f"{address} is a loopback address, which {show(other)} cannot reach"
+                yield draft.where(node), f"{reason}. Use the address of {show(node)} on this network."
 
 
 def _read_path(name: str, table: Table, problems: Problems) -> PathDraft:
@@ -109,12 +113,15 @@ def _read_path(name: str, table: Table, problems: Problems) -> PathDraft:
             refuse_unknown([node], known, where, problems)
             continue
         if isinstance(value, dict) and (dotted := _dotted(node, value)) is not None:
-            problems.add((*where, node), f'a name with dots needs quotes: "{dotted[0]}" = "{dotted[1]}"')
+            problems.add(
+                (*where, node),
+                f'a node name that contains dots must be quoted, as in "{dotted[0]}" = "{dotted[1]}"',
+            )
             addresses[dotted[0]] = None
             continue
         address = convert(Address, value, (*where, node), problems)
         if address is not None and (address.is_unspecified or address.is_multicast):
-            problems.add((*where, node), f"write the node's own address, not {show(value)}")
+            problems.add((*where, node), f"expected the unicast address of the node, but got {show(value)}")
             address = None
         addresses[node] = address
     priority = read_one(PathTable, "priority", table, where=where, problems=problems)
@@ -122,7 +129,10 @@ def _read_path(name: str, table: Table, problems: Problems) -> PathDraft:
 
 
 def _dotted(name: str, value: Table) -> tuple[str, str] | None:
-    """What `a.b.c = "10.0.3.4"` was meant to be: TOML reads tables within tables."""
+    """Recover the node name and address from an unquoted dotted key such as `a.b.c = "10.0.3.4"`.
+
+    TOML parses such a key as nested tables. Return None if `value` does not have that shape.
+    """
     while len(value) == 1:
         [(part, inner)] = value.items()
         name = f"{name}.{part}"
@@ -138,10 +148,11 @@ def _check_nodes(draft: PathDraft, nodes: list[NodeId], drafts: list[PathDraft],
     for node in nodes:
         if node in draft.addresses:
             continue
-        other = next(each.name for each in drafts if node in each.addresses)
+        other = next(path.name for path in drafts if node in path.addresses)
         problems.add(
             draft.where(node),
-            f"missing; comm path {show(other)} names this node, and every comm path must name every node",
+            f"the address of {show(node)} is missing. The node appears in comm path {show(other)}, and "
+            "every comm path must list every node.",
         )
 
 
@@ -151,8 +162,9 @@ def _check_families(draft: PathDraft, problems: Problems) -> None:
         if address.version != known[0][1].version:
             problems.add(
                 draft.where(node),
-                f"{address} is IPv{address.version} and {show(known[0][0])} has IPv{known[0][1].version}: "
-                "all addresses of a comm path must have the same IP version",
+                f"{address} is an IPv{address.version} address, but {show(known[0][0])} has an "
+                f"IPv{known[0][1].version} address. All addresses of a comm path must use the same IP "
+                "version.",
             )
 
 
@@ -165,7 +177,8 @@ def _check_priorities(drafts: list[PathDraft], problems: Problems) -> None:
         if other is not draft:
             problems.add(
                 draft.where("priority"),
-                f"comm path {show(other.name)} has priority {draft.priority} too: give each its own",
+                f"comm path {show(other.name)} also has priority {draft.priority}. Give each comm path a "
+                "unique priority.",
             )
 
 
@@ -179,8 +192,8 @@ def _check_addresses(drafts: list[PathDraft], problems: Problems) -> None:
             if (other_path, other_node) != (draft.name, node):
                 problems.add(
                     draft.where(node),
-                    f"{address} is already {show(other_node)}'s on comm path {show(other_path)}: "
-                    "each node has an address of its own on each network",
+                    f"{address} is already the address of {show(other_node)} on comm path "
+                    f"{show(other_path)}. Each node needs its own address on each comm path.",
                 )
 
 

@@ -1,7 +1,8 @@
-"""Two resources that touch the same thing: what one starts or stops is the other's as well.
+"""Detection of resources that manage the same object, so that stopping one would also affect the other.
 
-A thing that the whole cluster has once has one resource; of what each node has for itself, each node has one.
-A node's own address on a comm path is the node's: no resource may take it along to another.
+A cluster-wide object, such as a virtual IP address, may belong to only one resource. A node-local object,
+such as a mount point, may belong to only one resource on each node. A node's comm path address belongs to
+that node, so no resource may move it to another node.
 """
 
 from __future__ import annotations
@@ -17,22 +18,25 @@ from agent.core.ids import NodeId
 from agent.core.model import Thing
 from recovery_kits.contract import address_in_vpc, address_on_node
 
-_Held = tuple[Thing, NodeId | None]  # a thing, and on which node; None: there is one for all
+_Held = tuple[Thing, NodeId | None]  # A managed object and its node, or None if it is cluster-wide.
 
 
 def clash_text(clash: Clash, problems: Problems) -> str:
-    """What is wrong, with the line of the other one, and what to do."""
+    """Return the error message for a conflict over a managed object, with the line of the first claim."""
     holder = f"{show_key(clash.holder)} on line {problems.line_of(clash.holder)}"
     if clash.holder[0] == "comm_path":
-        return f"{clash.thing} belongs to one node, by {holder}: choose one that may move between the nodes"
-    remedy = "correct or delete one of the two"
+        return (
+            f"{clash.thing} is the fixed address of a node, set by {holder}. Choose an address that can "
+            "move between the nodes."
+        )
+    remedy = "Correct or remove one of the two resources."
     if clash.thing.startswith("port "):
-        remedy = "give one of the two another port (for a mirror, set `port`)"
-    return f"{clash.thing} belongs to {holder} already: {remedy}"
+        remedy = "Give one of the two resources a different port (for a mirror, set `port`)."
+    return f"{clash.thing} is already managed by {holder}. {remedy}"
 
 
 def find_clashes(paths: Iterable[PathDraft], hierarchies: Sequence[HierarchyDraft]) -> Iterator[Clash]:
-    """Each resource that touches what a resource before it, or a node, has."""
+    """Yield a conflict whenever a resource manages an object of a comm path or of an earlier resource."""
     holders = dict[_Held, Where]()
     for path in paths:
         for node, address in path.addresses.items():
@@ -41,10 +45,10 @@ def find_clashes(paths: Iterable[PathDraft], hierarchies: Sequence[HierarchyDraf
                 holders[address_in_vpc(address), None] = path.where(node)
     for hierarchy in hierarchies:
         for resource in hierarchy.resources.values():
-            told = set[Thing]()
-            for node, things in resource.touches.items():
-                for thing in things:
-                    holder = holders.setdefault((thing, node if thing.local else None), resource.where)
-                    if holder != resource.where and thing not in told:
-                        told.add(thing)
-                        yield Clash(thing.name, holder, resource.where)
+            reported = set[Thing]()
+            for node, objects in resource.touches.items():
+                for managed in objects:
+                    holder = holders.setdefault((managed, node if managed.local else None), resource.where)
+                    if holder != resource.where and managed not in reported:
+                        reported.add(managed)
+                        yield Clash(managed.name, holder, resource.where)

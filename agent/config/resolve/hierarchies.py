@@ -1,4 +1,4 @@
-"""Hierarchies and their dependencies: resources sorted children first, without a circle."""
+"""Validation of hierarchies, including the dependencies between their resources and their start order."""
 
 from __future__ import annotations
 
@@ -20,12 +20,15 @@ from agent.core.model import Hierarchy, Resource
 
 @dataclass(frozen=True)
 class HierarchyDraft:
-    """A hierarchy as far as it could be read."""
+    """A partially validated hierarchy, or the equivalent for one instance of a managed pool.
+
+    `settings` is None for a pool instance, and if the hierarchy's own keys are invalid.
+    """
 
     name: str
     settings: HierarchyTable | None
-    nodes: tuple[NodeId, ...]  # that may run it
-    resources: Mapping[str, ResourceDraft]  # by tag, in the order of the file
+    nodes: tuple[NodeId, ...]  # The nodes that may run the hierarchy.
+    resources: Mapping[str, ResourceDraft]  # Indexed by tag, in file order.
 
 
 def read_hierarchies(
@@ -38,7 +41,10 @@ def read_hierarchies(
     workers: Collection[NodeId] = (),
     placed: Collection[str] = (),
 ) -> list[HierarchyDraft]:
-    """Every [hierarchy.NAME], checked one by one and against each other; `placed`: pools of workers."""
+    """Read every [hierarchy.NAME] table, and validate the hierarchies individually and against each other.
+
+    `managed_pools` lists the names of the pools whose instances the cluster runs on workers.
+    """
     tables = subtables(document, "hierarchy", "NAME", where=(), problems=problems)
     pools = read_pools(document, problems, placed)
     drafts = [
@@ -52,32 +58,35 @@ def read_hierarchies(
 
 
 def check_resources(drafts: Sequence[HierarchyDraft], problems: Problems, only: str = "hierarchy") -> None:
-    """Tags that are there twice, and dependencies; `only` of those in tables of this name."""
-    homes: dict[str, str] = {}  # tag -> hierarchy
-    kinds = {draft.name: each.where[0] for draft in drafts for each in draft.resources.values()}
+    """Report duplicate resource tags, invalid dependencies and dependency cycles.
+
+    Errors are reported only for the resources under the top-level key `only` ("hierarchy" or "pool").
+    """
+    owners: dict[str, str] = {}  # Maps each tag to its hierarchy or pool.
+    kinds = {draft.name: member.where[0] for draft in drafts for member in draft.resources.values()}
     for draft in drafts:
         for tag, resource in draft.resources.items():
-            home = homes.setdefault(tag, draft.name)
-            if home != draft.name and resource.where[0] == only:
+            owner = owners.setdefault(tag, draft.name)
+            if owner != draft.name and resource.where[0] == only:
                 problems.add(
                     resource.where,
-                    f"{kinds[home]} {show(home)} has a resource of this tag too: tags are unique in a "
-                    "cluster",
+                    f"{kinds[owner]} {show(owner)} already has a resource with this tag. Tags must be "
+                    "unique in the cluster, so rename one of the resources.",
                 )
     for draft in drafts:
-        if any(each.where[0] == only for each in draft.resources.values()):
-            _check_dependencies(draft, homes, problems)
+        if any(member.where[0] == only for member in draft.resources.values()):
+            _check_dependencies(draft, owners, problems)
             _check_circles(draft, problems)
 
 
 def in_order(draft: HierarchyDraft) -> tuple[Resource, ...]:
-    """The core's resources, children first, once nothing is wrong with them."""
+    """Build the core's resources of a valid hierarchy, sorted so that dependencies come first."""
     order = _sorter(draft.resources.values()).static_order()
     return tuple(draft.resources[tag].resource() for tag in order)
 
 
 def finish_hierarchy(draft: HierarchyDraft) -> Hierarchy:
-    """The core's hierarchy, once nothing is wrong with it."""
+    """Build the core's `Hierarchy` model. Call this only if validation found no errors."""
     assert draft.settings is not None, draft.name
     return Hierarchy(
         name=HierarchyId(draft.name),
@@ -92,25 +101,25 @@ def finish_hierarchy(draft: HierarchyDraft) -> Hierarchy:
 
 
 def finish_setups(drafts: Iterable[HierarchyDraft]) -> dict[Tag, ResourceSetup]:
-    """What the runtime needs of every resource, by tag."""
+    """Return the kit and parameters of every resource, indexed by tag."""
     return {Tag(tag): resource.setup() for draft in drafts for tag, resource in draft.resources.items()}
 
 
 def compared(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, tuple[Path, ...]]:
-    """The files that have to be the same on all nodes, where some are named."""
+    """Return the files that `kage ready` compares between nodes, for each hierarchy that sets `compare`."""
     return {
-        HierarchyId(each.name): each.settings.compare
-        for each in drafts
-        if each.settings and each.settings.compare
+        HierarchyId(draft.name): draft.settings.compare
+        for draft in drafts
+        if draft.settings and draft.settings.compare
     }
 
 
 def notes(drafts: Iterable[HierarchyDraft]) -> Iterator[str]:
-    """What is allowed but not wise, one sentence each."""
+    """Yield warnings about resource settings that are valid but risky or ineffective."""
     for draft in drafts:
         for tag, resource in draft.resources.items():
             if resource.ignores_interval:
-                yield f"{tag} has no check, so its check_interval is ignored."
+                yield f"The resource {tag} has no health check, so its check_interval is ignored."
             yield from (f"{tag}: {note}" for note in resource.notes)
 
 
@@ -132,18 +141,21 @@ def _read_hierarchy(
     _check_nodes(own_nodes, [*nodes, *workers], (*where, "nodes"), problems)
     resources = subtables(table, "resource", "TAG", where=where, problems=problems)
     if "resource" not in table:
-        problems.add(where, f"has no resource; write a table [hierarchy.{name}.resource.TAG] for each")
-    running = [node for node in nodes if node in own_nodes]
+        problems.add(
+            where,
+            f"the hierarchy has no resources. Add a [hierarchy.{name}.resource.TAG] table for each resource.",
+        )
+    runners = [node for node in nodes if node in own_nodes]
     return HierarchyDraft(
         name=name,
         settings=settings,
-        nodes=tuple(running),
+        nodes=tuple(runners),
         resources={
             tag: read_resource(
                 tag,
                 resource,
                 (*where, "resource", tag),
-                nodes=running,
+                nodes=runners,
                 kits=kits,
                 pools=pools,
                 problems=problems,
@@ -156,10 +168,10 @@ def _read_hierarchy(
 def _check_nodes(own_nodes: tuple[str, ...], nodes: list[NodeId], where: Where, problems: Problems) -> None:
     for position, node in enumerate(own_nodes):
         if node in own_nodes[:position]:
-            problems.add((*where, position), f"{show(node)} is listed twice")
+            problems.add((*where, position), f"{show(node)} is listed more than once")
         elif nodes and node not in nodes:
-            hint = did_you_mean(node, nodes) or f"; the comm paths name {', '.join(nodes)}"
-            problems.add((*where, position), f"no node is called {show(node)}{hint}")
+            hint = did_you_mean(node, nodes) or f"; the comm paths define these nodes: {', '.join(nodes)}"
+            problems.add((*where, position), f"unknown node {show(node)}{hint}")
 
 
 def _check_who_runs(
@@ -169,12 +181,14 @@ def _check_who_runs(
         if node in workers:
             problems.add(
                 ("hierarchy", draft.name, "nodes", position),
-                f"{show(node)} is a worker, which runs pools alone: delete it here or in cluster.workers",
+                f"{show(node)} is a worker, which runs only pool instances. Remove it from this list or "
+                "from cluster.workers.",
             )
         if node in witnesses:
             problems.add(
                 ("hierarchy", draft.name, "nodes", position),
-                f"{show(node)} is a witness, which runs nothing: delete it here or in cluster.witnesses",
+                f"{show(node)} is a witness, which cannot run resources. Remove it from this list or from "
+                "cluster.witnesses.",
             )
 
 
@@ -183,48 +197,52 @@ def _check_dependencies(draft: HierarchyDraft, homes: Mapping[str, str], problem
         for position, child in enumerate(resource.depends_on):
             where = (*resource.where, "depends_on", position)
             if child in resource.depends_on[:position]:
-                problems.add(where, f"{show(child)} is listed twice")
+                problems.add(where, f"{show(child)} is listed more than once")
             elif child == tag:
-                problems.add(where, f"{show(tag)} can't depend on itself")
+                problems.add(where, f"the resource {show(tag)} cannot depend on itself")
             elif child in draft.resources:
                 continue
             elif child in homes:
                 problems.add(
                     where,
-                    f"{show(child)} belongs to hierarchy {show(homes[child])}: a hierarchy moves as a "
-                    "whole, so put both into the same one",
+                    f"cannot depend on {show(child)}, which belongs to hierarchy {show(homes[child])}. Each "
+                    "hierarchy fails over as a unit, so put both resources in the same hierarchy.",
                 )
             else:
                 hint = "" if problems.are_many else did_you_mean(child, draft.resources)
-                problems.add(where, f"no resource of this hierarchy has the tag {show(child)}{hint}")
+                problems.add(where, f"this hierarchy has no resource with the tag {show(child)}{hint}")
 
 
 def _check_circles(draft: HierarchyDraft, problems: Problems) -> None:
-    """Report every circle, one after the other: what closed one is left out of the next search."""
-    left = dict(draft.resources)
+    """Report the dependency cycles of a hierarchy, removing each cycle's resources before the next search."""
+    remaining = dict(draft.resources)
     while True:
         try:
-            _sorter(left.values()).prepare()
+            _sorter(remaining.values()).prepare()
         except graphlib.CycleError as error:
-            circle = _from_first(list(reversed(error.args[1]))[:-1], list(left))
+            cycle = _from_first(list(reversed(error.args[1]))[:-1], list(remaining))
             problems.add(
-                (*left[circle[0]].where, "depends_on"),
-                f"a circle of dependencies: {' -> '.join([*circle, circle[0]])}; delete one of them",
+                (*remaining[cycle[0]].where, "depends_on"),
+                f"the dependencies form a cycle: {' -> '.join([*cycle, cycle[0]])}. Remove one of these "
+                "dependencies.",
             )
-            for tag in circle:
-                del left[tag]
+            for tag in cycle:
+                del remaining[tag]
         else:
             return
 
 
 def _from_first(circle: list[str], order: list[str]) -> list[str]:
-    """The same circle, told from the tag that the file has first."""
+    """Rotate a dependency cycle so that it starts with the tag that comes first in `order`."""
     start = min(range(len(circle)), key=lambda i: order.index(circle[i]))
     return circle[start:] + circle[:start]
 
 
 def _sorter(resources: Iterable[ResourceDraft]) -> graphlib.TopologicalSorter[str]:
-    """Sorts children first, otherwise in the order of the file; unknown children and itself left out."""
+    """Return a topological sorter that yields dependencies first, and otherwise keeps the file order.
+
+    Unknown dependencies and self-dependencies are ignored, because they are reported separately.
+    """
     by_tag = {resource.tag: resource for resource in resources}
     sorter: graphlib.TopologicalSorter[str] = graphlib.TopologicalSorter(dict.fromkeys(by_tag, ()))
     for tag, resource in by_tag.items():

@@ -1,7 +1,7 @@
-"""Pools whose instances the cluster runs itself, on nodes that don't vote: [pool.NAME] with `nodes`.
+"""Validation of managed pools: [pool.NAME] tables with `nodes`, whose instances the cluster runs on workers.
 
-The same table tells a load balancer of it (`agent.config.schema.balancer_pools`): its members are those
-nodes, at `port`.
+The same table also describes the pool to a load balancer (`agent.config.schema.balancer_pools`). The backends
+are then the pool's `nodes`, at its `port`.
 """
 
 from __future__ import annotations
@@ -31,53 +31,81 @@ from agent.pools.model import Mode, PoolSpec
 
 @dataclass(frozen=True, kw_only=True)
 class InstancesTable:
-    """[pool.NAME] of a pool that the cluster runs: these keys, beside those for its balancer"""
+    """The keys of [pool.NAME] that control the instances of a managed pool, excluding load balancer keys."""
 
     nodes: Annotated[
         tuple[str, ...],
-        Meta(description="The workers that may run an instance, one each.", min_length=1),
+        Meta(
+            description="The workers that may run an instance of the pool. Each worker runs at most one "
+            "instance.",
+            min_length=1,
+        ),
     ]
-    least: Annotated[int, Meta(description="How many instances run at least.", ge=1, le=1_000)] = 1
+    least: Annotated[int, Meta(description="The minimum number of running instances.", ge=1, le=1_000)] = 1
     most: Annotated[
-        int | None, Meta(description="How many run at most; else as many as `nodes`.", ge=1, le=1_000)
+        int | None,
+        Meta(
+            description="The maximum number of running instances. Defaults to the number of `nodes`.",
+            ge=1,
+            le=1_000,
+        ),
     ] = None
     mode: Annotated[
         Mode,
         Meta(
-            description="`automatic`: the cluster starts, replaces and adds instances; `supervised`: it asks "
-            "an operator first; `manual`: it only repairs in place."
+            description="With `automatic`, the cluster starts, replaces and adds instances by itself. With "
+            "`supervised`, it first asks an operator for approval. With `manual`, it only recovers failed "
+            "instances on the same worker."
         ),
     ] = Mode.AUTOMATIC
     port: Annotated[
         Port | None,
-        Meta(description="Where an instance answers; without it no balancer can have this pool."),
+        Meta(
+            description="The port on which each instance listens. It is required if a load balancer uses "
+            "the pool."
+        ),
     ] = None
     memory_mib: Annotated[
-        int, Meta(description="How much free memory a node must have to get an instance.", ge=0)
+        int,
+        Meta(
+            description="The free memory, in MiB, that a worker must have for an instance to start on it.",
+            ge=0,
+        ),
     ] = 0
     after: Annotated[
         tuple[str, ...],
-        Meta(description="Hierarchies that must be in service before an instance starts."),
+        Meta(description="Hierarchies that must be in service before an instance of the pool starts."),
     ] = ()
     change_every_ms: Annotated[
         int | None,
         Meta(
-            description="The least time between two changes that the load asks for; by default 20 times as "
-            "long as an instance took to start, but between one minute and ten.",
+            description="The minimum time between two scaling changes caused by load. Defaults to 20 times "
+            "the measured startup time of an instance, but at least 1 minute and at most 10 minutes.",
             ge=1_000,
             le=DAY_MS,
         ),
     ] = None
     answer_within_ms: Annotated[
         int,
-        Meta(description="How long a supervised pool's proposal waits for an answer.", ge=1_000, le=DAY_MS),
+        Meta(
+            description='With `mode = "supervised"`, how long a proposed change waits for an operator\'s '
+            "approval.",
+            ge=1_000,
+            le=DAY_MS,
+        ),
     ] = 900_000
 
     def __post_init__(self) -> None:
         if self.least > len(self.nodes):
-            raise BadParameter("least", f"there are {len(self.nodes)} nodes, and each runs one instance")
+            raise BadParameter(
+                "least",
+                f"min cannot exceed the number of nodes ({len(self.nodes)}), because each node runs at most "
+                "one instance",
+            )
         if self.most is not None and not self.least <= self.most <= len(self.nodes):
-            raise BadParameter("most", f"write {self.least} (least) to {len(self.nodes)} (nodes)")
+            raise BadParameter(
+                "most", f"max must be between min ({self.least}) and the number of nodes ({len(self.nodes)})"
+            )
 
 
 KEYS = (*parameters_of(InstancesTable), "resource")
@@ -86,36 +114,38 @@ _FOR_BALANCERS = tuple(key for key in parameters_of(PoolTable) if key not in {*K
 
 @dataclass(frozen=True)
 class PoolDraft:
-    """A pool as far as it could be read."""
+    """A partially validated managed pool. `settings` is None if the pool's own keys are invalid."""
 
     settings: InstancesTable | None
-    instance: HierarchyDraft  # its resources, and the nodes that may run them
+    instance: HierarchyDraft  # The resources of one instance, and the workers that may run it.
 
     @property
     def is_balanced(self) -> bool:
-        """Can a load balancer serve it, as far as one can tell?"""
+        """Return whether the pool has a `port` for a load balancer. Assume so if its settings are invalid."""
         return self.settings is None or self.settings.port is not None
 
     def finish(self) -> PoolSpec:
-        """The pool, once nothing is wrong with it."""
-        given = self.settings
-        assert given is not None, self.instance.name
-        nodes = tuple(NodeId(node) for node in given.nodes)
+        """Build the `PoolSpec` of the pool. Call this only if validation found no errors."""
+        settings = self.settings
+        assert settings is not None, self.instance.name
+        nodes = tuple(NodeId(node) for node in settings.nodes)
         resources, drafts = in_order(self.instance), self.instance.resources
         return PoolSpec(
             hierarchy=Hierarchy(
                 name=HierarchyId(self.instance.name),
                 resources=resources,
                 nodes=nodes,
-                applications=tuple(each.tag for each in resources if drafts[each.tag].is_application),
+                applications=tuple(
+                    resource.tag for resource in resources if drafts[resource.tag].is_application
+                ),
             ),
-            least=given.least,
-            most=given.most or len(nodes),
-            mode=given.mode,
-            memory_mib=given.memory_mib,
-            after=tuple(map(HierarchyId, given.after)),
-            change_every_ms=given.change_every_ms,
-            answer_within_ms=given.answer_within_ms,
+            least=settings.least,
+            most=settings.most or len(nodes),
+            mode=settings.mode,
+            memory_mib=settings.memory_mib,
+            after=tuple(map(HierarchyId, settings.after)),
+            change_every_ms=settings.change_every_ms,
+            answer_within_ms=settings.answer_within_ms,
         )
 
 
@@ -127,17 +157,17 @@ def read_instances(
     kits: Kits,
     problems: Problems,
 ) -> list[PoolDraft]:
-    """Every pool that has `nodes`, checked one by one and against the hierarchies."""
+    """Read and validate every managed pool, including its conflicts with hierarchies and with other pools."""
     tables = run_here(document)
     drafts = [_read(name, table, workers, kits=kits, problems=problems) for name, table in tables.items()]
-    names = [each.name for each in hierarchies]
+    names = [hierarchy.name for hierarchy in hierarchies]
     for draft in drafts:
         name = draft.instance.name
         if name in names:
-            problems.add(("pool", name), "a hierarchy has this name too: give the pool another one")
+            problems.add(("pool", name), "a hierarchy already has this name. Give the pool a different name.")
         after_names = read_one(InstancesTable, "after", tables[name], where=("pool", name), problems=problems)
         check_names(after_names or (), names, ("pool", name, "after"), problems)
-    check_resources([*hierarchies, *(each.instance for each in drafts)], problems, only="pool")
+    check_resources([*hierarchies, *(pool.instance for pool in drafts)], problems, only="pool")
     for draft in drafts:
         _refuse_single_things(draft.instance, problems)
     _refuse_same_ports(drafts, problems)
@@ -145,31 +175,33 @@ def read_instances(
 
 
 def run_here(document: Table) -> Mapping[str, Table]:
-    """The tables of those pools, by name."""
-    tables = subtables(document, "pool", "NAME", where=(), problems=Problems({}))  # told by `read_pools`
+    """Return the [pool.NAME] tables of the managed pools, indexed by name."""
+    # Errors are discarded because `read_pools` reports them.
+    tables = subtables(document, "pool", "NAME", where=(), problems=Problems({}))
     return {name: table for name, table in tables.items() if is_run_here(table)}
 
 
 def for_balancers(document: Table, paths: Iterable[PathDraft]) -> Table:
-    """The same document, with the members of such pools as a balancer is told them.
+    """Return a copy of the document in which each managed pool is rewritten as a list of backends.
 
-    Where nobody can tell them, the table stays as it is.
+    The `members` of such a pool become the addresses of its `nodes` at its `port`, and only the load balancer
+    keys remain. A table is left unchanged if its backends cannot be determined.
     """
     tables = document.get("pool")
     if not isinstance(tables, dict):
         return document
-    at = _addresses(paths)
-    return {**document, "pool": {name: _balanced(each, at) for name, each in tables.items()}}
+    addresses = _addresses(paths)
+    return {**document, "pool": {name: _balanced(table, addresses) for name, table in tables.items()}}
 
 
 def _addresses(paths: Iterable[PathDraft]) -> Mapping[str, str]:
-    """Of each node, on the comm path that is tried first."""
-    found = dict[str, str]()
-    for path in sorted(paths, key=lambda each: each.priority or 0):
+    """Return the address of each node on its highest-priority comm path."""
+    addresses = dict[str, str]()
+    for path in sorted(paths, key=lambda draft: draft.priority or 0):
         for node, address in path.addresses.items():
             if address is not None:
-                found.setdefault(node, str(address))
-    return found
+                addresses.setdefault(node, str(address))
+    return addresses
 
 
 def _balanced(table: Any, at: Mapping[str, str]) -> Any:
@@ -189,51 +221,72 @@ def _read(name: str, table: Table, workers: Sequence[NodeId], *, kits: Kits, pro
     refuse_unknown(table, {*KEYS, *parameters_of(PoolTable)}, where, problems)
     settings = read_known(InstancesTable, table, lambda key: (*where, key), problems)
     for key in table.keys() & {"members", "members_by"}:
-        problems.add((*where, key), "delete it: the members are this pool's `nodes`, at `port`")
+        problems.add(
+            (*where, key),
+            "a pool with `nodes` cannot have this key, because its backends are those nodes at `port`. "
+            "Remove the key.",
+        )
     for key in _FOR_BALANCERS if "port" not in table else ():
         if key in table:
-            problems.add((*where, key), "is for a balancer: write the `port` where an instance answers")
-    nodes = table.get("nodes")
-    given = nodes if isinstance(nodes, list) else []
-    for position, node in enumerate(given):
-        if node not in workers:
-            hint = did_you_mean(str(node), workers) or f"; there is {', '.join(workers) or 'none'}"
             problems.add(
-                (*where, "nodes", position), f"no worker (cluster.workers) is called {show(node)}{hint}"
+                (*where, key),
+                "this load balancer setting requires `port`, the port on which the instances listen",
             )
-        elif node in given[:position]:
-            problems.add((*where, "nodes", position), f"{show(node)} is listed twice")
-    running = [node for node in workers if node in given]
+    nodes = table.get("nodes")
+    listed = nodes if isinstance(nodes, list) else []
+    for position, node in enumerate(listed):
+        if node not in workers:
+            hint = did_you_mean(str(node), workers) or f"; defined workers: {', '.join(workers) or 'none'}"
+            problems.add(
+                (*where, "nodes", position), f"{show(node)} is not a worker listed in cluster.workers{hint}"
+            )
+        elif node in listed[:position]:
+            problems.add((*where, "nodes", position), f"{show(node)} is listed more than once")
+    pool_workers = [node for node in workers if node in listed]
     resources = subtables(table, "resource", "TAG", where=where, problems=problems)
     if "resource" not in table:
-        problems.add(where, f"has no resource; write a table [pool.{name}.resource.TAG] for each")
+        problems.add(
+            where, f"the pool has no resources. Add a [pool.{name}.resource.TAG] table for each resource."
+        )
     drafts = {
-        tag: read_resource(tag, each, (*where, "resource", tag), nodes=running, kits=kits, problems=problems)
-        for tag, each in resources.items()
+        tag: read_resource(
+            tag, resource, (*where, "resource", tag), nodes=pool_workers, kits=kits, problems=problems
+        )
+        for tag, resource in resources.items()
     }
-    return PoolDraft(settings, HierarchyDraft(name, None, tuple(running), drafts))
+    return PoolDraft(settings, HierarchyDraft(name, None, tuple(pool_workers), drafts))
 
 
 def _refuse_same_ports(drafts: Iterable[PoolDraft], problems: Problems) -> None:
-    """Two instances on one node can't answer at one port."""
+    """Report pools that use the same port on the same worker."""
     taken = dict[tuple[NodeId, int], str]()
     for draft in drafts:
         name = draft.instance.name
         if draft.settings is None or (port := draft.settings.port) is None:
             continue
         others = [taken.setdefault((node, port), name) for node in draft.instance.nodes]
-        if other := next((each for each in others if each != name), None):
-            what = f"pool {show(other)} answers at {port} on {draft.instance.nodes[others.index(other)]}, too"
-            problems.add(("pool", name, "port"), f"{what}: give each a port of its own")
+        if other := next((owner for owner in others if owner != name), None):
+            conflict = (
+                f"pool {show(other)} also listens on port {port} on "
+                f"{draft.instance.nodes[others.index(other)]}"
+            )
+            problems.add(("pool", name, "port"), f"{conflict}. Give each pool its own port.")
 
 
 def _refuse_single_things(instance: HierarchyDraft, problems: Problems) -> None:
-    """What the cluster has once can't be on several nodes."""
+    """Report resources of a pool that manage a cluster-wide object, such as a virtual IP address.
+
+    Such an object can be active on only one node, but a pool runs its resources on several nodes at once.
+    """
     for resource in instance.resources.values():
-        for thing in _single(resource.touches.values()):
-            what = f"a pool runs it on several nodes, and there is one {thing}: put it into a hierarchy"
-            problems.add(resource.where, what)
+        for name in _single(resource.touches.values()):
+            text = (
+                f"{name} can be active on only one node at a time, but a pool runs its resources on several "
+                "nodes. Move the resource to a hierarchy."
+            )
+            problems.add(resource.where, text)
 
 
 def _single(touched: Iterable[Iterable[Any]]) -> Iterator[str]:
-    yield from dict.fromkeys(thing.name for things in touched for thing in things if not thing.local)
+    """Yield the distinct names of the managed objects that are cluster-wide rather than node-local."""
+    yield from dict.fromkeys(managed.name for objects in touched for managed in objects if not managed.local)

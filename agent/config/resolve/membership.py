@@ -1,7 +1,8 @@
-"""Who votes by a configuration, and why agents that are restarted one by one couldn't take up another one.
+"""The identity of a configuration's voters, and checks of whether a rolling restart can apply a change.
 
-The core decides about voters (`agent.core.authority.membership_change`); here is what it doesn't know:
-addresses, and times that two nodes can't have beside each other.
+The core decides whether the set of voters may change (`agent.core.authority.membership_change`). This module
+checks the settings that the core does not: addresses, and heartbeat timings that are incompatible between old
+and new agents.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import assert_never
 from agent.config.model import Config
 from agent.config.schema.arbiter import ArbiterParameters, DynamoDbParameters, S3Parameters
 
-CLOSEST = 2  # heartbeats of another node within `dead_after`, at least
+CLOSEST = 2  # The minimum number of a peer's heartbeats that must fit into `dead_after`.
 
 
 def mark(
@@ -26,10 +27,10 @@ def mark(
     *,
     former: ArbiterParameters | None = None,
 ) -> str:
-    """Return the voter identity: 12 hex digits that identify the voting machines and the arbiter.
+    """Return the voter identity: 12 hex digits that identify the voting hosts and the arbiter.
 
-    `region` is the region of [aws]. Agents store and compare the identity, and an agent that computes another
-    one cannot vote with its peers. The hashed text must therefore never change.
+    `region` is the region of [aws]. Agents store and compare the identity, and an agent that computes a
+    different identity cannot vote with its peers. The hashed text must therefore never change.
     """
     described = "None" if arbiter is None else _identity_text(arbiter, arbiter.region)
     text = f"({sorted(nodes)!r}, {sorted(replaced)!r}, {described}, {implied_region(arbiter, region)!r})"
@@ -37,12 +38,17 @@ def mark(
 
 
 def arbiter_mark(arbiter: ArbiterParameters, region: str | None) -> str:
-    """Return the identity of an arbiter, which is the same whether [arbiter] or [aws] names its region."""
+    """Return the hash that identifies an arbiter, regardless of whether [arbiter] or [aws] sets its
+    region.
+    """
     return _digest(_identity_text(arbiter, arbiter.region or region))
 
 
 def _identity_text(arbiter: ArbiterParameters, region: str | None) -> str:
-    """Describe an arbiter for hashing. The literals are a stored format: keep them when renaming."""
+    """Return the text that is hashed to identify an arbiter.
+
+    The literals are a stored format, so they must not change even if the classes are renamed.
+    """
     match arbiter:
         case DynamoDbParameters():
             return f"DynamoDbParameters(table={arbiter.table!r}, region={region!r})"
@@ -57,45 +63,58 @@ def _digest(text: str) -> str:
 
 
 def implied_region(arbiter: ArbiterParameters | None, region: str | None) -> str | None:
-    """Where an arbiter is that names no region of its own: in another one another arbiter is found."""
+    """Return the [aws] `region` if the arbiter inherits it, otherwise None.
+
+    An inherited region is part of the arbiter's identity, because changing it selects a different arbiter.
+    """
     return region if arbiter is not None and arbiter.region is None else None
 
 
 def why_not_one_by_one(before: Config, after: Config) -> Iterator[str]:
-    """Why nodes of which some go by the one and some by the other wouldn't work together."""
+    """Yield the reasons why a rolling restart cannot change the configuration from `before` to `after`.
+
+    During a rolling restart, nodes with the old and the new configuration must be able to work together.
+    """
     old, new = before.cluster, after.cluster
     if old.quorum is not new.quorum:
-        yield "cluster.quorum changes only while every hierarchy is out of service"
+        yield "cluster.quorum can be changed only while every hierarchy is out of service"
     if old.name != new.name:
-        yield "cluster.name changes only while every hierarchy is out of service"
-    for one, other in ((old.heartbeat, new.heartbeat), (new.heartbeat, old.heartbeat)):
-        if one.dead_after_ms < CLOSEST * other.interval_ms:
+        yield "cluster.name can be changed only while every hierarchy is out of service"
+    for receiver, sender in ((old.heartbeat, new.heartbeat), (new.heartbeat, old.heartbeat)):
+        if receiver.dead_after_ms < CLOSEST * sender.interval_ms:
             yield (
-                "cluster.dead_after is too near the heartbeat_interval that others have meanwhile: apply "
-                "the shorter heartbeat_interval first, with the longer dead_after"
+                "cluster.dead_after would be too short for the heartbeat_interval that other nodes use "
+                "during the rolling restart. Make the change in two steps: first apply the shorter "
+                "heartbeat_interval together with the longer dead_after."
             )
     yield from _why_unheard(before, after)
 
 
 def _why_unheard(before: Config, after: Config) -> Iterator[str]:
-    """Any two machines that stay need a comm path that is the same for both in both configurations."""
+    """Yield the reasons why nodes would lose contact with each other during a rolling restart.
+
+    Every pair of nodes that stays in the cluster needs a comm path whose name, port and addresses are the
+    same in both configurations.
+    """
     replaced = Counter(after.cluster.replaced) - Counter(before.cluster.replaced)
     staying = [node for node in before.cluster.nodes if node in after.cluster.nodes and not replaced[node]]
-    kept = dict[str, set[str]]()  # the paths on which each node stays where it is
+    unchanged = dict[str, set[str]]()  # For each node, the comm paths on which its endpoint stays the same.
     for node in staying:
-        had, has = (
-            {path.name: (path.port, path.addresses[node]) for path in each.paths if node in path.addresses}
-            for each in (before, after)
+        old_paths, new_paths = (
+            {path.name: (path.port, path.addresses[node]) for path in config.paths if node in path.addresses}
+            for config in (before, after)
         )
-        if set(had.values()).isdisjoint(has.values()):
+        if set(old_paths.values()).isdisjoint(new_paths.values()):
             yield (
-                f"every address of {node} changes: if another machine takes its place, use kage node replace "
-                f"{node}; else change one comm path at a time"
+                f"all addresses of {node} would change at once. If a new host replaces the node, run `kage "
+                f"node replace {node}`. Otherwise, change one comm path at a time."
             )
         else:
-            kept[node] = {name for name in had if had[name] == has.get(name)}
-    if parted := next((pair for pair in combinations(kept, 2) if not kept[pair[0]] & kept[pair[1]]), None):
+            unchanged[node] = {name for name in old_paths if old_paths[name] == new_paths.get(name)}
+    if disconnected := next(
+        (pair for pair in combinations(unchanged, 2) if not unchanged[pair[0]] & unchanged[pair[1]]), None
+    ):
         yield (
-            f"no comm path between {' and '.join(parted)} keeps its name and its addresses, so they wouldn't "
-            "hear each other during the change: change one comm path at a time"
+            f"{' and '.join(disconnected)} would lose contact during the change, because no comm path "
+            "between them keeps its name and addresses. Change one comm path at a time."
         )

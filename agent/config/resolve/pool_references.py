@@ -1,4 +1,4 @@
-"""Reads every [pool.NAME] for load balancers, and finds the pool that a resource or a rule names."""
+"""Reading of the [pool.NAME] tables for load balancers, and resolution of references to pools by name."""
 
 from __future__ import annotations
 
@@ -14,13 +14,16 @@ from agent.config.toml.positions import Where
 from agent.config.toml.reader import Parameter, Table, inner_table, read, subtables
 from agent.config.toml.values import Problems, convert, did_you_mean, show
 
-Pools = Mapping[str, Pool | str | None]  # by name; None: it was refused; a text: why no balancer can have it
+# Indexed by name. None marks an invalid pool. A string is the reason why a load balancer cannot use the pool.
+Pools = Mapping[str, Pool | str | None]
 
 
 def read_pools(document: Table, problems: Problems, placed: Collection[str] = ()) -> Pools:
-    """Every [pool.NAME], with the rules and classes of the file where it speaks HTTP; `placed`: see Pool.
+    """Read every [pool.NAME] table, and attach the file's rules and request classes to the HTTP pools.
 
-    A table that names the cluster's nodes yet has nobody for a balancer to ask: `instances.for_balancers`.
+    `managed` lists the names of the managed pools. `managed_pools.with_pool_backends` must already have
+    rewritten their tables as lists of backends. A table that still has `nodes` or `resource` has no known
+    backends, so a load balancer cannot use it.
     """
     tables = subtables(document, "pool", "NAME", where=(), problems=problems)
     rules = tuple(filter(None, read_rules(document, problems).values()))
@@ -29,37 +32,44 @@ def read_pools(document: Table, problems: Problems, placed: Collection[str] = ()
     def pool(name: str, table: Table) -> Pool | str | None:
         convert(Name, name, ("pool", name), problems)
         if is_run_here(table):
-            return None if "port" in table else "has no `port`, where its instances answer: write one there"
+            return (
+                None
+                if "port" in table
+                else "has no `port`, so a load balancer cannot reach its instances. Set `port` in the pool."
+            )
         settings = read(PoolTable, table, ("pool", name), problems)
         if settings is None:
             return None
-        of_http = (rules, classes) if settings.protocol == "http" else ((), ())
-        return Pool(name, settings, *of_http, is_placed=name in placed)
+        http_settings = (rules, classes) if settings.protocol == "http" else ((), ())
+        return Pool(name, settings, *http_settings, is_placed=name in placed)
 
-    pools = {name: pool(name, each) for name, each in tables.items()}
-    targets = {each.name: each for rule in rules if (each := _target(rule, pools, problems))}
-    return {name: _with_others(each, targets) for name, each in pools.items()}
+    pools = {name: pool(name, pool_table) for name, pool_table in tables.items()}
+    targets = {target.name: target for rule in rules if (target := _target(rule, pools, problems))}
+    return {name: _with_others(parsed, targets) for name, parsed in pools.items()}
 
 
 def _target(rule: Rule, pools: Pools, problems: Problems) -> Pool | None:
-    """The pool to which a rule sends requests, if it does."""
+    """Return the pool to which a rule sends requests, or None if it names no valid HTTP pool."""
     where = ("rule", rule.name, "answer")
-    found = _find(rule.settings.pool, where, pools, problems) if rule.settings.pool else None
-    if found is not None and found.settings.protocol != "http":
-        problems.add(where, f'pool {show(found.name)} has protocol = "tcp"; name one that speaks HTTP')
+    pool = _find(rule.settings.pool, where, pools, problems) if rule.settings.pool else None
+    if pool is not None and pool.settings.protocol != "http":
+        problems.add(
+            where,
+            f'pool {show(pool.name)} has protocol = "tcp", but a rule can send requests only to an HTTP pool',
+        )
         return None
-    return found
+    return pool
 
 
 def _with_others(pool: Pool | str | None, targets: Mapping[str, Pool]) -> Pool | str | None:
     if not isinstance(pool, Pool) or not pool.rules:
         return pool
-    others = (replace(each, rules=()) for name, each in targets.items() if name != pool.name)
+    others = (replace(target, rules=()) for name, target in targets.items() if name != pool.name)
     return replace(pool, others=tuple(others))
 
 
 def is_run_here(table: Table) -> bool:
-    """Does the cluster run this pool's instances, or is it meant to?"""
+    """Return whether a [pool.NAME] table declares a managed pool, that is, has `nodes` or `resource`."""
     return not table.keys().isdisjoint(("nodes", "resource"))
 
 
@@ -71,25 +81,35 @@ def put_in(
     pools: Pools,
     problems: Problems,
 ) -> Table:
-    """A resource's table with each pool in the place of its name. One that was refused is None there."""
-    keys = [key for key, each in parameters.items() if key in table and inner_table(each.hint) is Pool]
-    found = {key: _find(table[key], (*where, key), pools, problems) for key in keys}
-    for pool in filter(None, found.values()):
+    """Return a copy of a resource's table in which each pool name is replaced by its `Pool`.
+
+    A reference to an unknown or invalid pool becomes None.
+    """
+    keys = [
+        key for key, parameter in parameters.items() if key in table and inner_table(parameter.hint) is Pool
+    ]
+    resolved = {key: _find(table[key], (*where, key), pools, problems) for key in keys}
+    for pool in filter(None, resolved.values()):
         _check_cookies(pool, problems)
-    return {**table, **found}
+    return {**table, **resolved}
 
 
 def _check_cookies(pool: Pool, problems: Problems) -> None:
-    """A balancer's own cookie is for all paths, so it would replace another pool's of that name."""
+    """Report pools behind one load balancer whose affinity cookies have the same name.
+
+    A cookie that the load balancer sets (`affinity = "active"`) applies to all paths, so it would overwrite
+    the cookie of the other pool.
+    """
     first = dict[str, Pool]()
-    for each in pool.with_others:
-        cookie = pool.cookie_of(each)
-        other = first.setdefault(cookie, each)
-        if other is not each and "active" in {each.settings.affinity, other.settings.affinity}:
+    for served in pool.with_others:
+        cookie = pool.cookie_of(served)
+        other = first.setdefault(cookie, served)
+        if other is not served and "active" in {served.settings.affinity, other.settings.affinity}:
             problems.add(
-                ("pool", each.name, "affinity_cookie"),
-                f"pool {show(other.name)} has the cookie {show(cookie)} too, and one load balancer serves "
-                "both, so clients would lose their member: give each pool a cookie of its own",
+                ("pool", served.name, "affinity_cookie"),
+                f"pool {show(other.name)} also uses the cookie {show(cookie)}, and the same load balancer "
+                "serves both pools, so clients would lose their session affinity. Give each pool its own "
+                "affinity_cookie.",
             )
 
 
@@ -99,6 +119,6 @@ def _find(name: Any, where: Where, pools: Pools, problems: Problems) -> Pool | N
             return found
         problems.add(where, f"pool {show(name)} {found}")
         return None
-    hint = did_you_mean(str(name), pools) or "; write a table [pool.NAME], and its name here"
-    problems.add(where, f"no pool is called {show(name)}{hint}")
+    hint = did_you_mean(str(name), pools) or "; define it in a [pool.NAME] table"
+    problems.add(where, f"unknown pool {show(name)}{hint}")
     return None

@@ -1,7 +1,7 @@
-"""What authority rests on: the votes, and what protects the cluster from a node that has lost them.
+"""Validation of the quorum and self-fencing settings, which together prevent split-brain.
 
-These keys of [cluster] are checked against the nodes, [arbiter] and [fencing]. Each is read alone, so
-that this is done also where another key of the table was refused.
+These keys of [cluster] are checked against the nodes, [arbiter] and [fencing]. Each key is read individually,
+so that the checks also run if another key of the table is invalid.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from agent.core.enums import Fencing, OnAuthorityLost, Quorum
 from agent.core.ids import NodeId, Tag
 from agent.core.model import Cluster, Hierarchy
 
-_INSTEAD = 'delete it, or write quorum = "majority"'
+_INSTEAD = 'Remove this setting, or set quorum = "majority".'
 
 
 @dataclass(frozen=True)
 class AuthorityDraft:
-    """Who votes, as far as it could be read."""
+    """The partially validated quorum mode and witnesses of the cluster."""
 
-    quorum: Quorum | None  # None: refused
+    quorum: Quorum | None  # None if the value is invalid.
     witnesses: tuple[str, ...]
 
 
 def read_authority(document: Table, nodes: list[NodeId], problems: Problems) -> AuthorityDraft:
-    """The keys of [cluster] that say who votes, and what a node does that lost its majority."""
+    """Read `quorum` and `witnesses` from [cluster], and validate `on_authority_lost` and `stop_timeout`."""
     table = document.get("cluster")
     if not isinstance(table, dict):
         return AuthorityDraft(None, ())
@@ -46,44 +46,48 @@ def read_authority(document: Table, nodes: list[NodeId], problems: Problems) -> 
 def check_votes(
     draft: AuthorityDraft, document: Table, nodes: list[NodeId], *, fencing: FencingDraft, problems: Problems
 ) -> None:
-    """What [arbiter], the witnesses and [fencing] must be for that quorum."""
+    """Report arbiter, witness and fencing settings that are inconsistent with the quorum mode."""
     arbiter = "arbiter" in document
     if draft.quorum is Quorum.MAJORITY and len(nodes) == 2 and not arbiter:
         problems.add(
             ("cluster", "quorum"),
-            "there are two votes, so the loss of one node would stop everything: add an "
-            '[arbiter] or a third node that only votes (cluster.witnesses), or write quorum = "none"',
+            "the cluster has only two votes, so the loss of either node would stop all services. Add an "
+            '[arbiter] or a third node that only votes (cluster.witnesses), or set quorum = "none".',
         )
     if draft.quorum is Quorum.NONE:
         if arbiter:
-            problems.add(("arbiter",), f'with quorum = "none" the arbiter is never used: {_INSTEAD}')
+            problems.add(("arbiter",), f'the arbiter is never used with quorum = "none". {_INSTEAD}')
         if draft.witnesses:
             problems.add(
-                ("cluster", "witnesses"), f'with quorum = "none" witnesses are never used: {_INSTEAD}'
+                ("cluster", "witnesses"), f'witnesses are never used with quorum = "none". {_INSTEAD}'
             )
         if fencing.required is False:
             problems.add(
                 ("fencing", "required"),
-                'with quorum = "none" only fencing prevents two nodes from running the same hierarchy: '
-                f"{_INSTEAD}",
+                'fencing must be required with quorum = "none", because nothing else prevents two nodes '
+                f"from running the same hierarchy. {_INSTEAD}",
             )
 
 
 def notes(cluster: Cluster, watchdog: WatchdogSetup | None) -> Iterator[str]:
-    """What is allowed but not wise, one sentence each."""
+    """Yield warnings about quorum, watchdog and self-fencing settings that are valid but risky."""
     if cluster.quorum is Quorum.NONE:
-        then = (
+        consequence = (
             "each fences the other, and both may be stopped"
             if cluster.fencing is Fencing.REQUIRED
-            else "each considers the other lost, and both may run the same hierarchy"
+            else "each considers the other lost, and both may run the same hierarchy (split-brain)"
         )
-        yield f'quorum = "none": when every comm path between two running nodes fails, {then}.'
+        yield (
+            'Quorum is disabled (quorum = "none"). If all comm paths between two running nodes fail, '
+            f"{consequence}."
+        )
         return
     if cluster.voters >= 4 and cluster.voters % 2 == 0:
-        more = "a witness" if cluster.arbiter else "[arbiter] or a witness"
+        extra_voter = "a witness" if cluster.arbiter else "an [arbiter] or a witness"
         yield (
-            f"with {cluster.voters} votes the cluster survives the loss of {(cluster.voters - 1) // 2}, "
-            f"the same as with {cluster.voters - 1}: add a vote ({more}), or remove one."
+            f"With {cluster.voters} votes, the cluster tolerates the loss of {(cluster.voters - 1) // 2}, "
+            f"which is no more than with {cluster.voters - 1} votes. Add a vote ({extra_voter}), or remove "
+            "one."
         )
     if cluster.fencing is not Fencing.REQUIRED:
         yield from _watchdog_notes(cluster, watchdog)
@@ -91,54 +95,57 @@ def notes(cluster: Cluster, watchdog: WatchdogSetup | None) -> Iterator[str]:
 
 
 def _value(key: str, table: Table, problems: Problems) -> Any:
-    """One key of [cluster], its default when it is missing; None when it was refused."""
+    """Return one key of [cluster], its default if the key is missing, or None if the value is invalid."""
     if key not in table:
         return parameters_of(ClusterTable)[key].default
     return read_one(ClusterTable, key, table, where=("cluster",), problems=problems)
 
 
 def _check_stop(table: Table, quorum: Quorum | None, problems: Problems) -> None:
-    lost = _value("on_authority_lost", table, problems)
-    given = "stop_within" in table
-    if lost is OnAuthorityLost.STOP and quorum is Quorum.NONE:
+    action = _value("on_authority_lost", table, problems)
+    has_timeout = "stop_within" in table
+    if action is OnAuthorityLost.STOP and quorum is Quorum.NONE:
         problems.add(
             ("cluster", "on_authority_lost"),
-            f'with quorum = "none" a node never loses its authority: {_INSTEAD}',
+            'this setting has no effect with quorum = "none", because a node then never loses quorum. '
+            f"{_INSTEAD}",
         )
-    elif lost is OnAuthorityLost.STOP and not given:
+    elif action is OnAuthorityLost.STOP and not has_timeout:
         problems.add(
             ("cluster", "stop_within"),
-            'missing; on_authority_lost = "stop" needs the longest time for stopping, such as "30s"',
+            'required key is missing; on_authority_lost = "stop" needs a stop_timeout, the maximum time for '
+            'stopping all resources, such as "30s"',
         )
-    elif given and lost in (OnAuthorityLost.REBOOT, OnAuthorityLost.POWEROFF):
+    elif has_timeout and action in (OnAuthorityLost.REBOOT, OnAuthorityLost.POWEROFF):
         problems.add(
             ("cluster", "stop_within"),
-            f"on_authority_lost = {show(lost)} acts at once and needs no time: delete it, or set "
-            'on_authority_lost = "stop"',
+            f"stop_timeout has no effect, because on_authority_lost = {show(action)} acts immediately. "
+            'Remove it, or set on_authority_lost = "stop".',
         )
 
 
 def _watchdog_notes(cluster: Cluster, watchdog: WatchdogSetup | None) -> Iterator[str]:
-    uncovered = "a machine whose kernel hangs, or stops every process of the agent, isn't reset"
+    risk = "a node whose kernel or agent processes hang cannot self-fence before another node takes over"
     if timeouts_for(cluster) is None:
-        enough = format_duration(least_dead_after_ms(cluster))
+        minimum = format_duration(least_dead_after_ms(cluster))
         yield (
-            f"watchdogs count whole seconds, so none is used with a dead_after of "
-            f"{format_duration(cluster.heartbeat.dead_after_ms)}: {uncovered} when another node takes over; "
-            f'write [fencing] with required = true, or a dead_after of at least "{enough}".'
+            f"No watchdog is used, because dead_after ({format_duration(cluster.heartbeat.dead_after_ms)}) "
+            f"is too short for devices that count whole seconds, so {risk}. Add [fencing] with required = "
+            f'true, or set dead_after to at least "{minimum}".'
         )
     elif watchdog is None:
         yield (
-            f"no [watchdog]: {uncovered} when another node takes over; create a device with `systemctl "
-            "enable --now kagemusha-softdog.service`, then add a table [watchdog] to the file."
+            f"No watchdog is configured, so {risk}. Create a device with `systemctl enable --now "
+            "kagemusha-softdog.service`, then add a [watchdog] table to the configuration."
         )
 
 
 def _harmless_notes(cluster: Cluster) -> Iterator[str]:
     if cluster.on_authority_lost is OnAuthorityLost.POWEROFF and cluster.takeover_margin_ms < 1_000:
         yield (
-            'on_authority_lost = "poweroff": devices are shut down first, for a second or more in which '
-            'applications still run; use a longer takeover_margin, or "reboot".'
+            'With on_authority_lost = "poweroff", the kernel first shuts down devices, and applications '
+            "keep running for a second or more, which exceeds takeover_margin. Increase takeover_margin, or "
+            'use "reboot".'
         )
     if cluster.on_authority_lost is not OnAuthorityLost.STOP:
         return
@@ -146,16 +153,19 @@ def _harmless_notes(cluster: Cluster) -> Iterator[str]:
         remove_ms = _remove_ms(hierarchy)
         if remove_ms > cluster.stop_within_ms:
             yield (
-                f"{hierarchy.name} may take {format_duration(remove_ms)} to stop by its remove limits, "
-                f"more than stop_within = {show(format_duration(cluster.stop_within_ms))}: a node that "
-                "loses its majority would then reboot before everything is stopped."
+                f"The remove timeouts of {hierarchy.name} allow it {format_duration(remove_ms)} to stop, "
+                f"which exceeds stop_timeout = {show(format_duration(cluster.stop_within_ms))}. A node that "
+                "loses quorum may therefore reboot before all resources have stopped."
             )
 
 
 def _remove_ms(hierarchy: Hierarchy) -> int:
-    """How long removing it may take: along the longest chain of dependencies."""
-    so_far: dict[Tag, int] = {}  # of a resource and all below it
+    """Return the worst-case time to stop a hierarchy.
+
+    This is the largest sum of remove timeouts along any chain of dependencies.
+    """
+    chain_ms: dict[Tag, int] = {}  # For each resource, the time to stop it and all of its dependencies.
     for resource in hierarchy.resources:
-        below = max((so_far[child] for child in resource.depends_on), default=0)
-        so_far[resource.tag] = resource.limits.remove_ms + below
-    return max(so_far.values(), default=0)
+        dependencies_ms = max((chain_ms[child] for child in resource.depends_on), default=0)
+        chain_ms[resource.tag] = resource.limits.remove_ms + dependencies_ms
+    return max(chain_ms.values(), default=0)

@@ -1,6 +1,6 @@
-"""A mirror's parameter `comm_path`, which names the comm path for replication.
+"""Validation of a mirror's `comm_path` parameter, which selects the comm path for replication traffic.
 
-The kit cannot validate the name, because a kit's parameters are read without the rest of the file.
+The mirror kit cannot validate the name itself, because kit parameters are read without the rest of the file.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ def check_replication_paths(
     document: Table, hierarchies: Iterable[HierarchyDraft], names: Sequence[str], problems: Problems
 ) -> None:
     """Report each mirror's `comm_path` that is not one of `names`, at the line that sets it."""
-    if not names:  # the missing comm paths are reported already
+    if not names:  # The absence of comm paths has already been reported.
         return
     for hierarchy in hierarchies:
         for resource in hierarchy.resources.values():
@@ -27,11 +27,9 @@ def check_replication_paths(
                 continue
             tables = {resource.where: table}
             if isinstance(overrides := table.get("node"), dict):
-                tables |= {(*resource.where, "node", node): own for node, own in overrides.items()}
+                tables |= {(*resource.where, "node", node): override for node, override in overrides.items()}
             for where, settings in tables.items():
                 name = settings.get(_KEY) if isinstance(settings, dict) else None
                 if isinstance(name, str) and name not in names:
-                    hint = (
-                        did_you_mean(name, names) or f"; write one of {', '.join(names)}, or remove the key"
-                    )
-                    problems.add((*where, _KEY), f"no comm path is called {show(name)}{hint}")
+                    hint = did_you_mean(name, names) or f"; use one of {', '.join(names)}, or remove the key"
+                    problems.add((*where, _KEY), f"unknown comm path {show(name)}{hint}")

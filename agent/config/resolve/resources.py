@@ -1,4 +1,4 @@
-"""One resource: the keys that every resource has, and its kit's own parameters for each node."""
+"""Validation of one resource: the keys common to all resources, and its kit's parameters for each node."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Network = IPv4Network | IPv6Network
 
 
 class ConfigurableKit(Protocol):
-    """What configuration needs of a kit; those of `recovery_kits.contract` have it."""
+    """The part of a recovery kit class (`recovery_kits.contract.Kit`) that configuration validation uses."""
 
     kind: ClassVar[str]
     summary: ClassVar[str]
@@ -36,31 +36,31 @@ class ConfigurableKit(Protocol):
 
     @classmethod
     def can_check(cls, parameters: Any) -> bool:
-        """False where nothing can tell whether the resource is in service."""
+        """Return whether the kit can check that a resource with these parameters is in service."""
 
     @classmethod
     def can_recover(cls, parameters: Any) -> bool:
-        """False where nothing can repair the resource in place."""
+        """Return whether the kit can repair a resource with these parameters on the same node."""
 
     @classmethod
     def may_lose(cls, parameters: Any) -> str:
-        """What a takeover from a lost owner may cost."""
+        """Describe the data that a takeover from a lost owner may lose, or return "" if there is none."""
 
     @classmethod
     def touches(cls, parameters: Any) -> Sequence[Thing]:
-        """What the resource changes outside the agent."""
+        """Return the external objects that the resource manages, such as addresses and mount points."""
 
     @classmethod
     def answers_on(cls, parameters: Any) -> Sequence[Address]:
-        """The addresses that a node has by it."""
+        """Return the virtual IP addresses that the resource assigns to its node."""
 
     @classmethod
     def leads(cls, parameters: Any) -> Sequence[Network]:
-        """What it leads to a node."""
+        """Return the networks whose traffic the resource routes to its node."""
 
     @classmethod
     def notes(cls, parameters: Any) -> Sequence[str]:
-        """What is allowed but not wise."""
+        """Return warnings about parameter values that are valid but risky."""
 
 
 Kits = Mapping[str, type[ConfigurableKit]]
@@ -69,14 +69,14 @@ _COMMON = parameters_of(ResourceTable)
 
 @dataclass(frozen=True)
 class ResourceDraft:
-    """A resource as far as it could be read."""
+    """A partially validated resource, with the properties that its kit derives from its parameters."""
 
     tag: str
     where: Where
     settings: ResourceTable | None
-    depends_on: tuple[str, ...]  # its children's tags as the file has them
+    depends_on: tuple[str, ...]  # The tags of its dependencies, not yet checked for existence.
     parameters: Mapping[NodeId, Any]
-    default_check_interval_ms: int  # its kit's
+    default_check_interval_ms: int  # The default of its kit.
     can_check: bool
     can_recover: bool
     reasserts: bool
@@ -84,19 +84,19 @@ class ResourceDraft:
     is_application: bool
     may_lose: str
     touches: Mapping[NodeId, tuple[Thing, ...]]
-    answers_on: tuple[Address, ...]  # on any of its nodes
+    answers_on: tuple[Address, ...]  # The virtual IP addresses on all of its nodes.
     leads: tuple[Network, ...]
     notes: tuple[str, ...]
 
     @property
     def ignores_interval(self) -> bool:
-        """A check interval was asked for, but nothing can check it."""
+        """Return whether `check_interval` is set although the kit cannot check the resource."""
         return (
             not self.can_check and self.settings is not None and self.settings.check_interval_ms is not None
         )
 
     def resource(self) -> Resource:
-        """The core's resource, once nothing is wrong with it."""
+        """Build the core's `Resource` model. Call this only if validation found no errors."""
         assert self.settings is not None, self.tag
         check_interval_ms = self.settings.check_interval_ms or self.default_check_interval_ms
         return Resource(
@@ -113,11 +113,11 @@ class ResourceDraft:
             reasserts=self.reasserts,
             replicated=self.replicated,
             may_lose=self.may_lose,
-            touches=tuple(dict.fromkeys(thing for things in self.touches.values() for thing in things)),
+            touches=tuple(dict.fromkeys(managed for objects in self.touches.values() for managed in objects)),
         )
 
     def setup(self) -> ResourceSetup:
-        """What the runtime needs of it."""
+        """Build the `ResourceSetup` from which the runtime creates the resource's kit."""
         assert self.settings is not None, self.tag
         return ResourceSetup(tag=Tag(self.tag), kit=self.settings.kit, parameters=self.parameters)
 
@@ -132,23 +132,27 @@ def read_resource(
     problems: Problems,
     pools: Pools = MappingProxyType({}),
 ) -> ResourceDraft:
-    """Read [hierarchy.H.resource.TAG], to be run by `nodes`."""
+    """Read the table of one resource, including its kit's parameters for each of `nodes`."""
     convert(Name, tag, where, problems)
     settings = read_known(ResourceTable, table, lambda key: (*where, key), problems)
     kit = _kit_of(table, where, kits, problems)
     parameters: dict[NodeId, Any] = {}
     if kit is not None:
-        own = parameters_of(kit.Parameters)
-        for key in own.keys() & {*_COMMON, "node"}:
-            problems.add((*where, "kit"), f"{kit.kind} can't be used: each resource has a key {key} already")
-        refuse_unknown(table, [*_COMMON, *own, "node"], where, problems)
+        kit_keys = parameters_of(kit.Parameters)
+        for key in kit_keys.keys() & {*_COMMON, "node"}:
+            problems.add(
+                (*where, "kit"),
+                f"the kit {kit.kind} cannot be used: its parameter {key} has the same name as a key that is "
+                "common to all resources",
+            )
+        refuse_unknown(table, [*_COMMON, *kit_keys, "node"], where, problems)
         overrides = {
-            node: put_in(each, own, (*where, "node", node), pools=pools, problems=problems)
-            for node, each in read_overrides(
+            node: put_in(override, kit_keys, (*where, "node", node), pools=pools, problems=problems)
+            for node, override in read_overrides(
                 table, where, nodes, whose="this hierarchy", problems=problems
             ).items()
         }
-        table = put_in(table, own, where, pools=pools, problems=problems)
+        table = put_in(table, kit_keys, where, pools=pools, problems=problems)
         parameters = read_for_nodes(
             kit.Parameters, table, overrides, where=where, nodes=nodes, problems=problems, common=_COMMON
         )
@@ -166,7 +170,9 @@ def read_resource(
         replicated=kit is not None and kit.replicated,
         is_application=kit is not None and kit.is_application,
         may_lose=" or ".join(dict.fromkeys(map(kit.may_lose, parameters.values()))) if kit else "",
-        touches={node: tuple(kit.touches(each)) for node, each in parameters.items()} if kit else {},
+        touches={node: tuple(kit.touches(node_parameters)) for node, node_parameters in parameters.items()}
+        if kit
+        else {},
         answers_on=_of_all(kit.answers_on, parameters) if kit else (),
         leads=_of_all(kit.leads, parameters) if kit else (),
         notes=_of_all(kit.notes, parameters) if kit else (),
@@ -174,15 +180,17 @@ def read_resource(
 
 
 def _of_all(ask: Callable[[Any], Iterable[T]], parameters: Mapping[NodeId, Any]) -> tuple[T, ...]:
-    """What a kit says of the parameters of any node, each once."""
-    return tuple(dict.fromkeys(found for each in parameters.values() for found in ask(each)))
+    """Call `query` with the kit parameters of each node, and return the distinct results."""
+    return tuple(
+        dict.fromkeys(item for node_parameters in parameters.values() for item in ask(node_parameters))
+    )
 
 
 def _kit_of(table: Table, where: Where, kits: Kits, problems: Problems) -> type[ConfigurableKit] | None:
     kind = table.get("kit")
     if not isinstance(kind, str):
-        return None  # reported with the table's other keys
+        return None  # A missing or mistyped `kit` is reported with the other keys of the table.
     if kind not in kits:
-        hint = did_you_mean(kind, kits) or f"; known: {', '.join(sorted(kits)) or 'none'}"
-        problems.add((*where, "kit"), f"no kit is called {show(kind)}{hint}")
+        hint = did_you_mean(kind, kits) or f"; available kits: {', '.join(sorted(kits)) or 'none'}"
+        problems.add((*where, "kit"), f"unknown recovery kit {show(kind)}{hint}")
     return kits.get(kind)

@@ -1,4 +1,4 @@
-"""`after`: what waits for which hierarchies when everything is started, and stops before them."""
+"""Validation of the `after` key, which orders hierarchies when all of them are started or stopped."""
 
 from __future__ import annotations
 
@@ -12,31 +12,34 @@ from agent.core.ids import HierarchyId
 
 
 def check_names(after: Iterable[str], names: Sequence[str], where: Where, problems: Problems) -> None:
-    """What isn't a hierarchy."""
+    """Report each entry of an `after` list that is not one of the hierarchy names in `names`."""
     for position, name in enumerate(after):
         if name not in names:
-            hint = did_you_mean(name, names) or f"; there is {', '.join(names) or 'none'}"
-            problems.add((*where, position), f"no hierarchy is called {show(name)}{hint}")
+            hint = did_you_mean(name, names) or f"; defined hierarchies: {', '.join(names) or 'none'}"
+            problems.add((*where, position), f"unknown hierarchy {show(name)}{hint}")
 
 
 def check_order(drafts: Sequence[HierarchyDraft], problems: Problems) -> None:
-    """Names, and a circle: of several the first."""
+    """Report unknown names in the `after` lists of the hierarchies, and the first cycle among them."""
     names = [draft.name for draft in drafts]
-    waits = {draft.name: draft.settings.after for draft in drafts if draft.settings is not None}
-    for name, after in waits.items():
+    predecessors = {draft.name: draft.settings.after for draft in drafts if draft.settings is not None}
+    for name, after in predecessors.items():
         check_names(after, names, ("hierarchy", name, "after"), problems)
     try:
-        graphlib.TopologicalSorter(waits).prepare()
+        graphlib.TopologicalSorter(predecessors).prepare()
     except graphlib.CycleError as error:
-        circle = [str(name) for name in reversed(error.args[1])]
-        what = f"a circle: {' waits for '.join(circle)}; delete one of them"
-        problems.add(("hierarchy", circle[0], "after"), what)
+        cycle = [str(name) for name in reversed(error.args[1])]
+        text = (
+            f"the start order forms a cycle: {' waits for '.join(cycle)}. Remove one of these `after` "
+            "entries."
+        )
+        problems.add(("hierarchy", cycle[0], "after"), text)
 
 
 def order_of(drafts: Iterable[HierarchyDraft]) -> dict[HierarchyId, tuple[HierarchyId, ...]]:
-    """What each waits for, where it does."""
+    """Return the hierarchies that must start first, for each hierarchy that sets `after`."""
     return {
-        HierarchyId(each.name): tuple(map(HierarchyId, each.settings.after))
-        for each in drafts
-        if each.settings and each.settings.after
+        HierarchyId(draft.name): tuple(map(HierarchyId, draft.settings.after))
+        for draft in drafts
+        if draft.settings and draft.settings.after
     }

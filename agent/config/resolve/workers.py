@@ -1,8 +1,9 @@
-"""Workers: nodes that run instances of pools, and have no say in who owns a hierarchy.
+"""Configuration of workers, the non-voting nodes that run pool instances.
 
-To a worker's agent the cluster is itself alone, and what it may run are its instances: so it starts, checks
-and repairs them as any hierarchy, and asks nobody for that. The nodes that vote are guests on its comm paths,
-as it is on theirs: `agent.comm.comm`.
+A worker's agent sees a cluster that consists only of itself, with one hierarchy for each pool that it may
+run. It therefore starts, checks and recovers its instances like any hierarchy, without needing votes. The
+voting nodes and the workers still exchange messages over the comm paths, as each other's `Config.guests` (see
+`agent.comm.comm`).
 """
 
 from __future__ import annotations
@@ -20,26 +21,28 @@ from agent.core.ids import NodeId, PathId
 
 
 def read_workers(document: Table, nodes: Sequence[NodeId], problems: Problems) -> list[NodeId]:
-    """Those of cluster.workers that the comm paths name."""
+    """Validate `cluster.workers`, and return the listed nodes that have a comm path address."""
     table = document.get("cluster")
-    unheard = Problems({})  # what is wrong with the key itself is told with the table's other keys
-    given = (
-        read_one(ClusterTable, "workers", table, where=("cluster",), problems=unheard)
+    discarded = Problems({})  # Type errors in the key are reported with the other keys of [cluster].
+    listed = (
+        read_one(ClusterTable, "workers", table, where=("cluster",), problems=discarded)
         if isinstance(table, dict)
         else None
     ) or ()
-    check_named("workers", given, nodes, problems)
-    if given and nodes and len(set(nodes).difference(given)) < 2:
+    check_named("workers", listed, nodes, problems)
+    if listed and nodes and len(set(nodes).difference(listed)) < 2:
         problems.add(
-            ("cluster", "workers"), "workers don't vote, and a cluster has at least two nodes that do"
+            ("cluster", "workers"),
+            "a cluster needs at least two voting nodes, and workers do not vote. Add a node, or remove one "
+            "from this list.",
         )
-    return [node for node in nodes if node in given]
+    return [node for node in nodes if node in listed]
 
 
 def addresses_of(
     workers: Iterable[NodeId], paths: Iterable[PathDraft]
 ) -> dict[NodeId, Mapping[PathId, Address]]:
-    """Where each can be reached."""
+    """Return the address of each worker on each comm path."""
     paths = list(paths)
     return {
         worker: {
@@ -52,10 +55,14 @@ def addresses_of(
 
 
 def seen_by(me: NodeId, config: Config) -> Config:
-    """A configuration as the agent of this node goes by it: a worker has one of its own."""
+    """Return the configuration as the agent on `me` uses it.
+
+    For a voting node, this is `config` itself. For a worker, it is a single-node cluster without quorum or
+    fencing, whose hierarchies are the pool instances that the worker may run.
+    """
     if me not in config.guests:
         return config
-    mine = config.guests[me]
+    own_addresses = config.guests[me]
     voters = config.cluster.nodes
     return replace(
         config,
@@ -63,9 +70,9 @@ def seen_by(me: NodeId, config: Config) -> Config:
             config.cluster,
             nodes=(me,),
             hierarchies=tuple(
-                replace(each.hierarchy, nodes=(me,), on_demand=True)
-                for each in config.pools
-                if me in each.nodes
+                replace(pool.hierarchy, nodes=(me,), on_demand=True)
+                for pool in config.pools
+                if me in pool.nodes
             ),
             quorum=Quorum.NONE,
             witnesses=(),
@@ -76,7 +83,7 @@ def seen_by(me: NodeId, config: Config) -> Config:
             fencing=Fencing.NONE,
             isolation_check=False,
         ),
-        paths=tuple(replace(path, addresses={me: mine[path.name]}) for path in config.paths),
+        paths=tuple(replace(path, addresses={me: own_addresses[path.name]}) for path in config.paths),
         guests={
             node: {path.name: path.addresses[node] for path in config.paths if node in path.addresses}
             for node in voters
@@ -92,5 +99,5 @@ def seen_by(me: NodeId, config: Config) -> Config:
 
 
 def is_worker(me: NodeId, config: Config) -> bool:
-    """Is this configuration one that `seen_by` made for this node?"""
+    """Return whether `me` is a worker, given the configuration that `config_for_node` returned for it."""
     return config.cluster.nodes == (me,) and bool(config.guests)

@@ -1,6 +1,6 @@
-"""[arbiter]: the outside vote. Which table, or which bucket.
+"""The [arbiter] table, which selects the DynamoDB table or S3 bucket that casts a tie-breaking vote.
 
-While another one takes its place both vote as one: [arbiter.former] is the one before.
+During an arbiter migration, [arbiter.former] describes the previous arbiter, and both jointly cast one vote.
 """
 
 from __future__ import annotations
@@ -21,39 +21,43 @@ ArbiterKind = Literal["dynamodb", "s3"]
 
 @dataclass(frozen=True, kw_only=True)
 class ArbiterTable:
-    """[arbiter] without its kind's own parameters"""
+    """The keys of the [arbiter] table that are common to all kinds of arbiter."""
 
-    kind: Annotated[ArbiterKind, Meta(description="Where the vote is kept.")]
+    kind: Annotated[ArbiterKind, Meta(description="The AWS service that stores the arbiter's vote.")]
 
 
 @dataclass(frozen=True, kw_only=True)
 class DynamoDbParameters:
-    """Where a DynamoDB arbiter keeps its records."""
+    """The DynamoDB table in which an arbiter stores its records."""
 
     table: Annotated[
         str,
         Meta(
-            description="The table; its partition key is `id`, a string, and it has no sort key. One "
-            "table serves any number of clusters of different names.",
-            title="a DynamoDB table's name (3 to 255 letters, digits, _ . -)",
+            description="The DynamoDB table. Its partition key must be a string named `id`, and it must "
+            "have no sort key. Any number of clusters can share a table if their names differ.",
+            title='a DynamoDB table name (3 to 255 letters, digits, "_", "." or "-")',
             pattern=r"^[A-Za-z0-9_.-]{3,255}\Z",
             examples=["kagemusha"],
         ),
     ]
     region: Annotated[
-        Region | None, Meta(description="The table's region, the same for all nodes; else that of [aws].")
+        Region | None,
+        Meta(
+            description="The region of the table, which must be the same for all nodes. Defaults to "
+            "`aws.region`."
+        ),
     ] = None
 
 
 @dataclass(frozen=True, kw_only=True)
 class S3Parameters:
-    """Where an S3 arbiter keeps its records."""
+    """The S3 bucket and key prefix under which an arbiter stores its records."""
 
     bucket: Annotated[
         str,
         Meta(
-            description="The bucket; one serves any number of clusters of different names.",
-            title="a bucket's name (3 to 63 small letters, digits, . -)",
+            description="The S3 bucket. Any number of clusters can share a bucket if their names differ.",
+            title='an S3 bucket name (3 to 63 lower-case letters, digits, "." or "-")',
             pattern=r"^[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]\Z",
             examples=["example-kagemusha"],
         ),
@@ -61,41 +65,48 @@ class S3Parameters:
     prefix: Annotated[
         str,
         Meta(
-            description="What the objects' names begin with; the same on all nodes.",
-            title="a prefix of at most 200 letters, digits, / _ . - that doesn't begin with /",
+            description="The prefix of the arbiter's object keys. It must be the same on all nodes.",
+            title='a prefix of at most 200 letters, digits, "/", "_", "." or "-" that does not start with '
+            '"/",',
             pattern=r"^([A-Za-z0-9_.-][A-Za-z0-9/_.-]{0,199})?\Z",
             examples=["kagemusha/"],
         ),
     ] = "kagemusha/"
-    region: Annotated[Region | None, Meta(description="The bucket's region; else that of [aws].")] = None
+    region: Annotated[
+        Region | None, Meta(description="The region of the bucket. Defaults to `aws.region`.")
+    ] = None
 
 
 ArbiterParameters = DynamoDbParameters | S3Parameters
 KINDS: Mapping[ArbiterKind, type[ArbiterParameters]] = {"dynamodb": DynamoDbParameters, "s3": S3Parameters}
 
 
-FORMER = "former"  # the key in [arbiter]
+FORMER = "former"  # The key of the [arbiter.former] subtable.
 
 
 def read_arbiter(document: Table, problems: Problems) -> ArbiterParameters | None:
-    """[arbiter]; None when there is none, and when anything in it was refused."""
+    """Read the [arbiter] table. Return None if it is absent or invalid."""
     return _read(document, ("arbiter",), problems, more=(FORMER,))
 
 
 def read_former(document: Table, problems: Problems) -> ArbiterParameters | None:
-    """[arbiter.former], the same."""
+    """Read the [arbiter.former] table. Return None if it is absent or invalid.
+
+    Report an error if it describes the same arbiter as [arbiter].
+    """
     table = subtable(document, "arbiter", (), problems=problems)
     former = _read(table, ("arbiter", FORMER), problems) if table else None
     if former is not None and _is_same(former, _read(document, ("arbiter",), problems, more=(FORMER,))):
         problems.add(
             ("arbiter", FORMER),
-            "it is the arbiter itself, and would vote twice: delete it, or write the region as before",
+            "the former arbiter is the same as [arbiter], so it would vote twice. Delete [arbiter.former], "
+            "or set its region to the region that it had before.",
         )
     return former
 
 
 def _is_same(one: ArbiterParameters, other: ArbiterParameters | None) -> bool:
-    """Do they keep their records in one place? A region that isn't named may be the other's."""
+    """Return whether two arbiters may store their records in the same place. An unset region matches any."""
     if other is None or (one.region is not None and other.region is not None and one.region != other.region):
         return False
     return replace(one, region=None) == replace(other, region=None)
@@ -104,7 +115,7 @@ def _is_same(one: ArbiterParameters, other: ArbiterParameters | None) -> bool:
 def _read(
     above: Table, where: Where, problems: Problems, *, more: tuple[str, ...] = ()
 ) -> ArbiterParameters | None:
-    """`more`: keys that others read."""
+    """Read the arbiter table at `where` from its parent table, without reporting `extra_keys` as unknown."""
     key = str(where[-1])
     if key not in above or (table := subtable(above, key, where[:-1], problems=problems)) is None:
         return None

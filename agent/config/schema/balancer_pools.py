@@ -1,6 +1,7 @@
-"""Pools: members that answer the same requests, each in a table of its own, [pool.NAME].
+"""The [pool.NAME] tables, each of which defines a group of backends for a load balancer.
 
-A kit that needs one has a parameter of the type `Pool`, and the file names it there: `pool = "shop"`.
+A recovery kit that needs a pool declares a parameter of the type `Pool`, and the configuration file refers to
+the pool by name: `pool = "shop"`.
 """
 
 from __future__ import annotations
@@ -25,92 +26,105 @@ from agent.config.toml.time_window import parse_hours
 from agent.config.toml.values import show
 
 _MEMBER = re.compile(r"(\S+)(?: weight ([0-9]{1,3}))?")
-_MOST_WEIGHT = 256  # HAProxy's
-_ASK_AS = ("mysql", "pgsql")  # checks that name a user
+_MOST_WEIGHT = 256  # The limit of HAProxy.
+_ASK_AS = ("mysql", "pgsql")  # Health checks that log in and therefore need `check_user`.
 _COOKIES = {"active": "KAGE", "active-conditional": "JSESSIONID", "passive": "JSESSIONID"}
 
 _MemberText = Annotated[
     str,
     Meta(
-        title="an address and a port, perhaps with a weight,",
+        title="an IP address and port with an optional weight,",
         examples=["10.0.3.21:8080", "10.0.6.21:8080 weight 2"],
     ),
 ]
-_ERRORS = (400, 401, 403, 404, 405, 407, 408, 410, 413, 425, 429, 500, 501, 502, 503, 504)  # HAProxy's
+# The HTTP status codes for which HAProxy supports custom error pages.
+_ERRORS = (400, 401, 403, 404, 405, 407, 408, 410, 413, 425, 429, 500, 501, 502, 503, 504)
 _ErrorPage = Annotated[
     str,
     Meta(
-        title="a status and a file,",
+        title="an HTTP status and a file path,",
         pattern=rf"^(4xx|5xx|{'|'.join(map(str, _ERRORS))}) /[^\x00-\x1f\x7f]+\Z",
         examples=["404 /etc/kagemusha/404.html", "5xx /etc/kagemusha/5xx.html"],
     ),
 ]
-Line = Annotated[str, Meta(title="a text of one line", pattern=r"^[^\x00-\x1f\x7f]+\Z")]
+Line = Annotated[str, Meta(title="a single-line string", pattern=r"^[^\x00-\x1f\x7f]+\Z")]
 
 
 @dataclass(frozen=True)
 class PoolMember:
-    """Who answers requests."""
+    """One backend of a pool, with its address and load balancing weight."""
 
     at: HostPort
     weight: int = 1
 
     @property
     def name(self) -> str:
-        """The same wherever it is listed, and in whatever order; HAProxy takes no brackets in it."""
+        """Return the backend's name, `host:port`, which is independent of its pool and list position.
+
+        An IPv6 address has no brackets, because HAProxy does not allow them in server names.
+        """
         return f"{self.at.host}:{self.at.port}"
 
 
 @dataclass(frozen=True, kw_only=True)
 class PoolTable:
-    """[pool.NAME]"""
+    """The load balancer settings of a [pool.NAME] table: backends, balancing, queueing and health checks."""
 
     members: Annotated[
-        tuple[_MemberText, ...], Meta(description="The servers. A weight is at most 256; the default is 1.")
+        tuple[_MemberText, ...],
+        Meta(description="The backends of the pool. A weight is from 1 to 256 and defaults to 1."),
     ] = ()
     members_by: Annotated[
         str | None,
         Meta(
-            description="In place of `members`: the running EC2 instances that have this tag, or are in "
-            "service in this Auto Scaling group, looked for every 30 s.",
+            description="Discover the backends instead of listing them in `members`. `tag:KEY=VALUE` "
+            "selects the running EC2 instances with that tag, and `group:NAME` selects the in-service "
+            "instances of that Auto Scaling group. The list is refreshed every 30 s.",
             pattern=r"^(tag:[^=\x00-\x1f]+=[^\x00-\x1f]*|group:[^\x00-\x1f]+)\Z",
             examples=["tag:pool=shop", "group:shop"],
         ),
     ] = None
     port: Annotated[
-        int | None, Meta(description="Where those that `members_by` finds answer.", ge=1, le=65_535)
+        int | None, Meta(description="The port of the backends that `members_by` discovers.", ge=1, le=65_535)
     ] = None
     drained: Annotated[
-        tuple[Annotated[str, Meta(title="a member and hours", examples=["10.0.3.21:80 23:00-06:00"])], ...],
+        tuple[
+            Annotated[str, Meta(title="a backend and a time window", examples=["10.0.3.21:80 23:00-06:00"])],
+            ...,
+        ],
         Meta(
-            description="Members that get no new clients at these hours of each day, in UTC if no time zone "
-            "follows."
+            description="Backends that receive no new clients during a daily time window. The times are in "
+            "UTC unless a time zone follows them."
         ),
     ] = ()
     protocol: Annotated[
         Literal["http", "tcp"],
-        Meta(description="The members' protocol; `tcp` is anything else, such as SQL."),
+        Meta(
+            description="The protocol of the backends. Use `tcp` for anything other than HTTP, such as SQL."
+        ),
     ] = "http"
     balance: Annotated[
         Literal["least-connections", "round-robin", "client", "first-alive"],
         Meta(
-            description="Which member gets the next request. `client`: "
-            "always the same member for a client's address; "
-            "`first-alive`: the first of the list that works."
+            description="The algorithm that selects the backend for a request. `client` always selects the "
+            "same backend for the same client address; `first-alive` selects the first healthy backend in "
+            "the list."
         ),
     ] = "least-connections"
     affinity: Annotated[
         Literal["active", "active-conditional", "passive", "client"] | None,
         Meta(
-            description="Keep each client at its member: by the balancer's cookie (`active`); by a mark in "
-            "the application's, so that only clients with a session stay (`active-conditional`); by the "
-            "application's as it is (`passive`); by the client's address (`client`)."
+            description="Session affinity, which keeps each client on the same backend. `active` uses a "
+            "cookie that the load balancer sets. `active-conditional` adds a prefix to the application's "
+            "cookie, so only clients with a session are pinned. `passive` uses the application's cookie "
+            "unchanged. `client` uses the client's address."
         ),
     ] = None
     affinity_cookie: Annotated[
         str | None,
         Meta(
-            description="The cookie's name: KAGE for `active`, else JSESSIONID.",
+            description='The name of the affinity cookie. Defaults to KAGE with `affinity = "active"`, and '
+            "to JSESSIONID otherwise.",
             pattern=r"^[A-Za-z0-9_.-]+\Z",
             examples=["SESSION"],
         ),
@@ -118,27 +132,29 @@ class PoolTable:
     weights: Annotated[
         Literal["fixed", "dynamic"],
         Meta(
-            description="`dynamic`: a member that answers much more slowly than the others gets fewer new "
-            "clients, down to a tenth."
+            description="With `dynamic`, the weight of a backend that responds much more slowly than the "
+            "others is reduced, down to a tenth, so that it receives fewer new clients."
         ),
     ] = "fixed"
     requests_at_once: Annotated[
         int | Literal["auto"] | None,
         Meta(
-            title='"auto", or a whole number of at least 1,',
-            description="The most that one member gets at a time; more wait. `auto`: as many as it answers "
-            "without getting slow. Without it nothing waits.",
+            title='"auto" or an integer of at least 1,',
+            description="The maximum number of concurrent requests per backend. Further requests are "
+            "queued. `auto` adapts the limit to the load that the backend can handle without slowing down. "
+            "If this is not set, there is no limit and no queue.",
             examples=[50],
         ),
     ] = None
     queue_within_ms: Annotated[
-        int, Meta(description="How long a request may wait for a member.", ge=100, le=DAY_MS)
+        int, Meta(description="How long a request may wait in the queue for a backend.", ge=100, le=DAY_MS)
     ] = 10_000
     queue_most: Annotated[
         int,
         Meta(
-            description="How many requests may wait; others get the sorry page at once. With classes the "
-            "least important are turned away first, from an eighth of it on.",
+            description="The maximum number of queued requests. Further requests immediately receive the "
+            "sorry page (status 503). With request classes, the least important requests are rejected "
+            "first, starting when the queue is one-eighth full.",
             ge=8,
             le=1_000_000,
         ),
@@ -146,8 +162,8 @@ class PoolTable:
     guarantee: Annotated[
         int,
         Meta(
-            description="This percentage of requests, chosen at random, comes first whatever their class, so "
-            "that none starves.",
+            description="The percentage of requests, chosen at random, that get the highest priority "
+            "regardless of their request class. This prevents starvation of the less important classes.",
             ge=0,
             le=50,
         ),
@@ -155,7 +171,8 @@ class PoolTable:
     answer_within_ms: Annotated[
         int,
         Meta(
-            description="How long a member, or a client, may be silent before the connection is closed.",
+            description="The inactivity timeout: a connection is closed if the backend or the client sends "
+            "nothing for this long.",
             ge=100,
             le=DAY_MS,
         ),
@@ -163,89 +180,125 @@ class PoolTable:
     slow_start_ms: Annotated[
         int | None,
         Meta(
-            description="How long a member that came back gets fewer requests than others.", ge=100, le=DAY_MS
+            description="The ramp-up period during which a backend that has become healthy again receives "
+            "fewer requests than the others.",
+            ge=100,
+            le=DAY_MS,
         ),
     ] = None
     tls_authority: Annotated[
         Path | None,
         Meta(
-            description="Connect to members by TLS; this PEM file has the CA that signs their certificates. "
-            "/etc/ssl/certs/ca-certificates.crt has the public authorities."
+            description="A PEM file with the CA certificate that signs the backends' certificates. If this "
+            "is set, the load balancer connects to the backends over TLS. For public CAs, use "
+            "/etc/ssl/certs/ca-certificates.crt."
         ),
     ] = None
     tls_name: Annotated[
         HostName | None,
-        Meta(description="The name that members' certificates have to have; without it any will do."),
+        Meta(
+            description="The host name that the backends' certificates must contain. If this is not set, "
+            "any name is accepted."
+        ),
     ] = None
     check: Annotated[
         Literal["http", "tcp", "ldap", "mysql", "pgsql", "redis", "smtp"] | None,
-        Meta(description="What a member is asked every 2 s to see if it works; by default as `protocol`."),
+        Meta(
+            description="The type of health check that the load balancer sends to each backend every 2 s. "
+            "Defaults to `protocol`."
+        ),
     ] = None
     check_path: Annotated[
         Line,
-        Meta(description="What an HTTP check asks for. Any status below 400 is right.", examples=["/health"]),
+        Meta(
+            description="The path that an HTTP health check requests. A status from 200 to 399 counts as "
+            "healthy.",
+            examples=["/health"],
+        ),
     ] = "/"
     check_host: Annotated[
-        HostName | None, Meta(description="The `Host` header of an HTTP check; without it there is none.")
+        HostName | None,
+        Meta(description="The `Host` header of an HTTP health check. By default, none is sent."),
     ] = None
     check_body: Annotated[
-        Line | None, Meta(description="What an HTTP check sends; then it is a POST, not a GET.")
+        Line | None,
+        Meta(
+            description="The request body of an HTTP health check. If this is set, the check uses POST "
+            "instead of GET."
+        ),
     ] = None
     check_expect: Annotated[
-        Line | None, Meta(description="A regular expression that the answer's first 16 KB have to match.")
+        Line | None,
+        Meta(
+            description="A regular expression that the first 16 KB of the response to an HTTP health check "
+            "must match."
+        ),
     ] = None
     check_closing: Annotated[
         Line | None,
-        Meta(description="The same for a member that will stop soon: it keeps clients and gets no new ones."),
+        Meta(
+            description="A regular expression that identifies a backend that is about to shut down. If the "
+            "response to an HTTP health check matches, the backend keeps its current clients but receives "
+            "no new clients."
+        ),
     ] = None
     check_user: Annotated[
-        Annotated[str, Meta(title="a user's name", pattern=r"^[A-Za-z0-9_-]{1,32}\Z")] | None,
+        Annotated[str, Meta(title="a user name", pattern=r"^[A-Za-z0-9_-]{1,32}\Z")] | None,
         Meta(
-            description=(
-                "The user for the checks `mysql` and `pgsql`, without a password: MySQL must know it."
-            ),
+            description="The database user for the `mysql` and `pgsql` health checks, which send no "
+            "password. For MySQL, the user must exist.",
             examples=["haproxy"],
         ),
     ] = None
     sorry_page: Annotated[
         Path | None,
-        Meta(description="An HTML file of at most 15 KB, shown with status 503 when no member can answer."),
+        Meta(
+            description="An HTML file of at most 15 KB that is served with status 503 when no backend is "
+            "available."
+        ),
     ] = None
     error_pages: Annotated[
         tuple[_ErrorPage, ...],
         Meta(
-            description="The same for other errors: a status, `4xx` or `5xx`, and the file. The status stays."
+            description="Custom HTML pages for other errors. Each entry is a status code, `4xx` or `5xx`, "
+            "followed by the path of the file. The status of the response does not change."
         ),
     ] = ()
     replace_errors: Annotated[
-        bool, Meta(description="Whether `error_pages` take the place of members' own pages, too.")
+        bool, Meta(description="Whether `error_pages` also replace the error pages that the backends return.")
     ] = False
 
     def __post_init__(self) -> None:
         if bool(self.members) is (self.members_by is not None):
-            raise BadParameter("members", "write either members or members_by")
+            raise BadParameter("members", "exactly one of members and members_by must be set")
         if isinstance(self.requests_at_once, int) and self.requests_at_once < 1:
-            raise BadParameter("requests_at_once", "is at least 1; leave it out for no limit")
+            raise BadParameter("requests_at_once", "must be at least 1. Omit the key for no limit.")
         if (self.members_by is None) is not (self.port is None):
-            raise BadParameter("port", "goes with members_by, which needs it")
+            raise BadParameter("port", "port and members_by must be set together. Set both, or neither.")
         names = Counter(member.name for member in self.each_member())
-        if twice := next((name for name, times in names.items() if times > 1), None):
-            raise BadParameter("members", f"{twice} is listed twice; give it a weight instead")
+        if duplicate := next((name for name, count in names.items() if count > 1), None):
+            raise BadParameter(
+                "members",
+                f"the backend {duplicate} is listed more than once. List it once, with a higher weight.",
+            )
         for text in self.drained:
             member, _, hours = text.partition(" ")
             if _name_of(member) not in names:
-                raise BadParameter("drained", f"{show(text)} has to begin with one of the members")
+                raise BadParameter(
+                    "drained", f"{show(text)} must start with a backend that is listed in members"
+                )
             parse_hours(hours, "drained")
-        for key, there, what in self._each_need():
-            if getattr(self, key) and not there:
-                raise BadParameter(key, f"needs {what}")
+        for key, is_met, requirement in self._each_need():
+            if getattr(self, key) and not is_met:
+                raise BadParameter(key, f"this setting requires {requirement}")
         if self.checks_by in _ASK_AS and self.check_user is None:
             raise BadParameter(
-                "check_user", f'check = "{self.checks_by}" needs it: the user that the check connects as'
+                "check_user",
+                f'required key is missing; check = "{self.checks_by}" needs the database user to connect as',
             )
 
     def _each_need(self) -> Iterator[tuple[str, bool, str]]:
-        """A key, whether what it needs is there, and what that is."""
+        """Yield (key, is_met, requirement) for each pool key that is valid only with another setting."""
         http = self.protocol == "http"
         yield "affinity", http or self.affinity == "client", 'protocol = "http"'
         for key in ("sorry_page", "error_pages"):
@@ -253,19 +306,30 @@ class PoolTable:
         for key in ("check_host", "check_body", "check_expect", "check_closing"):
             yield key, self.checks_by == "http", 'check = "http"'
         yield "check_user", self.checks_by in _ASK_AS, 'check = "mysql" or "pgsql"'
-        yield "affinity_cookie", self.affinity in _COOKIES, 'an affinity by cookie, such as "active"'
+        yield (
+            "affinity_cookie",
+            self.affinity in _COOKIES,
+            'a cookie-based affinity, such as affinity = "active"',
+        )
         yield (
             "weights",
             self.weights == "fixed" or (http and self.balance != "first-alive"),
-            ('protocol = "http", and another balance than "first-alive"'),
+            'protocol = "http" and a balance other than "first-alive"',
         )
         yield "requests_at_once", http or self.requests_at_once != "auto", 'protocol = "http"'
-        yield "tls_name", self.tls_authority is not None, "tls_authority: who signed the certificates"
+        yield (
+            "tls_name",
+            self.tls_authority is not None,
+            "tls_authority, the CA that signs the certificates of the backends",
+        )
         yield "replace_errors", bool(self.error_pages), "error_pages"
 
     @property
     def tag(self) -> tuple[str, str]:
-        """Name and value, where `members_by` is given; EC2 gives members of a group one of its own."""
+        """Return the key and value of the EC2 tag that selects the backends, if `members_by` is set.
+
+        For an Auto Scaling group, this is the tag that EC2 adds to the instances of the group.
+        """
         if self.group:
             return "aws:autoscaling:groupName", self.group
         name, _, value = (self.members_by or "").removeprefix("tag:").partition("=")
@@ -273,52 +337,56 @@ class PoolTable:
 
     @property
     def group(self) -> str:
-        """The Auto Scaling group that `members_by` names; "": none."""
+        """Return the name of the Auto Scaling group in `members_by`, or "" if it does not name a group."""
         kind, _, name = (self.members_by or "").partition(":")
         return name if kind == "group" else ""
 
     @property
     def checks_by(self) -> str:
-        """The kind of check."""
+        """Return the type of health check for the backends, which defaults to the pool's protocol."""
         return self.check or self.protocol
 
     @property
     def cookie(self) -> str:
-        """The one that keeps a client at its member; "" where none does."""
+        """Return the name of the session affinity cookie, or "" if the pool does not use one."""
         return self.affinity_cookie or _COOKIES.get(self.affinity or "", "")
 
     @property
     def is_remembered(self) -> bool:
-        """Who has to remember which client is at which member: the balancers, not the clients."""
+        """Return whether the load balancers, rather than the clients, store the client-to-backend mapping."""
         return self.affinity in {"passive", "client"}
 
     def each_error_page(self) -> Mapping[int, Path]:
-        """Status -> its file; a status of its own counts more than its hundred, whatever the order."""
-        pages = [each.split(maxsplit=1) for each in self.error_pages]
-        found = {
+        """Return the error page file for each HTTP status code.
+
+        An entry for a specific code takes precedence over `4xx` or `5xx`, regardless of order. `sorry_page`
+        takes precedence for status 503.
+        """
+        pages = [entry.split(maxsplit=1) for entry in self.error_pages]
+        by_status = {
             status: Path(file)
-            for which, file in sorted(pages, key=lambda page: page[0].isdigit())
+            for pattern, file in sorted(pages, key=lambda page: page[0].isdigit())
             for status in _ERRORS
-            if which in {str(status), f"{status // 100}xx"}
+            if pattern in {str(status), f"{status // 100}xx"}
         }
         if self.sorry_page is not None:
-            found[503] = self.sorry_page
-        return found
+            by_status[503] = self.sorry_page
+        return by_status
 
     def drained_at(self, now: datetime) -> Iterator[str]:
-        """Members that get no new clients then; `now` knows its time zone."""
+        """Yield the names of the backends whose `drained` window contains the timezone-aware time `now`."""
         for text in self.drained:
             member, _, hours = text.partition(" ")
             if parse_hours(hours).include(now):
                 yield _name_of(member)
 
     def each_member(self) -> tuple[PoolMember, ...]:
-        """In the order of the file; raises BadParameter."""
+        """Return the backends in `members`, in file order. Raise BadParameter for an invalid entry."""
         return tuple(map(_member, self.members))
 
 
 def _name_of(text: str) -> str:
-    """Of a member written as in `members`, or as it is shown."""
+    """Normalize a backend's `host:port` to its `PoolMember.name`. Return unparsable text unchanged."""
     try:
         return PoolMember(parse_host_port(text)).name
     except ValueError:
@@ -327,37 +395,49 @@ def _name_of(text: str) -> str:
 
 @dataclass(frozen=True)
 class Pool:
-    """A pool as a kit gets it."""
+    """A load balancer pool with its rules and request classes, as passed to a recovery kit."""
 
     name: str
     settings: PoolTable
-    rules: tuple[Rule, ...] = ()  # the first that fits a request holds
-    classes: tuple[RequestClass, ...] = ()  # likewise
-    is_placed: bool = False  # the cluster runs it: only some of its members have an instance
-    others: tuple[Pool, ...] = ()  # to which its rules send requests; they have no rules of their own
+    rules: tuple[Rule, ...] = ()  # The first rule that matches a request applies.
+    classes: tuple[RequestClass, ...] = ()  # The first class that matches a request applies.
+    is_placed: bool = False  # True for a managed pool, in which only some backends have a running instance.
+    others: tuple[Pool, ...] = ()  # Pools to which the rules send requests. They have no rules of their own.
 
     @property
     def with_others(self) -> tuple[Pool, ...]:
-        """All that a balancer of this pool serves, this one first."""
+        """Return this pool, followed by the other pools to which its rules send requests."""
         return (self, *self.others)
 
     def cookie_of(self, served: Pool) -> str:
-        """The cookie of one of those. Clients ask one host for all: each needs a cookie of its own."""
-        given = served.settings
-        is_nameless = given.affinity == "active" and not given.affinity_cookie
-        return f"{given.cookie}_{served.name}" if is_nameless and served is not self else given.cookie
+        """Return the name of the affinity cookie for `served`, which is one of the pools in `with_others`.
+
+        Clients reach all of these pools at the same host, so each pool needs a distinct cookie. For the other
+        pools, the name of the pool is therefore appended to the load balancer's default cookie name.
+        """
+        settings = served.settings
+        uses_default_name = settings.affinity == "active" and not settings.affinity_cookie
+        return (
+            f"{settings.cookie}_{served.name}"
+            if uses_default_name and served is not self
+            else settings.cookie
+        )
 
 
 def _member(text: str) -> PoolMember:
     try:
-        if (found := _MEMBER.fullmatch(text)) is None:
+        if (match := _MEMBER.fullmatch(text)) is None:
             raise ValueError(text)
-        at, weight = parse_host_port(found[1]), int(found[2] or 1)
-        ip_address(at.host)  # a name would need DNS whenever the balancer starts
-    except ValueError as problem:
+        endpoint, weight = parse_host_port(match[1]), int(match[2] or 1)
+        ip_address(endpoint.host)  # A host name would make every start of the load balancer depend on DNS.
+    except ValueError as error:
         raise BadParameter(
-            "members", f'write each as "10.0.3.21:8080" or "10.0.3.21:8080 weight 2", not {show(text)}'
-        ) from problem
+            "members",
+            'expected an IP address and port, such as "10.0.3.21:8080" or "10.0.3.21:8080 weight 2", but '
+            f"got {show(text)}",
+        ) from error
     if not 1 <= weight <= _MOST_WEIGHT:
-        raise BadParameter("members", f"a weight is from 1 to {_MOST_WEIGHT}, not {weight}")
-    return PoolMember(at, weight)
+        raise BadParameter(
+            "members", f"the weight of a backend must be from 1 to {_MOST_WEIGHT}, but got {weight}"
+        )
+    return PoolMember(endpoint, weight)

@@ -1,4 +1,8 @@
-"""[fencing]: how another node is made harmless; levels in order, with a target for each node."""
+"""The [fencing] table, which defines how a node powers off a lost peer (STONITH).
+
+Fencing methods are organized in levels, which are tried in order of priority. Each level has a fencing target
+for each node.
+"""
 
 from __future__ import annotations
 
@@ -25,33 +29,43 @@ _SECRET_KEY = re.compile(r"(passw(or)?d|passphrase|secret([_-]key)?|token|api[_-
 
 @dataclass(frozen=True, kw_only=True)
 class FencingTable:
-    """[fencing] without its levels"""
+    """The keys of the [fencing] table, excluding its levels."""
 
     required: Annotated[
         bool | None,
         Meta(
-            description="Nothing of a lost node is started elsewhere before there is evidence that it is "
-            'harmless. Without it: true with quorum = "none", false with "majority", whose grants '
-            "suffice; the lost node is fenced then, too."
+            description="Whether a takeover waits until fencing of the lost node is confirmed. Defaults to "
+            'true with `quorum = "none"`. Defaults to false with `quorum = "majority"`, where lease expiry '
+            "already makes a takeover safe; the lost node is still fenced, but in parallel."
         ),
     ] = None
 
 
 @dataclass(frozen=True, kw_only=True)
 class LevelTable:
-    """[fencing.level.NAME] without its kind's own parameters"""
+    """The keys of a [fencing.level.NAME] table that are common to all kinds of fencing."""
 
     priority: Annotated[
-        int, Meta(description="1 is tried first, the next when it gives no evidence.", ge=1, le=1_000)
+        int,
+        Meta(
+            description="The order in which the levels are tried, starting with 1. The next level is tried "
+            "if a level cannot confirm that the node is fenced.",
+            ge=1,
+            le=1_000,
+        ),
     ]
     kind: Annotated[
         Literal["ec2", "agent"],
-        Meta(description="`ec2` stops the node's instance, `agent` asks a ClusterLabs fence agent."),
+        Meta(
+            description="The fencing method. `ec2` stops the node's EC2 instance; `agent` runs a "
+            "ClusterLabs fence agent."
+        ),
     ]
     tries: Annotated[
         int,
         Meta(
-            description="How often to try while nothing answers; a definite failure isn't repeated.",
+            description="The maximum number of attempts if the fencing device or API does not respond. A "
+            "definite failure is not retried.",
             ge=1,
             le=10,
         ),
@@ -60,13 +74,13 @@ class LevelTable:
 
 @dataclass(frozen=True, kw_only=True)
 class Ec2Target:
-    """kind = "ec2": one node's instance, and what is done to it."""
+    """The parameters of a fencing level with `kind = "ec2"` for one node: its EC2 instance and the action."""
 
     instance: Annotated[
         str,
         Meta(
-            description="The node's instance.",
-            title="an instance id",
+            description="The ID of the node's EC2 instance.",
+            title="an EC2 instance ID",
             pattern=r"^i-([0-9a-f]{8}|[0-9a-f]{17})\Z",
             examples=["i-0123456789abcdef0"],
         ),
@@ -74,57 +88,72 @@ class Ec2Target:
     action: Annotated[
         Literal["stop", "reboot"],
         Meta(
-            description="`stop` leaves it stopped; `reboot` starts it again once it is certainly stopped, "
-            "on another host perhaps, and without what was on instance store volumes."
+            description="`stop` leaves the fenced instance stopped. `reboot` starts it again once it is "
+            "confirmed to be stopped; it may then run on another physical host, and the data on its "
+            "instance store volumes is lost."
         ),
     ] = "stop"
     limit_ms: Annotated[
-        int, Meta(description="How long it may take until it is stopped.", ge=5_000, le=900_000)
+        int, Meta(description="How long to wait for the instance to stop.", ge=5_000, le=900_000)
     ] = 60_000
 
     @property
     def victim(self) -> object:
-        """What is fenced: equal for targets that harm the same machine."""
+        """Return a value that identifies the fenced host, for detecting two nodes with the same target."""
         return self.instance
 
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterLabsTarget:
-    """kind = "agent": one node's power switch, and the fence agent that works it."""
+    """The parameters of a fencing level with `kind = "agent"` for one node: a fence agent and its options."""
 
     agent: Annotated[
         str,
         Meta(
-            description="The fence agent: its name, or the absolute path of the program.",
-            title="a fence agent",
+            description="The name of the fence agent, or the absolute path of its executable.",
+            title="the name or absolute path of a fence agent",
             pattern=r"^(fence_[a-z0-9_]+|/\S+)\Z",
             examples=["fence_ipmilan"],
         ),
     ]
     options: Annotated[
         tuple[str, ...],
-        Meta(description="Its options, each as `key=value`; `fence_… -o metadata` lists the keys."),
+        Meta(
+            description="The options of the fence agent, each as `key=value`. Run `fence_… -o metadata` to "
+            "list the keys."
+        ),
     ] = ()
     secrets: Annotated[
         tuple[str, ...],
-        Meta(description="Options whose value is a file's first line, each as `key=/path/of/the/file`."),
+        Meta(
+            description="Secret options of the fence agent, each as `key=/path/to/file`. The first line of "
+            "the file is the value."
+        ),
     ] = ()
     action: Annotated[
         Literal["off", "reboot"],
-        Meta(description="`reboot`: off, and on again once it is certainly off."),
+        Meta(
+            description="`off` leaves the fenced node powered off. `reboot` powers it on again once it is "
+            "confirmed to be off."
+        ),
     ] = "off"
     has_status: Annotated[
         bool,
         Meta(
-            description="False for an agent without the action `status` (fence_kdump): the success of "
-            "`off` is then believed."
+            description="Set this to false for a fence agent that has no `status` action, such as "
+            "fence_kdump. A successful `off` action is then trusted without verification."
         ),
     ] = True
-    limit_ms: Annotated[int, Meta(description="How long it may take in all.", ge=1_000, le=900_000)] = 60_000
+    limit_ms: Annotated[
+        int,
+        Meta(
+            description="Timeout for one fencing attempt, including the verification.", ge=1_000, le=900_000
+        ),
+    ] = 60_000
 
     @property
     def victim(self) -> object:
-        """What is fenced: equal for targets that harm the same machine."""
+        """Return a value that identifies the fenced host, for detecting two nodes with the same target."""
         return self.agent, frozenset(self.options)
 
     def __post_init__(self) -> None:
@@ -134,27 +163,29 @@ class ClusterLabsTarget:
         for option in self.options:
             if _SECRET_KEY.search(key := option.partition("=")[0]):
                 raise BadParameter(
-                    "options", f'{key} is a secret: secrets = ["{key}=/etc/kagemusha/{key}"], mode 0400'
+                    "options",
+                    f"{key} is a secret and must not be in the configuration file. Store the value in a "
+                    f'file with mode 0400, and set secrets = ["{key}=/etc/kagemusha/{key}"].',
                 )
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Level:
-    name: str  # that of [fencing.level.NAME]
-    priority: int  # unique; 1 is tried first
+    name: str  # The NAME in [fencing.level.NAME].
+    priority: int  # Unique among the levels; 1 is tried first.
     tries: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class Ec2Level(_Level):
-    """Stops instances."""
+    """A fencing level that fences a node by stopping its EC2 instance."""
 
     targets: Mapping[NodeId, Ec2Target]
 
 
 @dataclass(frozen=True, kw_only=True)
 class AgentLevel(_Level):
-    """Works power switches through fence agents."""
+    """A fencing level that powers a node off through a ClusterLabs fence agent."""
 
     targets: Mapping[NodeId, ClusterLabsTarget]
 
@@ -168,13 +199,16 @@ _KINDS: Mapping[str, tuple[type[Any], type[FencingLevel]]] = {
 
 @dataclass(frozen=True)
 class FencingDraft:
-    """[fencing] as far as it could be read."""
+    """The partially validated [fencing] table, with the levels that could be read."""
 
     required: bool | None = None
-    levels: tuple[FencingLevel, ...] = ()  # in order
+    levels: tuple[FencingLevel, ...] = ()  # Sorted by priority.
 
     def mode(self, quorum: Quorum) -> Fencing:
-        """What becomes of a lost owner, once nothing is wrong with it."""
+        """Return whether a lost owner is fenced, and whether a takeover waits for the fencing.
+
+        Call this only if validation found no errors.
+        """
         if not self.levels:
             return Fencing.NONE
         required = self.required if self.required is not None else quorum is Quorum.NONE
@@ -184,7 +218,11 @@ class FencingDraft:
 def read_fencing(
     document: Table, nodes: Collection[NodeId], running: Collection[NodeId], problems: Problems
 ) -> FencingDraft:
-    """[fencing] of a cluster of `nodes`; those `running` a hierarchy must have a target in each level."""
+    """Read the [fencing] table and its levels.
+
+    `nodes` are the voting nodes. `runners` are the nodes that may run a hierarchy; each of them must have a
+    fencing target in every level.
+    """
     table = subtable(document, "fencing", (), problems=problems)
     if "fencing" not in document or table is None:
         return FencingDraft()
@@ -193,12 +231,17 @@ def read_fencing(
     settings = read_known(FencingTable, table, lambda key: (*where, key), problems)
     tables = subtables(table, "level", "NAME", where=where, problems=problems)
     if "level" not in table:
-        problems.add(where, "has no level; write a table [fencing.level.NAME] for each fencing method")
-    read = [
+        problems.add(
+            where, "no fencing level is defined. Add a [fencing.level.NAME] table for each fencing method."
+        )
+    parsed = [
         _read_level(name, level, (*where, "level", name), nodes=nodes, running=running, problems=problems)
         for name, level in tables.items()
     ]
-    levels = sorted((each for each in read if each is not None), key=lambda level: level.priority)
+    levels = sorted(
+        (level_or_none for level_or_none in parsed if level_or_none is not None),
+        key=lambda level: level.priority,
+    )
     _check_priorities(levels, problems)
     return FencingDraft(settings.required if settings else None, tuple(levels))
 
@@ -220,43 +263,63 @@ def _read_level(
     common = [*parameters_of(LevelTable), "node"]
     refuse_unknown(table, [*common, *parameters_of(target)], where, problems)
     overrides = read_overrides(table, where, nodes, whose="this cluster", problems=problems)
-    named = [node for node in nodes if node in running or node in overrides]
-    own = ("instance",) if settings.kind == "ec2" else ()
+    target_nodes = [node for node in nodes if node in running or node in overrides]
+    per_node_keys = ("instance",) if settings.kind == "ec2" else ()
     targets = read_for_nodes(
-        target, table, overrides, where=where, nodes=named, problems=problems, common=common, own=own
+        target,
+        table,
+        overrides,
+        where=where,
+        nodes=target_nodes,
+        problems=problems,
+        common=common,
+        own=per_node_keys,
     )
     _check_victims(targets, where, problems)
     return level(name=name, priority=settings.priority, tries=settings.tries, targets=targets)
 
 
 def _check_victims(targets: Mapping[NodeId, Any], where: Where, problems: Problems) -> None:
-    """Two nodes with one target: whoever fenced the one would fence the other, or itself."""
+    """Report nodes that share a fencing target, with which fencing could power off the wrong node."""
     taken: dict[object, NodeId] = {}
     for node, target in targets.items():
         other = taken.setdefault(target.victim, node)
         if other != node:
             problems.add(
                 (*where, "node", node),
-                f"has the same target as {show(other)}: give each node its own in a table node.NODE",
+                f"{show(node)} has the same fencing target as {show(other)}. Give each node its own target "
+                "in a node.NODE subtable.",
             )
 
 
 def _check_priorities(levels: list[FencingLevel], problems: Problems) -> None:
-    for one, other in pairwise(levels):
-        if one.priority == other.priority:
+    for previous, current in pairwise(levels):
+        if previous.priority == current.priority:
             problems.add(
-                ("fencing", "level", other.name, "priority"),
-                f"level {show(one.name)} has priority {one.priority} too: give each its own",
+                ("fencing", "level", current.name, "priority"),
+                f"fencing level {show(previous.name)} also has priority {previous.priority}. Give each "
+                "level a unique priority.",
             )
 
 
 def _check_option(name: str, option: str) -> None:
-    """Raise BadParameter unless it is one `key=value` line that leaves the action to us."""
+    """Raise BadParameter unless `option` is a single `key=value` line that does not set the action.
+
+    `name` is the TOML key, "options" or "secrets". The value of a secret must be an absolute path.
+    """
     key, equals, value = option.partition("=")
     if not equals or not _KEY.match(key) or "\n" in value or "\r" in value:
-        shown = "a secret" if name == "secrets" else repr(option)
-        raise BadParameter(name, f"write key=value on one line, not {shown}")
+        shown = (
+            "another form (the value is not shown because it may be a secret)"
+            if name == "secrets"
+            else repr(option)
+        )
+        raise BadParameter(name, f"expected key=value on a single line, but got {shown}")
     if key in ("action", "option"):
-        raise BadParameter(name, f"{key} is set by Kagemusha: delete it")
+        raise BadParameter(name, f"the fence agent option {key} is set by Kagemusha. Remove it.")
     if name == "secrets" and not value.startswith("/"):
-        raise BadParameter(name, f'write {key}=/path/of/a/file: the file holds the secret, not "{name}"')
+        raise BadParameter(
+            name,
+            f"expected {key}=/path/to/file. Entries of {name} give the absolute path of a file that "
+            "contains the secret, not the secret itself.",
+        )

@@ -1,4 +1,4 @@
-"""Health policies: [health.NAME]."""
+"""The [health.NAME] tables: policies that restart services that are too old, slow or large in memory."""
 
 from __future__ import annotations
 
@@ -19,28 +19,35 @@ from agent.pools.health import Policy, PolicyMode, Reaction
 
 @dataclass(frozen=True, kw_only=True)
 class HealthTable:
-    """[health.NAME]"""
+    """A [health.NAME] table: the thresholds of a health policy, and the reaction when one is exceeded."""
 
     of: Annotated[
-        tuple[str, ...], Meta(description="The pools and hierarchies that it applies to.", min_length=1)
+        tuple[str, ...],
+        Meta(description="The pools and hierarchies to which the policy applies.", min_length=1),
     ]
     older_than_ms: Annotated[
-        int | None, Meta(description="It has run for longer than this.", ge=60_000, le=365 * DAY_MS)
+        int | None,
+        Meta(
+            description="The policy is violated if a hierarchy or pool instance has been running for longer "
+            "than this.",
+            ge=60_000,
+            le=365 * DAY_MS,
+        ),
     ] = None
     requests_above: Annotated[
         int | None,
         Meta(
-            description="It has received more requests than this since it started; "
-            "for pools that a load balancer "
-            "serves.",
+            description="The policy is violated if a pool instance has received more than this number of "
+            "requests since it started. Applies only to pools behind a load balancer.",
             ge=1,
         ),
     ] = None
     memory_above: Annotated[
         int | None,
         Meta(
-            description="Its processes have more than so many percent of their control group's memory limit, "
-            "or of the machine's memory where that has none, `lasting` so long.",
+            description="The policy is violated if memory use stays above this percentage for `duration`. "
+            "The percentage is relative to the memory limit of the processes' control group or, if there is "
+            "none, to the memory of the host.",
             ge=1,
             le=99,
         ),
@@ -48,39 +55,50 @@ class HealthTable:
     slower_than_ms: Annotated[
         int | None,
         Meta(
-            description="It takes longer than this until it answers, `lasting` so long: HTTP requests, on "
-            "average of the last thousand; its `quick_check` where no load balancer serves it.",
+            description="The policy is violated if the response time stays above this value for `duration`. "
+            "Behind a load balancer, the response time is the average of the last 1,000 HTTP requests. "
+            "Otherwise, it is the time that `quick_check` takes.",
             ge=1,
             le=3_600_000,
         ),
     ] = None
     lasting_ms: Annotated[
         int,
-        Meta(description="How long memory or answer time must stay above the limit.", ge=10_000, le=DAY_MS),
+        Meta(
+            description="How long memory use or response time must stay above its threshold to violate the "
+            "policy.",
+            ge=10_000,
+            le=DAY_MS,
+        ),
     ] = 300_000
     mode: Annotated[
         PolicyMode,
         Meta(
-            description="`monitor` reports it; `supervised` asks whether to restart it; `automatic` acts: "
-            "an instance is restarted, a hierarchy as `reaction` says."
+            description="What happens when the policy is violated. `monitor` only reports it. `supervised` "
+            "asks an operator to approve a restart. `automatic` restarts a pool instance, or applies "
+            "`reaction` to a hierarchy."
         ),
     ] = PolicyMode.MONITOR
     reaction: Annotated[
         Reaction,
         Meta(
-            description="How a hierarchy is restarted: `switch-over` to another node, which is usually the "
-            "shorter outage, or `restart` where it is."
+            description="How a hierarchy is restarted. `switch-over` moves it to another node, which "
+            "usually causes the shorter outage; `restart` restarts it on the same node."
         ),
     ] = Reaction.SWITCH_OVER
     not_between: Annotated[
         tuple[str, ...],
-        Meta(description="Hours in which nothing is restarted; it is done afterwards if still needed."),
+        Meta(
+            description='Daily time windows, such as "08:00-19:00 Asia/Tokyo", during which the policy '
+            "restarts nothing. A restart that is still needed happens afterwards."
+        ),
     ] = ()
     restarts_most: Annotated[
         int,
         Meta(
-            description="After this many restarts in a row that didn't help: an alarm, "
-            "and no restart until it has been healthy for `restart_every`.",
+            description="The maximum number of consecutive restarts that do not resolve the violation. "
+            "After that, an alarm is raised, and restarts are suspended until the hierarchy or instance has "
+            "been healthy for `min_restart_interval`.",
             ge=1,
             le=5,
         ),
@@ -88,9 +106,8 @@ class HealthTable:
     restart_every_ms: Annotated[
         int,
         Meta(
-            description=(
-                "The least time between two restarts; a hierarchy stays on its node at least this long."
-            ),
+            description="The minimum time between two restarts. The policy does not move a hierarchy again "
+            "within this time.",
             ge=60_000,
             le=365 * DAY_MS,
         ),
@@ -99,17 +116,21 @@ class HealthTable:
     def __post_init__(self) -> None:
         if {self.older_than_ms, self.requests_above, self.memory_above, self.slower_than_ms} == {None}:
             others = "requests_above, memory_above or slower_than"
-            raise BadParameter("older_than", f"write this, or {others}: otherwise the policy never applies")
-        for each in self.not_between:
+            raise BadParameter(
+                "older_than",
+                "the policy has no condition, so it would never apply. Set at least one of older_than, "
+                f"{others}.",
+            )
+        for window in self.not_between:
             try:
-                parse_hours(each)
-            except BadParameter as bad:
-                raise BadParameter("not_between", bad.message) from bad
+                parse_hours(window)
+            except BadParameter as error:
+                raise BadParameter("not_between", error.message) from error
 
 
 @dataclass(frozen=True)
 class HealthSetup:
-    """A policy, and the hours that it spares."""
+    """A health policy, and the daily time windows (`spared`) during which it must not restart anything."""
 
     policy: Policy
     spared: tuple[Hours, ...]
@@ -118,24 +139,34 @@ class HealthSetup:
 def read_health(
     document: Table, known: Collection[HierarchyId], balanced: Collection[HierarchyId], problems: Problems
 ) -> tuple[HealthSetup, ...]:
-    """Every [health.NAME]; `known`: pools and hierarchies; `balanced`: those that a balancer can serve."""
+    """Read every [health.NAME] table, and return the valid policies.
+
+    `known` lists all pools and hierarchies. `balanced` lists the pools that a load balancer can serve, which
+    are the only valid targets for `requests_above`.
+    """
     tables = subtables(document, "health", "NAME", where=(), problems=problems)
-    found = list[HealthSetup]()
+    policies = list[HealthSetup]()
     for name, table in tables.items():
         where = ("health", name)
         convert(Name, name, where, problems)
-        given = read(HealthTable, table, where, problems)
-        of = read_one(HealthTable, "of", table, where=where, problems=problems) or ()
-        for position, each in enumerate(of):
-            if each not in known:
-                hint = did_you_mean(each, known) or f"; there is {', '.join(known) or 'none'}"
-                problems.add((*where, "of", position), f"no pool or hierarchy is called {show(each)}{hint}")
-            elif "requests_above" in table and each not in balanced:
-                what = f"nobody counts the requests of {show(each)}: that is for pools with a `port`"
-                problems.add((*where, "requests_above"), what)
-        if given is not None:
-            found.append(_setup(name, given))
-    return tuple(found)
+        settings = read(HealthTable, table, where, problems)
+        targets = read_one(HealthTable, "of", table, where=where, problems=problems) or ()
+        for position, target in enumerate(targets):
+            if target not in known:
+                hint = (
+                    did_you_mean(target, known)
+                    or f"; defined pools and hierarchies: {', '.join(known) or 'none'}"
+                )
+                problems.add((*where, "of", position), f"unknown pool or hierarchy {show(target)}{hint}")
+            elif "requests_above" in table and target not in balanced:
+                text = (
+                    f"requests are not counted for {show(target)}: requests_above applies only to pools "
+                    "that have a `port`"
+                )
+                problems.add((*where, "requests_above"), text)
+        if settings is not None:
+            policies.append(_setup(name, settings))
+    return tuple(policies)
 
 
 def _setup(name: str, given: HealthTable) -> HealthSetup:

@@ -1,4 +1,4 @@
-"""[notify.NAME]: whom a node tells what happens, and by what means; docs/notices.md says how each works."""
+"""The [notify.NAME] tables, which define notification destinations. docs/notices.md describes each kind."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from agent.config.toml.reader import Table, parameters_of, read_known, refuse_un
 from agent.config.toml.values import Problems, convert, did_you_mean, either, show
 from agent.core.effects import Kind, Severity
 
-LONGEST_URL = 2_048  # characters
+LONGEST_URL = 2_048  # In characters.
 _SMTP_PORTS = {"starttls": 587, "tls": 465, "none": 25}
 
 DestinationKind = Literal["sns", "ses", "smtp", "webhook", "script", "cloudwatch"]
 TopicArn = Annotated[
     str,
     Meta(
-        title="an SNS topic's ARN",
+        title="an SNS topic ARN",
         pattern=r"^arn:aws[a-z-]*:sns:[a-z]{2,4}(-[a-z]+)+-[0-9]{1,2}:[0-9]{12}:[A-Za-z0-9_-]{1,256}(\.fifo)?\Z",
         examples=["arn:aws:sns:ap-northeast-1:123456789012:ops"],
     ),
@@ -33,140 +33,182 @@ TopicArn = Annotated[
 MailAddress = Annotated[
     str,
     Meta(
-        title="a mail address",
+        title="an email address",
         pattern=r"^[A-Za-z0-9.!#$%&'*+/=?^_`{|}~-]{1,64}@(?!-)[A-Za-z0-9-]{1,63}(\.[A-Za-z0-9-]{1,63})*\Z",
         examples=["ops@example.com"],
     ),
 ]
 Recipients = Annotated[
-    tuple[MailAddress, ...], Meta(description="Who gets the mail.", min_length=1, max_length=50)
+    tuple[MailAddress, ...],
+    Meta(description="The email addresses of the recipients.", min_length=1, max_length=50),
 ]
 CaFile = Annotated[
     Path | None,
-    Meta(description="The certificates to trust, as PEM, in place of the system's: for a CA of your own."),
+    Meta(
+        description="A PEM file with the CA certificates to trust instead of the system's trust store. Use "
+        "this for a private CA."
+    ),
 ]
-Limit = Annotated[int, Meta(description="How long one try may take.", ge=100, le=300_000)]
+Limit = Annotated[int, Meta(description="Timeout for one delivery attempt.", ge=100, le=300_000)]
 
 
 @dataclass(frozen=True, kw_only=True)
 class NotifyTable:
-    """[notify.NAME] without its kind's own parameters"""
+    """The keys of a [notify.NAME] table that are common to all kinds of notification destination."""
 
-    kind: Annotated[DestinationKind, Meta(description="How notices are sent.")]
-    severity: Annotated[Severity, Meta(description="The lowest severity that is sent.")] = Severity.WARNING
+    kind: Annotated[DestinationKind, Meta(description="The kind of notification destination.")]
+    severity: Annotated[Severity, Meta(description="The minimum severity of the notices to send.")] = (
+        Severity.WARNING
+    )
     hierarchies: Annotated[
         tuple[str, ...],
-        Meta(description="Of notices about a hierarchy, send only those about these."),
+        Meta(
+            description="If set, notices about a hierarchy are sent only for these hierarchies. Notices "
+            "that are not about a hierarchy are not affected."
+        ),
     ] = ()
     notices: Annotated[
-        tuple[Kind, ...], Meta(description="Send only notices of these kinds, as in `kage events`.")
+        tuple[Kind, ...],
+        Meta(
+            description="If set, only notices of these kinds are sent. `kage events` shows the kind of each "
+            "notice."
+        ),
     ] = ()
-    language: Annotated[Literal["en", "ja"], Meta(description="The language of the texts.")] = "en"
+    language: Annotated[Literal["en", "ja"], Meta(description="The language of the notifications.")] = "en"
 
 
 @dataclass(frozen=True, kw_only=True)
 class SnsParameters:
-    """An SNS topic."""
+    """The parameters of a notification destination that publishes to an SNS topic."""
 
-    topic: Annotated[TopicArn, Meta(description="The topic; its region may be another than the cluster's.")]
+    topic: Annotated[
+        TopicArn,
+        Meta(description="The ARN of the SNS topic, which may be in a different region than the cluster."),
+    ]
 
     @property
     def region(self) -> str:
-        """The topic's."""
+        """Return the AWS region in the ARN of the SNS topic."""
         return self.topic.split(":")[3]
 
 
 @dataclass(frozen=True, kw_only=True)
 class SesParameters:
-    """E-mail by SES."""
+    """The parameters of a notification destination that sends email through Amazon SES."""
 
-    sender: Annotated[MailAddress, Meta(description="The sender's address: an identity verified in SES.")]
+    sender: Annotated[
+        MailAddress, Meta(description="The sender's email address, which must be a verified identity in SES.")
+    ]
     to: Recipients
-    region: Annotated[Region | None, Meta(description="SES's region; else that of [aws].")] = None
+    region: Annotated[Region | None, Meta(description="The SES region. Defaults to `aws.region`.")] = None
 
 
 @dataclass(frozen=True, kw_only=True)
 class SmtpParameters:
-    """E-mail by a mail server."""
+    """The parameters of a notification destination that sends email through an SMTP server."""
 
     host: Annotated[
         str,
         Meta(
-            description="The mail server.",
-            title="a host's name or address",
+            description="The host name or IP address of the SMTP server.",
+            title="a host name or IP address",
             pattern=r"^[A-Za-z0-9:.-]{1,253}\Z",
             examples=["mail.example.com"],
         ),
     ]
-    sender: Annotated[MailAddress, Meta(description="The sender's address.")]
+    sender: Annotated[MailAddress, Meta(description="The sender's email address.")]
     to: Recipients
     tls: Annotated[
         Literal["starttls", "tls", "none"],
-        Meta(description="`starttls` encrypts before it sends anything, or fails; `tls` from the start."),
+        Meta(
+            description="How the SMTP connection is encrypted. `starttls` upgrades it before sending "
+            "anything, and fails if the server cannot; `tls` encrypts it from the start; `none` does not "
+            "encrypt it."
+        ),
     ] = "starttls"
     port: Annotated[
-        Port | None, Meta(description="If not set: 587 for starttls, 465 for tls, 25 for none.")
+        Port | None,
+        Meta(
+            description="The port of the SMTP server. Defaults to 587 for `starttls`, 465 for `tls` and 25 "
+            "for `none`."
+        ),
     ] = None
     user: Annotated[
-        str | None, Meta(description="The user to log in as; without it there is no login.", min_length=1)
+        str | None,
+        Meta(
+            description="The user name for SMTP authentication. If this is not set, the agent does not log "
+            "in.",
+            min_length=1,
+        ),
     ] = None
     password_file: Annotated[
         Path | None,
-        Meta(description="A file whose first line is the password, mode 0400."),
+        Meta(description="A file whose first line is the SMTP password. It must have mode 0400."),
     ] = None
     ca_file: CaFile = None
     limit_ms: Limit = 20_000
 
     @property
     def port_used(self) -> int:
-        """As given, else what is usual."""
+        """Return the configured SMTP port, or the standard port for the `tls` setting."""
         return self.port or _SMTP_PORTS[self.tls]
 
     def __post_init__(self) -> None:
         if (self.user is None) != (self.password_file is None):
-            raise BadParameter("user", "user and password_file need each other: write both, or neither")
+            raise BadParameter("user", "user and password_file must be set together. Set both, or neither.")
         if self.user is not None and self.tls == "none" and not _is_loopback(self.host):
-            raise BadParameter("tls", 'a password isn\'t sent unencrypted: write "starttls" or "tls"')
+            raise BadParameter(
+                "tls",
+                'the SMTP password cannot be sent to a remote server unencrypted. Set tls to "starttls" or '
+                '"tls".',
+            )
 
 
 @dataclass(frozen=True, kw_only=True)
 class WebhookParameters:
-    """An HTTP POST."""
+    """The parameters of a notification destination that sends each notice in an HTTP POST request."""
 
-    url: Annotated[  # it may hold a token: never in logs
-        str, Meta(description="Where it goes: https://…, or http://… to this machine.")
+    url: Annotated[  # The URL may contain a token, so it must never be logged.
+        str,
+        Meta(
+            description="The URL to which notices are posted. It must use https, unless the host is "
+            "localhost or a loopback address."
+        ),
     ] = field(repr=False)
     secret_file: Annotated[
         Path | None,
-        Meta(description="A file whose first line signs each request (HMAC-SHA256), mode 0400."),
+        Meta(
+            description="A file whose first line is the key for signing each request with HMAC-SHA256. It "
+            "must have mode 0400."
+        ),
     ] = None
     ca_file: CaFile = None
     limit_ms: Limit = 10_000
 
     @property
     def parts(self) -> SplitResult:
-        """The URL's."""
+        """Return the webhook URL, split into its components."""
         return urlsplit(self.url)
 
     @property
     def place(self) -> str:
-        """As much of the URL as may be shown."""
+        """Return the scheme, host and port of the webhook URL, omitting the rest, which may be secret."""
         return f"{self.parts.scheme}://{self.parts.netloc}"
 
     def __post_init__(self) -> None:
-        if why := _trouble_of_url(self.url):
-            raise BadParameter("url", why)
+        if reason := _trouble_of_url(self.url):
+            raise BadParameter("url", reason)
 
 
 @dataclass(frozen=True, kw_only=True)
 class ScriptParameters:
-    """A program of one's own."""
+    """The parameters of a notification destination that runs a user-supplied program for each notice."""
 
     command: Annotated[
         tuple[str, ...],
         Meta(
-            description="A program with its arguments (no shell), by absolute path; the notice is its stdin, "
-            "as JSON, and 0 says that it is done.",
+            description="The absolute path of the program, followed by its arguments; no shell is used. The "
+            "program receives the notice as JSON on standard input, and must exit with 0 on success.",
             min_length=1,
         ),
     ]
@@ -174,39 +216,43 @@ class ScriptParameters:
 
     def __post_init__(self) -> None:
         if not self.command[0].startswith("/"):
-            example = "/usr/local/bin/tell"
+            example = "/usr/local/bin/notify"
             raise BadParameter(
                 "command",
-                f"write the program's absolute path such as {show(example)}, not {show(self.command[0])}",
+                f"the program must be an absolute path such as {show(example)}, but got "
+                f"{show(self.command[0])}",
             )
 
 
 @dataclass(frozen=True, kw_only=True)
 class CloudWatchParameters:
-    """CloudWatch metrics, and alarms over them."""
+    """The parameters of a notification destination that publishes CloudWatch metrics and manages alarms."""
 
     namespace: Annotated[
         str,
         Meta(
-            description="The metrics' namespace.",
-            title="a namespace of at most 255 letters, digits, . _ / # : - that doesn't begin with AWS/",
+            description="The CloudWatch namespace of the metrics.",
+            title='a namespace of at most 255 letters, digits, ".", "_", "/", "#", ":" or "-" that does not '
+            'start with "AWS/",',
             pattern=r"^(?!AWS/)[A-Za-z0-9._/#:-]{1,255}\Z",
             examples=["Kagemusha"],
         ),
     ] = "Kagemusha"
     interval_ms: Annotated[
-        int, Meta(description="Time between two uploads of metrics.", ge=10_000, le=3_600_000)
+        int, Meta(description="The interval at which metrics are published.", ge=10_000, le=3_600_000)
     ] = 60_000
     alarm_topics: Annotated[
         tuple[TopicArn, ...],
         Meta(
-            description="Topics of the same region that CloudWatch notifies when metrics are missing, "
-            "or show that a hierarchy isn't in service: the agent then makes and keeps the alarms. Without "
-            "any it makes none.",
+            description="SNS topics, in the same region, that CloudWatch notifies when metrics are missing "
+            "or show that a hierarchy is out of service. The agent creates and maintains the CloudWatch "
+            "alarms for this. If the list is empty, it creates no alarms.",
             max_length=5,
         ),
     ] = ()
-    region: Annotated[Region | None, Meta(description="CloudWatch's region; else that of [aws].")] = None
+    region: Annotated[Region | None, Meta(description="The CloudWatch region. Defaults to `aws.region`.")] = (
+        None
+    )
 
 
 DestinationParameters = (
@@ -229,7 +275,7 @@ KINDS: Mapping[DestinationKind, type[DestinationParameters]] = {
 
 @dataclass(frozen=True, kw_only=True)
 class NotifySetup:
-    """One destination: what is told there, and how."""
+    """A validated notification destination, with its filters (`table`) and kind-specific parameters."""
 
     name: str
     table: NotifyTable
@@ -237,10 +283,13 @@ class NotifySetup:
 
 
 def read_notify(document: Table, hierarchies: Collection[str], problems: Problems) -> tuple[NotifySetup, ...]:
-    """Every [notify.NAME] that nothing is wrong with; `hierarchies` are those that there are."""
+    """Read every [notify.NAME] table and return the valid notification destinations.
+
+    `hierarchies` lists the hierarchy names that a destination may use as a filter.
+    """
     tables = subtables(document, "notify", "NAME", where=(), problems=problems)
-    read = [_read_one(name, table, hierarchies, problems) for name, table in tables.items()]
-    return tuple(each for each in read if each is not None)
+    destinations = [_read_one(name, table, hierarchies, problems) for name, table in tables.items()]
+    return tuple(destination for destination in destinations if destination is not None)
 
 
 def _read_one(
@@ -253,8 +302,8 @@ def _read_one(
         return None
     for hierarchy in settings.hierarchies:
         if hierarchy not in hierarchies:
-            hint = did_you_mean(hierarchy, hierarchies) or f"; there is {either(map(show, hierarchies))}"
-            problems.add((*where, "hierarchies"), f"no hierarchy is called {show(hierarchy)}{hint}")
+            hint = did_you_mean(hierarchy, hierarchies) or f"; expected {either(map(show, hierarchies))}"
+            problems.add((*where, "hierarchies"), f"unknown hierarchy {show(hierarchy)}{hint}")
     cls: type[Any] = KINDS[settings.kind]
     refuse_unknown(table, [*parameters_of(NotifyTable), *parameters_of(cls)], where, problems)
     parameters = read_known(cls, table, lambda key: (*where, key), problems)
@@ -262,22 +311,28 @@ def _read_one(
 
 
 def _trouble_of_url(url: str) -> str:
-    """What is wrong with it, without a word of it: it may hold a secret."""
-    if len(url) > LONGEST_URL or not url.isascii() or any(not "!" <= sign <= "~" for sign in url):
-        return f"write a URL of at most {LONGEST_URL} printable ASCII characters without spaces"
+    """Return the reason why a webhook URL is invalid, or "" if it is valid.
+
+    The message never quotes the URL, because the URL may contain a secret.
+    """
+    if len(url) > LONGEST_URL or not url.isascii() or any(not "!" <= char <= "~" for char in url):
+        return f"the URL must consist of at most {LONGEST_URL} printable ASCII characters, without spaces"
     try:
         parts = urlsplit(url)
         host, _port = parts.hostname, parts.port
     except ValueError:
-        return 'write a URL such as "https://hooks.example.com/kage"'
+        return 'expected a URL such as "https://hooks.example.com/kage"'
     if parts.scheme not in ("http", "https") or not host:
-        return 'write a URL such as "https://hooks.example.com/kage"'
+        return 'expected a URL such as "https://hooks.example.com/kage"'
     if parts.username is not None or parts.password is not None:
-        return "holds a user or password: sign the requests with secret_file instead"
+        return "the URL must not contain a user name or password. Sign the requests with secret_file instead."
     if parts.fragment:
-        return "ends in a fragment (#…), which isn't sent to the server: delete it"
+        return "the URL ends in a fragment (#…), which is never sent to the server. Remove the fragment."
     if parts.scheme == "http" and not _is_loopback(host):
-        return "write https: unencrypted requests are allowed to this machine only"
+        return (
+            "the URL must use https, because unencrypted http is allowed only for localhost and loopback "
+            "addresses"
+        )
     return ""
 
 

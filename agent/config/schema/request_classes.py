@@ -1,4 +1,4 @@
-"""Classes of requests: who comes first when members are busy, each in a table of its own, [class.NAME]."""
+"""The [class.NAME] tables: request classes, which prioritize queued requests when all backends are busy."""
 
 from __future__ import annotations
 
@@ -15,43 +15,55 @@ from agent.config.toml.values import Problems
 
 @dataclass(frozen=True, kw_only=True)
 class ClassTable:
-    """[class.NAME]"""
+    """A [class.NAME] table: the paths, priority and response time goal of one class of HTTP requests."""
 
     importance: Annotated[
-        int, Meta(description="1 is served first. Requests in no class come after 7.", ge=1, le=7)
+        int,
+        Meta(
+            description="The priority of the class; 1 is served first. Requests that match no class are "
+            "served after priority 7.",
+            ge=1,
+            le=7,
+        ),
     ]
     paths: Annotated[
         tuple[RequestPath, ...],
         Meta(
-            description="Requests for one of these paths belong to the class. One may end with *.",
+            description="The request paths that belong to the class. A path that ends with `*` matches as a "
+            "prefix.",
             min_length=1,
         ),
     ]
     goal_ms: Annotated[
         int | None,
         Meta(
-            description="The time within which they should be answered. At equal importance, "
-            "the request that is due first is"
-            " served first. Without it: `queue_within` of the pool.",
+            description="The response time goal for the requests of the class. Among requests of equal "
+            "importance, the one with the earliest deadline is served first. Defaults to the pool's "
+            "`queue_timeout`.",
             ge=1,
             le=120_000,
         ),
     ] = None
     goal_percentile: Annotated[
         int,
-        Meta(description="The goal is met while this percentage of the requests is in time.", ge=1, le=100),
+        Meta(
+            description="The percentage of requests that must be answered within `goal` for the goal to be "
+            "met.",
+            ge=1,
+            le=100,
+        ),
     ] = 95
 
 
 @dataclass(frozen=True)
 class RequestClass:
-    """A class as a kit gets it."""
+    """A named request class, as passed to a load balancer kit."""
 
     name: str
     settings: ClassTable
 
 
 def read_classes(document: Table, problems: Problems) -> Mapping[str, RequestClass | None]:
-    """Every [class.NAME], in the order of the file; None: it was refused."""
+    """Read every [class.NAME] table, in file order. An invalid table maps to None."""
     tables = read_named(ClassTable, document, "class", problems)
-    return {name: RequestClass(name, each) if each else None for name, each in tables.items()}
+    return {name: RequestClass(name, table) if table else None for name, table in tables.items()}

@@ -1,4 +1,4 @@
-"""Rules: requests that a load balancer answers itself or sends to another pool, each in a [rule.NAME]."""
+"""The [rule.NAME] tables, which make a load balancer answer requests itself or route them to another pool."""
 
 from __future__ import annotations
 
@@ -17,75 +17,89 @@ from agent.config.toml.time_window import parse_hours
 from agent.config.toml.values import Problems
 
 _ANSWER = re.compile(r"sorry|status [45][0-9]{2}|redirect https?://[!-~]+|pool [!-~]+")
-RequestPath = Annotated[str, Meta(title="a path", pattern=r"^/[!-)+-~]*\*?\Z", examples=["/admin/*"])]
+RequestPath = Annotated[str, Meta(title="a URL path", pattern=r"^/[!-)+-~]*\*?\Z", examples=["/admin/*"])]
 HostName = Annotated[
-    str, Meta(title="a host's name", pattern=r"^[A-Za-z0-9.-]+\Z", examples=["shop.example.com"])
+    str, Meta(title="a host name", pattern=r"^[A-Za-z0-9.-]+\Z", examples=["shop.example.com"])
 ]
-_Method = Annotated[str, Meta(title="a method", pattern=r"^[A-Z]+\Z", examples=["POST"])]
+_Method = Annotated[str, Meta(title="an HTTP method", pattern=r"^[A-Z]+\Z", examples=["POST"])]
 
 
 @dataclass(frozen=True, kw_only=True)
 class RuleTable:
-    """[rule.NAME]"""
+    """A [rule.NAME] table: the conditions that an HTTP request must all meet, and the response to it."""
 
     answer: Annotated[
         str,
         Meta(
-            description="What the client gets: the pool's sorry page, a status, another address, or "
-            "the answer of another pool.",
+            description="The response to a matching request. `sorry` serves the pool's sorry page, `status "
+            "CODE` returns a 4xx or 5xx status, `redirect URL` redirects the client, and `pool NAME` sends "
+            "the request to another pool.",
             examples=["sorry", "status 403", "redirect https://example.com/", "pool images"],
         ),
     ]
     paths: Annotated[
         tuple[RequestPath, ...],
-        Meta(description="For requests of one of these. One may end with *."),
+        Meta(
+            description="Match only requests for one of these paths. A path that ends with `*` matches as a "
+            "prefix."
+        ),
     ] = ()
-    hosts: Annotated[tuple[HostName, ...], Meta(description="And for one of these hosts.")] = ()
-    methods: Annotated[tuple[_Method, ...], Meta(description="And by one of these methods.")] = ()
+    hosts: Annotated[
+        tuple[HostName, ...], Meta(description="Match only requests for one of these host names.")
+    ] = ()
+    methods: Annotated[
+        tuple[_Method, ...], Meta(description="Match only requests that use one of these HTTP methods.")
+    ] = ()
     clients: Annotated[
-        tuple[IPv4Network | IPv6Network, ...], Meta(description="And from one of these networks.")
+        tuple[IPv4Network | IPv6Network, ...],
+        Meta(description="Match only requests from clients in one of these networks."),
     ] = ()
     busy_above: Annotated[
         int | None,
-        Meta(description="And while more requests than that are under way or wait in the pool.", ge=0),
+        Meta(
+            description="Match only while the pool has more than this number of active and queued requests.",
+            ge=0,
+        ),
     ] = None
     hours: Annotated[
         str | None,
         Meta(
-            description="And between these times of the day, perhaps past midnight; in UTC if no time zone "
-            "follows.",
+            description="Match only during this daily time window, which may span midnight. The times are "
+            "in UTC unless a time zone follows them.",
             examples=["22:00-06:00", "22:00-06:00 Asia/Tokyo"],
         ),
     ] = None
-    on: Annotated[bool, Meta(description="Whether it is on, until `kage rule` changes that.")] = True
+    on: Annotated[
+        bool, Meta(description="Whether the rule is enabled. `kage rule` can override this at run time.")
+    ] = True
 
     def __post_init__(self) -> None:
         if not _ANSWER.fullmatch(self.answer):
-            how = '"sorry", "status 403", "redirect https://example.com/" or "pool NAME"'
-            raise BadParameter("answer", f'write {how}, not "{self.answer[:60]}"')
+            choices = '"sorry", "status 403", "redirect https://example.com/" or "pool NAME"'
+            raise BadParameter("answer", f'expected {choices}, but got "{self.answer[:60]}"')
         if self.hours is not None:
             parse_hours(self.hours)
 
     @property
     def pool(self) -> str:
-        """To which it sends requests; "": the balancer answers them itself."""
-        word, _, name = self.answer.partition(" ")
-        return name if word == "pool" else ""
+        """Return the pool to which the rule sends requests, or "" if the load balancer responds itself."""
+        action, _, name = self.answer.partition(" ")
+        return name if action == "pool" else ""
 
     def holds(self, now: datetime) -> bool:
-        """Whether it is on at that time, unless an operator wants it otherwise."""
+        """Return whether the rule is enabled and in its time window at `now`, ignoring `kage rule`."""
         return self.on and (self.hours is None or parse_hours(self.hours).include(now))
 
 
 @dataclass(frozen=True)
 class Rule:
-    """A rule as a kit gets it."""
+    """A named load balancer rule, as passed to a load balancer kit."""
 
     name: str
     settings: RuleTable
 
 
 def read_rules(document: Table, problems: Problems) -> Mapping[str, Rule | None]:
-    """Every [rule.NAME], in the order of the file; None: it was refused."""
+    """Read every [rule.NAME] table, in file order. An invalid table maps to None."""
     tables = read_named(RuleTable, document, "rule", problems)
-    return {name: Rule(name, each) if each else None for name, each in tables.items()}
+    return {name: Rule(name, table) if table else None for name, table in tables.items()}

@@ -1,4 +1,4 @@
-"""[watchdog]: which device it is, and what it can be set to."""
+"""The [watchdog] table, and the calculation of watchdog timeouts from the cluster's heartbeat timing."""
 
 from __future__ import annotations
 
@@ -10,41 +10,49 @@ from msgspec import Meta
 
 from agent.core.model import Cluster
 
-SHORTEST_MS = 1_000  # devices count whole seconds
-SLACK_MS = 100  # for the way of the heartbeat that renews authority and of its answer, and for feeding
+SHORTEST_MS = 1_000  # Watchdog devices count in whole seconds.
+SLACK_MS = 100  # Allowance for the round trip of a lease renewal and for feeding the watchdog.
 
 
 @dataclass(frozen=True, kw_only=True)
 class WatchdogSetup:
-    """[watchdog]: what resets this machine when its agent can't."""
+    """The [watchdog] table: the device that resets the host if the agent hangs and cannot self-fence."""
 
     device: Annotated[
         Path,
-        Meta(description="A watchdog device that nobody else uses, systemd's RuntimeWatchdogSec neither."),
+        Meta(
+            description="The watchdog device that resets the host if the agent hangs. No other program may "
+            "use it, including systemd's `RuntimeWatchdogSec`."
+        ),
     ] = Path("/dev/watchdog")
 
 
 class Timeouts(NamedTuple):
-    """What a device is set to, in seconds, besides the shortest."""
+    """The timeouts, in seconds, that the agent sets on the watchdog device in addition to the 1 s minimum."""
 
-    longest_s: int  # ends in time after a renewal that is new
-    sure_s: int  # after each renewal. A device that can't be set to it may never be fed
+    longest_s: int  # Expires before the self-fence deadline if the lease renewal arrived without delay.
+    # Expires before the self-fence deadline after any renewal, even a delayed one. A device that does not
+    # support this timeout might never be fed.
+    sure_s: int
 
 
 def timeouts_for(cluster: Cluster) -> Timeouts | None:
-    """None: no device is used, for it could reset a node that is well.
+    """Return the watchdog timeouts for the cluster, or None if even 1 s is too long for its leases.
 
-    A renewal counts from when it was asked for. A peer answers with its next heartbeat, so it may be an
-    interval old when it arrives; the arbiter may take a third of a grant.
+    In that case no watchdog is used, because it could reset a healthy node.
+
+    A lease renewal is valid from the time it was requested. A peer responds with its next heartbeat, so the
+    renewal can be one heartbeat interval old when it arrives. The arbiter can take a third of the lease
+    duration.
     """
-    beat = cluster.heartbeat
-    left_ms = cluster.runs_ms - SLACK_MS
-    age_ms = max(beat.interval_ms, beat.dead_after_ms // 3 if cluster.arbiter else 0)
-    sure_s = (left_ms - age_ms) // SHORTEST_MS
-    return Timeouts(left_ms // SHORTEST_MS, sure_s) if sure_s > 0 else None
+    heartbeat = cluster.heartbeat
+    available_ms = cluster.runs_ms - SLACK_MS
+    age_ms = max(heartbeat.interval_ms, heartbeat.dead_after_ms // 3 if cluster.arbiter else 0)
+    safe_s = (available_ms - age_ms) // SHORTEST_MS
+    return Timeouts(available_ms // SHORTEST_MS, safe_s) if safe_s > 0 else None
 
 
 def least_dead_after_ms(cluster: Cluster) -> int:
-    """From which on a device is used."""
+    """Return the smallest `dead_after`, in milliseconds, with which the cluster can use a watchdog."""
     needed_ms = SHORTEST_MS + SLACK_MS - cluster.margin_ms
     return needed_ms + max(cluster.heartbeat.interval_ms, needed_ms // 2 if cluster.arbiter else 0)

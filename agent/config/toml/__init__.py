@@ -1,1 +1,1 @@
-"""Reads TOML into dataclasses with line numbers for errors, and edits it."""
+"""A TOML reader that fills dataclasses and reports errors with line numbers, and a TOML editor."""

@@ -1,8 +1,8 @@
 """A TOML editor that preserves comments, layout and line endings, built on tomlkit.
 
 Invariants:
-- Every edit is verified with tomllib: the new text has exactly the old values plus that edit. tomlkit alone
-  can write a wrong text when dotted keys and table headers are mixed.
+- Every edit is verified with tomllib: the new text has exactly the old values plus that edit. The check is
+  needed because tomlkit can produce incorrect TOML when dotted keys and table headers are mixed.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from agent.config.toml.positions import Where, find_lines, quoted, show_key
 
 
 class ConfigEditError(Exception):
-    """The edit cannot be made. The message says what the operator can do."""
+    """Raised if a configuration text cannot be edited automatically. The message includes the next step."""
 
 
 class TomlEditor:
-    """Applies a sequence of edits to one valid TOML text. The edits raise ConfigEditError."""
+    """Editor that applies a sequence of edits to a valid TOML text. A failed edit raises ConfigEditError."""
 
     def __init__(self, text: str) -> None:
-        self.values = tomllib.loads(text)  # follows the edits
+        self.values = tomllib.loads(text)  # The parsed document, updated by every edit.
         self._crlf = "\r\n" in text and "\n" not in text.replace("\r\n", "")
         self._body, self._preambles = _detach_preambles(text.replace("\r\n", "\n") if self._crlf else text)
 
@@ -35,14 +35,14 @@ class TomlEditor:
         return text.replace("\n", "\r\n") if self._crlf else text
 
     def set(self, path: Where, value: str | Sequence[str]) -> None:
-        """Set a value, and create the tables above it that are missing."""
+        """Set the value at the key path `path`, creating any missing parent tables."""
         table, depth = self.values, 0
         for key in map(str, path[:-1]):
             depth += key in table
             table = table.setdefault(key, {})
         table[str(path[-1])] = value if isinstance(value, str) else list(value)
         assign = partial(_assign, path=path, depth=depth, value=value)
-        dotted = [partial(_add_dotted, path=path, depth=at, value=value) for at in range(depth, -1, -1)]
+        dotted = [partial(_add_dotted, path=path, depth=level, value=value) for level in range(depth, -1, -1)]
         self._apply(path, [assign, *dotted] if depth == len(path) - 1 else [*dotted, assign])
 
     def set_list(self, path: Where, items: Sequence[str]) -> None:
@@ -61,8 +61,8 @@ class TomlEditor:
         self._apply(path, [lambda document: _lookup(document, path[:-1]).pop(path[-1])])
 
     def _apply(self, path: Where, edits: Iterable[Callable[[Any], object]]) -> None:
-        """Keep the first of several equivalent edits that produces the expected values."""
-        import tomlkit  # noqa: PLC0415 (the agent rarely edits, and should not pay for the import)
+        """Try equivalent tomlkit edits in order, and use the first whose output parses to `self.values`."""
+        import tomlkit  # noqa: PLC0415 (imported lazily because the agent rarely edits the file)
 
         for edit in edits:
             with suppress(tomlkit.exceptions.TOMLKitError, ValueError, _NotApplicableError):
@@ -73,13 +73,13 @@ class TomlEditor:
                     self._body = body
                     return
         raise ConfigEditError(
-            f"cannot edit {show_key(path)} automatically: change it in a copy of the file, and run "
-            "kage config apply FILE"
+            f"cannot edit {show_key(path)} automatically. Change it in a copy of the configuration file, "
+            "then run `kage config apply FILE`."
         )
 
 
 class _NotApplicableError(Exception):
-    """This way of editing does not fit the way the table is written."""
+    """Raised if an editing strategy does not apply to the TOML syntax in which the table is written."""
 
 
 def _lookup(root: Any, path: Where) -> Any:
@@ -97,12 +97,13 @@ def _literal(value: str | Sequence[str], inside: Where = ()) -> Any:
 
 
 def _assign(document: Any, *, path: Where, depth: int, value: str | Sequence[str]) -> None:
-    """Assign to the deepest existing table, which is `path[:depth]`."""
+    """Set the value at `path` by assigning to `path[:depth]`, the deepest table that already exists."""
     import tomlkit  # noqa: PLC0415
 
     table = _lookup(document, path[:depth])
     if isinstance(table, tomlkit.items.Table) and table.is_super_table():
-        table.trivia.comment_ws = table.trivia.comment = ""  # its new header would repeat its first child's
+        # Without this, the new header of the table would repeat the comment of its first child's header.
+        table.trivia.comment_ws = table.trivia.comment = ""
     table[path[depth]] = _literal(value, path[depth + 1 :])
 
 
@@ -129,24 +130,28 @@ def _update_array(document: Any, *, path: Where, items: Sequence[str]) -> None:
 
 
 def _detach_preambles(text: str) -> tuple[str, dict[Where, str]]:
-    """Take out the comments and blank lines before each table header, and at the end (the empty path).
+    """Split a TOML text into its body and its preambles, the comments and blank lines before table headers.
 
-    tomlkit counts these lines as part of the previous table. It would add keys below them, and delete them
-    together with that table.
+    The preambles are indexed by the key path of the header. The empty path holds the lines at the end of the
+    text. tomlkit treats a preamble as part of the previous table, so it would add keys below the preamble and
+    delete the preamble together with that table.
     """
     sections = _split_at_headers(text)
     body, preambles = "", {}
     for path, lines in sections.items():
-        kept = len(lines)
-        while kept and _is_comment_or_blank(lines[kept - 1]):
-            kept -= 1
-        body += "".join(lines[:kept])
-        preambles[path] = "".join(lines[kept:])
+        body_end = len(lines)
+        while body_end and _is_comment_or_blank(lines[body_end - 1]):
+            body_end -= 1
+        body += "".join(lines[:body_end])
+        preambles[path] = "".join(lines[body_end:])
     return body if not body or body.endswith("\n") else f"{body}\n", preambles
 
 
 def _attach_preambles(body: str, preambles: dict[Where, str]) -> str:
-    """Put the preambles back. The comments before a deleted table move to the next table."""
+    """Reinsert the comments and blank lines that `_detach_preambles` removed from before the table headers.
+
+    The comments that preceded a deleted table move to the next table.
+    """
     sections = _split_at_headers(body)
     restored, orphaned = dict[Where, str](), ""
     for path, preamble in preambles.items():
@@ -156,7 +161,8 @@ def _attach_preambles(body: str, preambles: dict[Where, str]) -> str:
             orphaned += preamble
     text = ""
     for path, lines in sections.items():
-        while path in restored and lines and not lines[-1].strip():  # tomlkit adds blank lines around tables
+        # Drop the blank lines that tomlkit adds around tables.
+        while path in restored and lines and not lines[-1].strip():
             lines.pop()
         text += "".join(lines) + restored.get(path, "")
     return text
@@ -176,5 +182,5 @@ def _split_at_headers(text: str) -> dict[Where, list[str]]:
 
 
 def _is_comment_or_blank(line: str) -> bool:
-    """Return whether a line is neither a value nor possibly the end of a multi-line string."""
+    """Return whether a line is blank or a comment, and cannot be the end of a multi-line string."""
     return line.strip()[:1] in ("", "#") and '"""' not in line and "'''" not in line

@@ -1,4 +1,4 @@
-"""Parameters that may differ between nodes: a table's, with what its [… .node.NODE] says instead."""
+"""Per-node parameter overrides: a `node.NODE` subtable replaces values of its parent table for one node."""
 
 from __future__ import annotations
 
@@ -16,12 +16,15 @@ T = TypeVar("T")
 def read_overrides(
     table: Table, where: Where, nodes: Collection[NodeId], *, whose: str, problems: Problems
 ) -> dict[str, Table]:
-    """What `table` says of single nodes; `nodes` are those it may name, all those `whose` they are."""
+    """Return the `node.NODE` subtables of `table`, indexed by node, and report nodes that are not in `nodes`.
+
+    `scope` describes `nodes` in the error message, for example "this hierarchy".
+    """
     overrides = subtables(table, "node", "NODE", where=where, problems=problems)
     for node in overrides:
         if node not in nodes:
-            hint = did_you_mean(node, nodes) or f"; it runs on {', '.join(nodes)}"
-            problems.add((*where, "node", node), f"no node of {whose} is called {show(node)}{hint}")
+            hint = did_you_mean(node, nodes) or f"; its nodes are {', '.join(nodes)}"
+            problems.add((*where, "node", node), f"{show(node)} is not a node of {whose}{hint}")
     return overrides
 
 
@@ -36,24 +39,30 @@ def read_for_nodes(
     common: Collection[str],
     own: Collection[str] = (),
 ) -> dict[NodeId, T]:
-    """An instance of `cls` for each of the `nodes`, but for those whose parameters were refused.
+    """Build an instance of `cls` for each of `nodes` from `table` and the overrides of that node.
 
-    `common` keys of the table are the same on every node, and not of `cls`; `own` keys are each node's
-    own by their nature: when one is missing, it is missing there.
+    Nodes with invalid parameters are omitted from the result. `common` lists the keys of the table that do
+    not belong to `cls` and cannot be overridden. `per_node` lists the keys that always differ between nodes;
+    if such a key is missing, the error points to the node's subtable.
     """
     for node, override in overrides.items():
-        at = (*where, "node", node)
-        refuse_unknown([key for key in override if key not in common], parameters_of(cls), at, problems)
+        override_path = (*where, "node", node)
+        refuse_unknown(
+            [key for key in override if key not in common], parameters_of(cls), override_path, problems
+        )
         for key in override.keys() & set(common):
-            problems.add((*at, key), f"is the same on every node: write it in [{show_key(where)}]")
-    differs = {*own, *(key for override in overrides.values() for key in override)}
-    read = {}
+            problems.add(
+                (*override_path, key),
+                f"this key cannot be overridden for a single node. Set it in [{show_key(where)}].",
+            )
+    varying_keys = {*own, *(key for override in overrides.values() for key in override)}
+    by_node = {}
     for node in nodes:
         override = overrides.get(node, {})
 
         def locate(key: str, node: NodeId = node, override: Table = override) -> Where:
-            here = key in override or (key in differs and key not in table)
-            return (*where, "node", node, key) if here else (*where, key)
+            in_node_table = key in override or (key in varying_keys and key not in table)
+            return (*where, "node", node, key) if in_node_table else (*where, key)
 
-        read[node] = read_known(cls, {**table, **override}, locate, problems)
-    return {node: parameters for node, parameters in read.items() if parameters is not None}
+        by_node[node] = read_known(cls, {**table, **override}, locate, problems)
+    return {node: parameters for node, parameters in by_node.items() if parameters is not None}

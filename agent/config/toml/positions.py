@@ -1,7 +1,7 @@
-"""Where in a TOML text each key and table header stands; tomllib doesn't say.
+"""Line numbers of the keys and table headers in a TOML text, which tomllib does not provide.
 
-`find_lines` reads text that tomllib has already accepted, so it looks only for structure: whatever
-is not a header, a key, a string, a comment or a bracket is skipped.
+`find_lines` scans only text that tomllib has already accepted. It therefore recognizes just the structure
+(headers, keys, strings, comments and brackets) and skips everything else.
 """
 
 from __future__ import annotations
@@ -10,35 +10,36 @@ import itertools
 import re
 import tomllib
 
-Where = tuple[str | int, ...]  # ("hierarchy", "app", "nodes", 1): the second item of hierarchy.app.nodes
+# The location of a value. ("hierarchy", "app", "nodes", 1) is the second item of hierarchy.app.nodes.
+Where = tuple[str | int, ...]
 
 _GAP = re.compile(r"(?:[ \t\n]|#[^\n]*)*")
 _BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
 _SHORT_STRING = r"""(?:"(?:\\.|[^"\\\n])*"|'[^'\n]*')"""
 _QUOTED_KEY = re.compile(_SHORT_STRING)
-# A multi-line string may end in up to five quotes: two of its own before the three that close it.
+# A multi-line string can end in up to five quotes: two that are content, followed by the three that close it.
 _LONG_BASIC = r'"""(?:\\[\s\S]|(?!""")[^\\])*"{3,5}'
 _LONG_LITERAL = r"'''(?:(?!''')[\s\S])*'{3,5}"
 _SCALAR = re.compile(rf"{_LONG_BASIC}|{_LONG_LITERAL}|{_SHORT_STRING}|[^,\]}}#\n]+")
 
 
 def find_lines(text: str) -> dict[Where, int]:
-    """The line, from 1, of every key, table and array item of valid TOML.
+    """Return the 1-based line number of every key, table and array item in a valid TOML text.
 
-    A table without a header of its own stands where its first key does. Raises RecursionError on
-    arrays nested beyond reason, as tomllib does.
+    A table without its own header gets the line of its first key. Like tomllib, this function raises
+    RecursionError if arrays are nested too deeply.
     """
     return _Finder(text.replace("\r\n", "\n")).run()
 
 
 def show_key(where: Where) -> str:
-    """The dotted key as TOML would write it, without array positions: they have lines of their own."""
+    """Format a key path as a dotted TOML key, omitting array indexes, which the line number identifies."""
     keys = [part for part in where if isinstance(part, str)]
     return ".".join(key if _BARE_KEY.fullmatch(key) else quoted(key) for key in keys)
 
 
 def quoted(text: str) -> str:
-    """The text as a string of TOML, on one line."""
+    """Return `text` as a quoted, single-line TOML string, with special characters escaped."""
     escaped = text.replace("\\", "\\\\").replace('"', '\\"')
     return '"' + "".join(char if char.isprintable() else _code(char) for char in escaped) + '"'
 
@@ -48,11 +49,14 @@ def _code(char: str) -> str:
 
 
 class _Finder:
+    """Recursive-descent scanner that records the line number of each key path in a valid TOML text."""
+
     def __init__(self, text: str) -> None:
         self._text, self._at = text, 0
-        self._line, self._line_at = 1, 0  # `_line` is that of position `_line_at`
+        self._line, self._line_at = 1, 0  # `_line` is the line number at the offset `_line_offset`.
         self._found: dict[Where, int] = {}
-        self._tables_in: dict[Where, int] = {}  # how many [[…]] headers an array of tables has so far
+        # Number of [[…]] headers seen so far, for each array of tables.
+        self._tables_in: dict[Where, int] = {}
 
     def run(self) -> dict[Where, int]:
         table: Where = ()
@@ -83,7 +87,7 @@ class _Finder:
         return table
 
     def _newest(self, table: Where) -> Where:
-        """The table itself or, for an array of tables, its last item."""
+        """Return the key path of the last item if `table` is an array of tables, otherwise `table` itself."""
         count = self._tables_in.get(table)
         return table if count is None else (*table, count - 1)
 
@@ -94,7 +98,7 @@ class _Finder:
             table = (*table, key)
             self._found.setdefault(table, line)
         self._next()
-        self._at += 1  # the "="
+        self._at += 1  # Skip the "=".
         self._found[(*table, last)] = line
         self._value((*table, last))
 
@@ -134,7 +138,7 @@ class _Finder:
         return str(tomllib.loads(f"key = {match[0]}")["key"]) if quoted else match[0]
 
     def _next(self) -> str:
-        """Step over white space and comments; the character there, "" at the end of the text."""
+        """Skip whitespace and comments, and peek at the next character ("" at the end of the text)."""
         gap = _GAP.match(self._text, self._at)
         assert gap is not None
         self._at = gap.end()

@@ -1,6 +1,6 @@
-"""TOML tables to frozen keyword-only dataclasses, collecting every problem.
+"""Reader that converts TOML tables to frozen, keyword-only dataclasses and collects all validation errors.
 
-A kit declares its parameters like this, and so do the agent's own tables (tables.py):
+Recovery kits declare their parameters as follows, and the agent declares its own tables (tables.py) likewise:
 
     @dataclass(frozen=True, kw_only=True)
     class IpParameters:
@@ -9,15 +9,16 @@ A kit declares its parameters like this, and so do the agent's own tables (table
         announce_ms: Annotated[int, Meta(description="How long to announce it.", ge=100)] = 2_000
         label: Annotated[str | None, Meta(description="A label for `ip address`.")] = None
 
-- The TOML key is the field's name. A field `announce_ms: int` is the key `announce`, a duration
-  string in the file ("2s") and whole milliseconds here; its ge and le are milliseconds too.
-- A field without a default is required; `X | None` means it may be left out, then None.
-- Which types a field can have: values.py. `Meta` gives the limits (ge, le, gt, lt, pattern, min_length,
-  max_length), the description that the TOML reference shows, and examples for the messages: give one
-  with each pattern, since nobody can read it.
-- What depends on several fields is checked in `__post_init__`, which raises
-  `agent.config.errors.BadParameter("device", "what is wrong, and what to write instead")`.
-- Every resource has some keys of its own (tables.ResourceTable); a parameter can't be named like one.
+- The TOML key is the name of the field. The exception is a field with the suffix `_ms`: `announce_ms: int` is
+  the key `announce`, which is a duration string ("2s") in the file and an integer number of milliseconds in
+  Python. Its `ge` and `le` bounds are also in milliseconds.
+- A field without a default is required. An optional field is declared as `X | None = None`.
+- values.py lists the supported types. `Meta` provides the constraints (ge, le, gt, lt, pattern, min_length,
+  max_length), the description for the TOML reference, and examples for error messages. Give an example with
+  every pattern, because error messages do not show the regular expression.
+- Constraints that involve several fields are checked in `__post_init__`, which raises
+  `agent.config.errors.BadParameter("device", "what is wrong, and how to fix it")`.
+- A kit parameter cannot have the name of a key that is common to all resources (`tables.ResourceTable`).
 """
 
 from __future__ import annotations
@@ -49,33 +50,33 @@ Table = Mapping[str, Any]
 
 @dataclass(frozen=True)
 class Parameter:
-    """One field of a dataclass as the TOML file sees it."""
+    """The TOML key, type and default that correspond to one dataclass field."""
 
-    name: str  # of the field: announce_ms
-    key: str  # in the file: announce
+    name: str  # Name of the field, such as announce_ms.
+    key: str  # Key in the file, such as announce.
     hint: Any
     required: bool
-    default: Any  # None where `required`
+    default: Any  # None if the parameter is required.
     description: str
 
 
 def parameters_of(cls: type[Any]) -> Mapping[str, Parameter]:
-    """The fields of a dataclass, by TOML key."""
+    """Return a `Parameter` for each field of the dataclass `cls`, indexed by TOML key."""
     key: Any = cls
     return _parameters_of(key)
 
 
-@functools.cache  # a file asks for each class many times; there are as many as kits
+@functools.cache  # Each class is inspected many times per file. The number of classes is bounded.
 def _parameters_of(cls: Any) -> Mapping[str, Parameter]:
     hints = get_type_hints(cls, include_extras=True)
-    found = {}
+    parameters = {}
     for field in dataclasses.fields(cls):
         key, hint = toml_key(field.name), hints[field.name]
         metas = unwrap(hint)[1]
         if key != field.name:
             hint = annotated(Duration, metas)
         default = field.default if field.default_factory is MISSING else field.default_factory()
-        found[key] = Parameter(
+        parameters[key] = Parameter(
             name=field.name,
             key=key,
             hint=hint,
@@ -83,57 +84,64 @@ def _parameters_of(cls: Any) -> Mapping[str, Parameter]:
             default=None if default is MISSING else default,
             description=next((meta.description for meta in metas if meta.description), ""),
         )
-    return MappingProxyType(found)
+    return MappingProxyType(parameters)
 
 
 def toml_key(name: str) -> str:
-    """A field's name as the file has it: without the unit, which a duration string carries itself."""
+    """Return the TOML key of a field: its name without `_ms`, because a duration string includes its unit."""
     return name.removesuffix("_ms")
 
 
 def read(cls: type[T], table: Table, where: Where, problems: Problems) -> T | None:
-    """Read a table that holds nothing but `cls`'s keys; None when anything in it was refused."""
+    """Convert a TOML table to an instance of `cls`, and report keys that `cls` does not declare.
+
+    Errors are added to `problems`. Return None if a declared key is invalid, or is required and missing.
+    """
     parameters = parameters_of(cls)
     refuse_unknown(table, parameters, where, problems)
     return read_known(cls, table, lambda key: (*where, key), problems)
 
 
 def read_known(cls: type[T], table: Table, locate: Callable[[str], Where], problems: Problems) -> T | None:
-    """As `read`, leaving other keys alone; `locate` tells where each key stands in the file."""
-    given: dict[str, Any] = {}
+    """Convert the keys of a TOML table that `cls` declares to an instance of `cls`, ignoring other keys.
+
+    `locate` maps a key to its key path in the file. Errors are added to `problems`. Return None if a key is
+    invalid, or is required and missing.
+    """
+    values: dict[str, Any] = {}
     complete = True
     for key, parameter in parameters_of(cls).items():
         if key not in table:
             if parameter.required:
-                problems.add(locate(key), f"missing; write {expected(parameter.hint)}")
+                problems.add(locate(key), f"required key is missing; expected {expected(parameter.hint)}")
             complete = complete and not parameter.required
             continue
         value = _read_value(parameter.hint, table[key], locate(key), problems)
         complete = complete and value is not None
-        given[parameter.name] = value
+        values[parameter.name] = value
     if not complete:
         return None
     try:
-        return cls(**given)
-    except BadParameter as bad:
-        problems.add(locate(toml_key(bad.key)), bad.message)
+        return cls(**values)
+    except BadParameter as error:
+        problems.add(locate(toml_key(error.key)), error.message)
         return None
 
 
 def refuse_unknown(keys: Iterable[str], known: Iterable[str], where: Where, problems: Problems) -> None:
-    """Say of each key that isn't `known` so, and which one was probably meant."""
+    """Report each of `keys` that is not in `known`, with a suggested spelling or the list of valid keys."""
     known = list(known)
     for key in keys:
         if key in known:
             continue
-        hint = did_you_mean(key, known) or f"; known here: {', '.join(sorted(known))}"
+        hint = did_you_mean(key, known) or f"; valid keys: {', '.join(sorted(known))}"
         problems.add((*where, key), f"unknown key{hint}")
 
 
 def read_one(cls: type[Any], key: str, table: Table, *, where: Where, problems: Problems) -> Any:
-    """One key alone: for what is compared with other tables even if the rest of this one was refused.
+    """Convert a single key of a TOML table. Return None if the key is missing or invalid.
 
-    None when it is missing, and when it was refused.
+    This lets checks across tables use the key even if other keys of its table are invalid.
     """
     return (
         convert(parameters_of(cls)[key].hint, table[key], (*where, key), problems) if key in table else None
@@ -141,25 +149,35 @@ def read_one(cls: type[Any], key: str, table: Table, *, where: Where, problems: 
 
 
 def subtable(table: Table, key: str, where: Where, *, problems: Problems, below: str = "") -> Table | None:
-    """The table at `key`, empty when there is none; None when it is something else, which is a problem."""
+    """Return the nested table at `key`, or an empty table if the key is missing.
+
+    If the value is not a table, report an error and return None. `below` is appended to the table header that
+    the error message suggests.
+    """
     value = table.get(key, {})
     if isinstance(value, dict):
         return value
-    problems.add((*where, key), f"write a table, [{show_key((*where, key))}{below}], not {show(value)}")
+    problems.add(
+        (*where, key),
+        f"expected a table with the header [{show_key((*where, key))}{below}], but got {show(value)}",
+    )
     return None
 
 
 def subtables(
     table: Table, key: str, placeholder: str, *, where: Where, problems: Problems
 ) -> dict[str, Table]:
-    """The tables named below `key`, those of [comm_path.NAME] for example, by name."""
+    """Return the named tables under `key`, such as every [comm_path.NAME], indexed by name.
+
+    Values that are not tables are reported and skipped. `placeholder` stands for the name in error messages.
+    """
     named = subtable(table, key, where, problems=problems, below=f".{placeholder}") or {}
     tables = {name: subtable(named, name, (*where, key), problems=problems) for name in named}
-    return {name: each for name, each in tables.items() if each is not None}
+    return {name: child for name, child in tables.items() if child is not None}
 
 
 def read_named(cls: type[T], document: Table, key: str, problems: Problems) -> dict[str, T | None]:
-    """Every [KEY.NAME], in the order of the file; None: it was refused."""
+    """Convert every top-level [KEY.NAME] table to `cls`, in file order. An invalid table maps to None."""
     tables = subtables(document, key, "NAME", where=(), problems=problems)
     for name in tables:
         convert(Name, name, (key, name), problems)
@@ -167,19 +185,18 @@ def read_named(cls: type[T], document: Table, key: str, problems: Problems) -> d
 
 
 def inner_table(hint: Any) -> type[Any] | None:
-    """The dataclass that a field holds, such as a resource's limits; None for a plain value."""
+    """Return the dataclass that a type hint refers to if it declares a nested table, otherwise None."""
     inner = unwrap(hint)[0][0]
     return inner if isinstance(inner, type) and dataclasses.is_dataclass(inner) else None
 
 
 def _read_value(hint: Any, value: Any, where: Where, problems: Problems) -> Any:
     if (inner := inner_table(hint)) is not None:
-        if value is None or isinstance(
-            value, inner
-        ):  # read already, where the file names a table (schema/balancer_pools.py)
+        # A reference to a pool by name has already been resolved (resolve/pool_references.py).
+        if value is None or isinstance(value, inner):
             return value
         if not isinstance(value, dict):
-            problems.add(where, f"write a table, {{ key = value, … }}, not {show(value)}")
+            problems.add(where, f"expected a table of the form {{ key = value, … }}, but got {show(value)}")
             return None
         return read(inner, value, where, problems)
     return convert(hint, value, where, problems)

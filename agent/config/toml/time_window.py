@@ -1,4 +1,4 @@
-"""Hours of the day, such as "22:00-06:00 Asia/Tokyo"."""
+"""Daily time windows, such as "22:00-06:00 Asia/Tokyo"."""
 
 from __future__ import annotations
 
@@ -15,32 +15,44 @@ _HOURS = re.compile(rf"{_CLOCK}\s*-\s*{_CLOCK}(?:\s+([A-Za-z0-9_+/-]+))?")
 
 @dataclass(frozen=True)
 class Hours:
-    """From one time of the day until another, every day."""
+    """A daily time window from `begin` (inclusive) to `end` (exclusive), which may span midnight."""
 
     begin: time
     end: time
     zone: ZoneInfo
 
     def include(self, now: datetime) -> bool:
-        """`now` knows its own time zone."""
-        at = now.astimezone(self.zone).time()
+        """Return whether the timezone-aware datetime `now` falls within the time window."""
+        local_time = now.astimezone(self.zone).time()
         if self.begin <= self.end:
-            return self.begin <= at < self.end
-        return at >= self.begin or at < self.end
+            return self.begin <= local_time < self.end
+        return local_time >= self.begin or local_time < self.end
 
 
 def parse_hours(text: str, key: str = "hours") -> Hours:
-    """Raises BadParameter, for that key."""
-    found = _HOURS.fullmatch(text.strip())
-    if found is None:
-        raise BadParameter(key, f'write "22:00-06:00" or "22:00-06:00 Asia/Tokyo", not "{text[:60]}"')
-    begin, end = time(int(found[1]), int(found[2])), time(int(found[3]), int(found[4]))
-    if begin == end:
-        raise BadParameter(key, "that is no time at all, or the whole day: leave hours out for the latter")
-    try:
-        return Hours(begin, end, ZoneInfo(found[5] or "UTC"))
-    except (KeyError, ValueError, OSError) as problem:
+    """Parse a daily time window such as "22:00-06:00 Asia/Tokyo". The time zone defaults to UTC.
+
+    Raise BadParameter for `key` if the text is invalid.
+    """
+    match = _HOURS.fullmatch(text.strip())
+    if match is None:
         raise BadParameter(
             key,
-            f"this machine knows no time zone {found[5] or 'UTC'}; `timedatectl list-timezones` has them",
-        ) from problem
+            'expected a time window such as "22:00-06:00" or "22:00-06:00 Asia/Tokyo", but got '
+            f'"{text[:60]}"',
+        )
+    begin, end = time(int(match[1]), int(match[2])), time(int(match[3]), int(match[4]))
+    if begin == end:
+        raise BadParameter(
+            key,
+            "the time window starts and ends at the same time, which is ambiguous. Use different times, or "
+            "omit `hours` to make a rule apply all day.",
+        )
+    try:
+        return Hours(begin, end, ZoneInfo(match[5] or "UTC"))
+    except (KeyError, ValueError, OSError) as error:
+        raise BadParameter(
+            key,
+            f"unknown time zone {match[5] or 'UTC'}. Run `timedatectl list-timezones` to list the time "
+            "zones of this host.",
+        ) from error

@@ -1,10 +1,14 @@
-"""One value of a TOML file to one typed Python value, by its type hint.
+"""Conversion of a single TOML value to a typed Python value, driven by a type hint.
 
-Known hints: str, int, bool, float, Duration (a string such as "2s", kept as milliseconds), Path
-(absolute: an agent has no working directory worth naming), HostPort, the address types of `ipaddress` and
-unions of them, Literal, Enum, tuple[X, ...] for a list, Mapping[str, X] for a table of any keys; each
-optionally `| None` (TOML has no null: None is a default only) and in `Annotated` with `msgspec.Meta`. msgspec
-does the work for plain scalars.
+These type hints are supported:
+- str, int, bool, float, Literal and Enum, which msgspec converts.
+- Duration, a string such as "2s" that is converted to milliseconds.
+- Path, which must be absolute because the agent has no meaningful working directory.
+- HostPort, the address types of `ipaddress`, and unions of those address types.
+- tuple[X, ...] for a list, and Mapping[str, X] for a table with arbitrary keys.
+
+Each hint may be wrapped in `Annotated` with `msgspec.Meta` constraints, and may be optional (`| None`). TOML
+has no null, so None can only be a default.
 """
 
 from __future__ import annotations
@@ -28,16 +32,16 @@ from agent.config.toml.durations import format_duration, parse_duration
 from agent.config.toml.host_port import HostPort, parse_host_port
 from agent.config.toml.positions import Where, show_key
 
-Duration = NewType("Duration", int)  # milliseconds
+Duration = NewType("Duration", int)  # Milliseconds.
 
-_NAMES: dict[Any, tuple[str, str]] = {  # what people call it, and an example
+_NAMES: dict[Any, tuple[str, str]] = {  # Name and example of each type, for messages.
     str: ("a string", ""),
-    int: ("a whole number", ""),
+    int: ("an integer", ""),
     float: ("a number", ""),
     bool: ("true or false", ""),
     Duration: ("a duration", '"250ms", "2s", "5min" or "1h"'),
     Path: ("an absolute path", '"/mnt/data"'),
-    HostPort: ("a host and a port", '"10.0.0.1:53", "[fd00::1]:443" or "proxy.example.com:3128"'),
+    HostPort: ("a host and port", '"10.0.0.1:53", "[fd00::1]:443" or "proxy.example.com:3128"'),
     IPv4Address: ("an IPv4 address", '"10.0.3.4"'),
     IPv6Address: ("an IPv6 address", '"fd00::4"'),
     IPv4Interface: ("an IPv4 address with its prefix length", '"10.1.0.10/32"'),
@@ -46,38 +50,41 @@ _NAMES: dict[Any, tuple[str, str]] = {  # what people call it, and an example
     IPv6Network: ("an IPv6 network", '"fd00::/64"'),
 }
 _IP_TYPES = (IPv4Address, IPv6Address, IPv4Interface, IPv6Interface, IPv4Network, IPv6Network)
-MANY = 50  # problems
+MANY = 50  # After this many errors, the search for similar resource tags is skipped.
 
 
 @dataclass
 class Problems:
-    """Collects what is wrong; the same thing said twice is kept once."""
+    """Collector of validation errors, which drops duplicates. `lines` maps key paths to line numbers."""
 
     lines: dict[Where, int]
     _found: dict[Problem, None] = field(default_factory=dict)
 
     def add(self, where: Where, message: str) -> None:
-        """Keep a problem."""
+        """Record a validation error at the key path `where`."""
         self._found[Problem(self.line_of(where), show_key(where), message)] = None
 
     @property
     def are_many(self) -> bool:
-        """Then no hint is worth a search: a thousand wrong names among a thousand would take seconds."""
+        """Return whether there are so many errors that callers should skip "did you mean" suggestions.
+
+        Fuzzy matching of a thousand wrong names against a thousand valid names would take seconds.
+        """
         return len(self._found) >= MANY
 
     def line_of(self, where: Where) -> int:
-        """Where it stands; what isn't in the file, on the line of the table that lacks it."""
+        """Return the line of a key path, falling back to its nearest enclosing table, and then to 0."""
         while where and where not in self.lines:
             where = where[:-1]
         return self.lines.get(where, 0)
 
     def sorted(self) -> list[Problem]:
-        """All problems, by line."""
+        """Return all recorded errors, sorted by line."""
         return sorted(self._found)
 
 
 def convert(hint: Any, value: Any, where: Where, problems: Problems) -> Any:
-    """The typed value, or None when it was refused and `problems` says why."""
+    """Convert a TOML value to the type `hint`, or add an error to `problems` and return None."""
     alternatives, metas = unwrap(hint)
     if get_origin(alternatives[0]) is tuple:
         return _convert_list(hint, value, where, problems)
@@ -92,80 +99,90 @@ def convert(hint: Any, value: Any, where: Where, problems: Problems) -> Any:
             return parse_host_port(_string(value))
         if alternatives[0] in _IP_TYPES:
             return _ip(alternatives, _string(value))
-        return _check(Union[alternatives], metas, value)  # noqa: UP007 (built from a tuple)
-    except ValueError:  # msgspec.ValidationError is one, and so are those of ipaddress
+        return _check(Union[alternatives], metas, value)  # noqa: UP007 (the union is built from a tuple)
+    except ValueError:  # This includes msgspec.ValidationError and the errors of ipaddress.
         problems.add(where, _remedy(hint, value))
         return None
 
 
 def unwrap(hint: Any) -> tuple[tuple[Any, ...], tuple[Meta, ...]]:
-    """The alternatives of a hint without None, and what every Annotated around them says."""
+    """Split a type hint into its union members, excluding None, and all of its `Meta` annotations."""
     if get_origin(hint) is Annotated:
-        inner, *notes = get_args(hint)
+        inner, *annotations = get_args(hint)
         alternatives, metas = unwrap(inner)
-        return alternatives, (*metas, *(note for note in notes if isinstance(note, Meta)))
+        return alternatives, (
+            *metas,
+            *(annotation for annotation in annotations if isinstance(annotation, Meta)),
+        )
     if get_origin(hint) not in (Union, UnionType):
         return (hint,), ()
     parts = [unwrap(part) for part in get_args(hint) if part is not NoneType]
-    return tuple(one for part, _ in parts for one in part), tuple(
+    return tuple(alternative for part, _ in parts for alternative in part), tuple(
         meta for _, metas in parts for meta in metas
     )
 
 
 def annotated(hint: Any, metas: tuple[Meta, ...]) -> Any:
-    """The other way round: one hint with all that `metas` say."""
+    """Return `hint` wrapped in `Annotated` with `metas`, or unchanged if there are none."""
     return Annotated[(hint, *metas)] if metas else hint
 
 
 def expected(hint: Any) -> str:
-    """What to write for a hint: `a whole number from 1 to 65535`, `an absolute path such as "/mnt/data"`."""
+    """Describe the values that a type hint accepts, for error messages and the TOML reference.
+
+    Examples: `an integer from 1 to 65535`, `an absolute path such as "/mnt/data"`.
+    """
     alternatives, metas = unwrap(hint)
     first, title = alternatives[0], _said(metas, "title")
     if get_origin(first) is tuple:
-        return f"a list{_size(metas, 'item')}, each {expected(get_args(first)[0])}"
+        return f"a list{_size(metas, 'item')}, where each item is {expected(get_args(first)[0])}"
     if get_origin(first) is Mapping:
-        return f"a table, {{ KEY = value, … }}, each value {expected(get_args(first)[1])}"
+        return f"a table of the form {{ KEY = value, … }}, where each value is {expected(get_args(first)[1])}"
     if get_origin(first) is Literal:
         return either(show(choice) for choice in get_args(first))
     if isinstance(first, EnumMeta):
         members: list[Enum] = list(first)
         return either(show(member) for member in members)
-    text = title or either(_NAMES[one][0] for one in alternatives)
+    text = title or either(_NAMES[alternative][0] for alternative in alternatives)
     if title is None and len(alternatives) > 1 and first in _IP_TYPES:
         text = _NAMES[first][0].replace("IPv4", "IP")
     if str in alternatives:
         text += _size(metas, "character")
     text += _bounds(metas, format_duration if first is Duration else str)
     examples = _said(metas, "examples")
-    said = (
+    example_text = (
         either(map(show, examples))
         if examples
-        else either(filter(None, (_NAMES[one][1] for one in alternatives)))
+        else either(filter(None, (_NAMES[alternative][1] for alternative in alternatives)))
     )
-    return f"{text} such as {said}" if said else text
+    return f"{text} such as {example_text}" if example_text else text
 
 
 def show(value: Any) -> str:
-    """A value as TOML writes it, shortened to fit in a message."""
+    """Format a value in TOML syntax for a message, abbreviating tables, long lists and long strings."""
     if isinstance(value, Enum):
         value = value.value
     if isinstance(value, dict):
         return "a table"
     if isinstance(value, list):
         simple = not any(isinstance(item, dict | list) for item in value)
-        return f"[{', '.join(map(show, value))}]" if simple and len(value) <= 5 else f"a list of {len(value)}"
+        return (
+            f"[{', '.join(map(show, value))}]"
+            if simple and len(value) <= 5
+            else f"a list of length {len(value)}"
+        )
     text = json.dumps(value, ensure_ascii=False) if isinstance(value, str | bool) else str(value)
     return text if len(text) <= 60 else f"{text[:57]}…"
 
 
 def either(choices: Iterable[str]) -> str:
-    """`a`, `a or b`, `a, b or c`."""
+    """Join choices into a phrase of the form `a`, `a or b`, or `a, b or c`."""
     *others, last = list(choices) or [""]
     return f"{', '.join(others)} or {last}" if others else last
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """`; did you mean "nodes"?` where a known word is close, else nothing."""
+    """Return a suffix such as `; did you mean "nodes"?` if `word` resembles a known word, otherwise ""."""
     close = difflib.get_close_matches(word, list(known), n=1)
     return f"; did you mean {show(close[0])}?" if close else ""
 
@@ -174,7 +191,7 @@ def _convert_list(hint: Any, value: Any, where: Where, problems: Problems) -> tu
     (first, *_), metas = unwrap(hint)
     item_hint = get_args(first)[0]
     if not isinstance(value, list):
-        problems.add(where, f"write a list, [{show(value)}], not {show(value)}")
+        problems.add(where, f"expected a list such as [{show(value)}], but got {show(value)}")
         return None
     items = [convert(item_hint, item, (*where, i), problems) for i, item in enumerate(value)]
     try:
@@ -187,17 +204,17 @@ def _convert_list(hint: Any, value: Any, where: Where, problems: Problems) -> tu
 
 def _convert_table(hint: Any, value: Any, where: Where, problems: Problems) -> Mapping[str, Any] | None:
     if not isinstance(value, dict):
-        problems.add(where, f"write {expected(hint)}, not {show(value)}")
+        problems.add(where, f"expected {expected(hint)}, but got {show(value)}")
         return None
-    of_value = get_args(hint)[1]
-    values = {key: convert(of_value, each, (*where, key), problems) for key, each in value.items()}
+    value_hint = get_args(hint)[1]
+    values = {key: convert(value_hint, item, (*where, key), problems) for key, item in value.items()}
     return None if None in values.values() else values
 
 
 def _check(hint: Any, metas: tuple[Meta, ...], value: Any) -> Any:
     if isinstance(value, float) and not math.isfinite(value):
         raise ValueError(value)
-    if isinstance(value, str) and "\0" in value:  # neither a path, an argument nor a name can hold it
+    if isinstance(value, str) and "\0" in value:  # No path, argument or name can contain a NUL.
         raise ValueError(value)
     return msgspec.convert(value, annotated(hint, metas))
 
@@ -213,47 +230,52 @@ def _absolute(text: str) -> Path:
 
 
 def _ip(types: tuple[Any, ...], text: str) -> Any:
-    for one in types:
+    for ip_type in types:
         try:
-            parsed = one(text)
+            parsed = ip_type(text)
         except ValueError:
             continue
-        if "Interface" in one.__name__ and "/" not in text:
-            continue  # ipaddress would silently make it a host's: /32
+        if "Interface" in ip_type.__name__ and "/" not in text:
+            continue  # Without a prefix length, ipaddress would silently assume /32 or /128.
         return parsed
     raise ValueError(text)
 
 
 def _remedy(hint: Any, value: Any) -> str:
+    """Return the error message for a value that does not match its type hint."""
     (first, *_), _ = unwrap(hint)
     if first is Duration and type(value) is int and value >= 0:
-        return f'a duration needs its unit: write "{value}ms" or "{value}s", not {value}'
+        return f'the duration {value} has no unit. Use a string such as "{value}ms" or "{value}s".'
     if first in (IPv4Network, IPv6Network) and isinstance(value, str):
         try:
             network = IPv4Interface(value) if "." in value else IPv6Interface(value)
         except ValueError:
             pass
         else:
-            return f"write the network's own address, {show(str(network.network))}, not {show(value)}"
-    return f"write {expected(hint)}, not {show(value)}"
+            return (
+                f"expected a network address such as {show(str(network.network))}, with no host bits set, "
+                f"but got {show(value)}"
+            )
+    return f"expected {expected(hint)}, but got {show(value)}"
 
 
 def _bounds(metas: tuple[Meta, ...], text: Any) -> str:
     low, high = _said(metas, "ge"), _said(metas, "le")
     if low is not None and high is not None:
         return f" from {text(low)} to {text(high)}"
-    words = (("ge", "of at least"), ("gt", "above"), ("le", "of at most"), ("lt", "below"))
+    phrases = (("ge", "of at least"), ("gt", "above"), ("le", "of at most"), ("lt", "below"))
     return "".join(
-        f" {word} {text(said)}" for name, word in words if (said := _said(metas, name)) is not None
+        f" {phrase} {text(bound)}" for name, phrase in phrases if (bound := _said(metas, name)) is not None
     )
 
 
 def _size(metas: tuple[Meta, ...], unit: str) -> str:
     low, high = _said(metas, "min_length"), _said(metas, "max_length")
-    words = (low and f"at least {low}", high and f"at most {high}")
-    said = " and ".join(word for word in words if word)
-    return f" of {said} {unit}{'' if (high or low) == 1 else 's'}" if said else ""
+    bounds = (low and f"at least {low}", high and f"at most {high}")
+    text = " and ".join(bound for bound in bounds if bound)
+    return f" of {text} {unit}{'' if (high or low) == 1 else 's'}" if text else ""
 
 
 def _said(metas: tuple[Meta, ...], name: str) -> Any:
-    return next((said for meta in metas if (said := getattr(meta, name)) is not None), None)
+    """Return the first value of the attribute `name` that is set in any of `metas`, or None."""
+    return next((value for meta in metas if (value := getattr(meta, name)) is not None), None)
