@@ -1,71 +1,80 @@
-"""Who may run a hierarchy.
+"""Leader election and leases, which decide the node that has authority to run each hierarchy.
 
-`contract.AuthorityMode` is what the rest of the core asks; `liveness_based` answers it in the mode
-`quorum = "none"`, `quorum` in the mode `quorum = "majority"`: as an owner (`tenure`), a candidate
-(`campaign`) and a voter (`voting`), over what a node promised (`voter`), holds (`lease`), sees of the
-arbiter (`arbitration`) and has on disk (`ledger`). Registers, and which of two is the newer, are the
-same for every mode.
+`contract.AuthorityMode` is the interface that the rest of the core uses. The module `liveness_based`
+implements it for `quorum = "none"`, and the module `quorum` for `quorum = "majority"`. In majority mode a
+node has three roles: owner (`owner`), candidate (`candidate`) and voter (`vote_requests`). The roles build on
+the node's own vote (`voter`), the grants that it holds (`lease`), its view of the arbiter (`arbiter_vote`)
+and the state of its disk writes (`persistence`). Both modes share the register, which is the replicated
+ownership record of a hierarchy, and the ordering of registers (`registers`).
 
 A node's claim to one hierarchy
 -------------------------------
-Its own vote comes first, then the others', and the register that says who owns it::
+A candidate persists its own vote, collects the other votes, and then writes a register that names it as the
+owner::
 
     no claim --campaign--> RECORDING --vote on disk--> ASKING --majority--> OWNING
     NONE                   SEEKING                     SEEKING              SEEKING, HELD, EXPIRED
        ^                       |                          |                    |
        +-----------------------+--------------------------+--------------------+
-        no majority in time; somebody's later term; released; not renewed
+        election timed out; higher term seen; released; lease not renewed
 
-An owner is SEEKING until the register is on disk, HELD while a majority's grants last, and EXPIRED for half
-the margin after that. The upper line shows the stages (`state.Stage`), the lower one what the rest of the
-core sees (`contract.Standing`). Beside its claim each node is a voter: bound to the candidate of its newest
-vote while it hears that one, and for a while after.
+The upper line shows the stage of the claim (`state.Stage`), and the lower line the status that the rest of
+the core sees (`contract.AuthorityStatus`). An owner is SEEKING until its register is on disk, HELD while it
+has unexpired grants from a majority, and EXPIRED for half of `takeover_margin` after that. Every node is also
+a voter. A voter is bound to the candidate of its latest vote, which means that it promises not to vote for
+another node, while it receives that candidate's heartbeats and for a fixed time after the last one.
 
-An owner *releases* a hierarchy: the register then names no owner. A node *gives up* a term, whether it owned
-by it or lost the vote: its voters are then free.
+An owner *releases* a hierarchy by writing a register that names no owner. A node *gives up* a term, whether
+it won or lost the election of that term, by announcing that it will never use the term again. This frees its
+voters from their promises.
 
 Why a majority is safe
 ----------------------
-A node may run a hierarchy only while a majority of voters have an unexpired grant to it (a lease by
-quorum: Gray & Cheriton 1989; Trencséni et al. 2012, PaxosLease). Two majorities share a voter, so
-it is enough that no voter ever has live grants to two nodes, as each node counts them.
+A node may run a hierarchy only while it has unexpired grants from a majority of voters (a quorum lease: Gray
+& Cheriton 1989; Trencséni et al. 2012, PaxosLease). Any two majorities share a voter. It therefore suffices
+that two nodes, each by its own clock, never count unexpired grants from the same voter at the same time.
+Below, G is the lease duration (`dead_after`), and the margin is `Cluster.margin_ms`.
 
-1. *One vote in a term.* A voter's vote (term, candidate) is durable before anybody is told. A grant
-   is nothing but the durable vote, said on a heartbeat or in a reply; it is always to the candidate
-   of the newest vote. A vote changes only to a higher term. An owner that meets voters whose vote is
-   of a higher term, from a campaign that failed, votes for itself once more above that.
-2. *The owner's time ends first.* The owner counts a grant for G from the moment it sent the
-   heartbeat (or request) that the grant answers. The voter is bound for G and the margin, stretched
-   by the drift allowance, from the moment it heard any heartbeat of the owner: every heartbeat that
-   it may echo, whether or not that one proves anything itself. It votes for another only when that
-   is over. So when it does, the owner has stopped counting it, and has had the margin to become
-   harmless. Where the two have other times, being of two versions or of two files, the voter is bound
-   by the owner's if those are longer: each heartbeat says them, and they are on disk before the grant.
-   The arbiter's record says them, too, to a candidate that hasn't heard its holder since they changed.
-3. *A grant said late is old.* A heartbeat names the revision of its sender's report; the owner
-   counts it only with that very report at hand, and only for the heartbeat of its own that it
-   echoes. A voter that is about to vote for another stops saying its old vote in the same step
-   (the new one is said once it is durable).
-4. *Giving up is for good.* An owner that gives a term up says so (`gave_up`), and that life of it
-   never again counts a grant up to that term, so its voters are free at once. It says so when nothing
-   runs by that term any more, no sooner. Losing a campaign is giving its term up. Another life of the
-   owner binds its voters anew by its own heartbeats, and only those are counted; so it gives up again
-   each term that it doesn't claim and in which a peer still votes for it.
-5. *Restarts.* A restarted voter knows its vote but not until when it is bound: it is bound for one
-   full time. It may go on granting the candidate of its durable vote, since a promise is always to
-   that one. A restarted owner counts nothing of its former life; it asks to be granted anew.
-6. *The arbiter* is a voter that only answers. Its record holds (term, candidate) and changes by
-   conditional writes alone. Its vote is taken from another only by a write conditional on a version
-   that the candidate has seen unchanged for as long as a voter would be bound; the owner renews it
-   by writing, and counts from the moment it sent the write. An owner that needs this vote because its
-   peers are away holds it for longer than G, and the record says for how long (`alone`).
-7. *The newest register travels with every vote*, and a change within a term is agreed only when it
-   is durable at a majority that still votes for its owner. So whoever gets a majority has heard
-   from one voter of every earlier agreement, and knows which replicas hold every acknowledged write,
-   whether an operator holds the hierarchy, and whether its owner's agent was stopped while it ran.
-8. *Harmless in time.* At expiry the owner starts nothing and asks anew for half the margin, then it
-   fences itself (or stops everything within `stop_within_ms`, which every candidate waits too). A
-   guardian process and a watchdog are told `safe_until` after each step, but never more than G and the
-   margin from then on, and end the node by then however the agent hangs; a restarted agent tells them
-   nothing before it is granted anew.
+1. *One vote per term.* A vote (term, candidate) is durable before it is sent to any node. A grant is simply
+   the durable vote, carried by a heartbeat or a vote reply, so it always goes to the candidate of the latest
+   vote. A vote changes only to a higher term. If an owner finds voters that voted in a higher term, in a
+   campaign that failed, it votes for itself again in a term above that one.
+2. *The lease expires before the promise.* The owner counts a grant for G from the moment it sent the
+   heartbeat or request that the grant responds to. The voter is bound for G plus the margin, extended by the
+   clock drift allowance, from the moment it received any heartbeat of the owner. This covers every heartbeat
+   that the voter may echo, even one that does not itself prove that the owner is alive. The voter votes for
+   another node only after that time. By then the owner has stopped counting the grant, and has had the margin
+   to self-fence. If the two nodes have different timeouts, because their versions or configurations differ,
+   the voter uses the owner's if they are longer. Each heartbeat carries the sender's timeouts, and the voter
+   persists them before it sends the grant. The arbiter's record carries them too, for a candidate that has
+   not heard from the record's holder since they changed.
+3. *A delayed grant does not extend the lease.* A heartbeat names the revision of its sender's report, which
+   contains the vote. The owner counts the grant only if it has exactly that report, and only from the send
+   time of its own heartbeat that is echoed. A voter that decides to vote for another node stops sending its
+   old vote in the same step, and sends the new vote once it is durable.
+4. *Giving up a term is final.* An owner announces the terms that it gives up (`gave_up`). That incarnation of
+   the agent never again counts a grant for a term up to that number, so its voters are free at once. The
+   owner announces this only when nothing runs under the term any more. A candidate that loses an election
+   gives its term up. A later incarnation of the owner binds the voters again with its own heartbeats, and
+   counts grants only for those heartbeats. It therefore gives up again each term that it does not claim and
+   in which a peer still votes for it.
+5. *Restarts.* A restarted voter knows its vote, but not when its promise expires, so it stays bound for one
+   full promise duration. It may keep granting the candidate of its durable vote, because a promise is always
+   to that candidate. A restarted owner counts no grant from its previous run, and must obtain new grants.
+6. *The arbiter* is a passive voter. Its record holds (term, candidate) and changes only by conditional writes
+   (compare-and-swap). A candidate takes the arbiter's vote from another node only with a write that is
+   conditional on a version that the candidate has seen unchanged for one promise duration. The owner renews
+   the vote by writing the record, and counts the grant from the moment it sent the write. An owner that
+   depends on this vote because its peers are unreachable holds it for longer than G, and the record states
+   for how long (`extended_lease`).
+7. *Every vote carries the voter's newest register*, and a change within a term is committed only when it is
+   durable on a majority that still votes for the owner. The winner of an election has therefore heard from at
+   least one voter of every earlier commit. It knows which replicas hold every acknowledged write, whether an
+   operator holds the hierarchy out of service, and whether the owner's agent was stopped while the hierarchy
+   was running.
+8. *Self-fencing in time.* When its lease expires, the owner starts nothing and tries to renew the lease for
+   half of the margin. Then it self-fences, or stops everything within `stop_timeout`, which every candidate
+   also waits for. After each step, the guardian process and the watchdog receive `safe_until` as their
+   deadline, capped at G plus the margin from that moment. They fence the node by that deadline even if the
+   agent hangs. A restarted agent gives them no new deadline until it has obtained new grants.
 """

@@ -1,15 +1,22 @@
-"""This node's dealings with the arbiter over one hierarchy: an outside vote that only answers.
+"""Protocol for reading and acquiring the arbiter's vote for one hierarchy.
 
-Keeps:
-- the arbiter's vote is taken only from nobody, from this node itself, from a peer that has since voted
-  for this node in a later term (it never again counts the earlier one), or from a record that this node
-  has seen unchanged for as long as a voter would be bound (G and margin, stretched); of its own, those that
-  the holder was heard to have and those that the record tells, the longest ones;
-- its term only goes up, and of one term it has one candidate;
-- every write is conditional on the version this node read, so a write that comes late changes
-  nothing that somebody else has changed since; and only the newest list of voters writes (`voter_list`);
-- a node that isn't the owner never writes an older register over a newer one (`lacks`, and `campaign`);
-- one request at a time; it isn't written at all while nobody wants its vote.
+The arbiter is a passive voter: a record in external storage that nodes update by compare-and-swap.
+
+Invariants:
+- This node takes the arbiter's vote only if the vote is free, if this node already holds it, if the holder
+  has since voted for this node in a later term (and so never counts the earlier term again), or if this node
+  has seen the record unchanged for one promise duration. That duration is the lease duration plus the margin,
+  extended by the clock drift allowance. It uses the longest of this node's timeouts, those that the holder
+  reported and those in the record.
+- The record's term never decreases, and each term has one candidate.
+- Every write is conditional on the version that this node read, so a delayed write cannot overwrite a change
+  by another node.
+- Only a node with the newest voter list writes (`membership`).
+- A node other than the owner never overwrites a newer register with an older one (see `needs_register` and
+  `candidate`).
+- At most one request is pending at a time.
+- The record is not written while no node needs the vote, except to publish an ownerless register or a new
+  voter list, or to end an extended lease.
 """
 
 from __future__ import annotations
@@ -29,21 +36,21 @@ from agent.core.ids import FOREVER, NEVER, HierarchyId, Instant, NodeId, later
 from agent.core.messages import ArbiterRecord, Register
 from agent.core.model import Cluster, VoterList
 
-READ_EVERY_MS = 30_000  # so that a candidate knows the newest version before it is urgent
-RETRY_MS = 100  # when it is urgent
-RETRY_CALMLY_MS = 5_000
+READ_EVERY_MS = 30_000  # Routine reads let a candidate know the current version before a failover.
+RETRY_MS = 100  # The minimum delay after a failed or conflicting request.
+RETRY_CALMLY_MS = 5_000  # The retry interval for requests that are not urgent.
 
 
 class Vote(NamedTuple):
-    """The arbiter's, for this node."""
+    """A vote that the arbiter has granted to this node."""
 
     term: int
     asked_at: Instant
-    for_ms: int  # it counts so long from then on
+    for_ms: int  # The duration of the grant, counted from `requested_at`.
 
 
 class Arbitration:
-    """Reads and takes the arbiter's vote for one hierarchy."""
+    """Reads the arbiter's record for one hierarchy, and acquires or renews its vote by conditional writes."""
 
     def __init__(
         self,
@@ -63,46 +70,55 @@ class Arbitration:
 
     @property
     def record(self) -> ArbiterRecord | None:
-        """As this node last saw it."""
+        """Return the arbiter's record as this node last saw it."""
         return self._life.record
 
     @property
     def trouble(self) -> str:
-        """Why it doesn't answer; empty if it does."""
+        """Return the error of the last request to the arbiter, or "" if the arbiter responded."""
         return self._life.trouble
 
     def is_asked(self, request: int) -> bool:
-        """Is this the request under way?"""
+        """Return whether `request` is the id of the pending arbiter request."""
         return request == self._life.asked
 
     def highest_term(self) -> int:
-        """Of a vote of its for somebody else."""
+        """Return the term of the arbiter's record, or 0 if there is no record or its vote is for this
+        node.
+        """
         record = self._life.record
         return record.term if record is not None and record.candidate != self._me else 0
 
     @property
     def is_ahead(self) -> bool:
-        """Was its record written by a newer list of voters than this node's? Then this node may not write."""
+        """Return whether the arbiter's record shows that this node's voter list is outdated, which forbids
+        writes.
+        """
         record = self._life.record
         return record is not None and is_outdated(self._voter_list(), record.voter_list)
 
     @property
     def is_behind(self) -> bool:
-        """Doesn't it know this node's list yet? Of two arbiters: either of them."""
-        record, mine = self._life.record, self._voter_list()
+        """Return whether the arbiter's record still lacks this node's voter list.
+
+        During an arbiter migration, this is also true while the records of the two arbiters differ.
+        """
+        record, local_list = self._life.record, self._voter_list()
         if record is None:
-            return self._life.read and mine.number > 0
-        return self._life.read and (mine.number > record.voter_list.number or not record.is_whole)
+            return self._life.read and local_list.number > 0
+        return self._life.read and (local_list.number > record.voter_list.number or not record.is_whole)
 
     @property
     def shares_voter_list(self) -> bool:
-        """Is it known to go by the same voters as this node?"""
+        """Return whether the arbiter's record is known to have the same voter list as this node."""
         return self._life.read and not self.is_ahead and not self.is_behind
 
     def refresh(self, at: Instant, *, silent_at: Instant) -> list[AskArbiter]:
-        """Look at the record now and then, while it isn't urgent, and once when its holder falls silent.
+        """Read the arbiter's record periodically, and once at `silent_at`, when the owner's heartbeats are
+        overdue.
 
-        It may have written there since; how long that binds is counted from when it is seen.
+        The owner may have written the record since the last read. The wait for the arbiter's vote starts only
+        when this node sees that write, so an early read shortens a failover.
         """
         due = self._refresh_at()
         if not self._life.asked and self._life.asked_at < silent_at:
@@ -110,40 +126,45 @@ class Arbitration:
         return self._ask(at) if self._deadlines.passed(due, at) else []
 
     def _refresh_at(self) -> Instant:
-        """When that is due; FOREVER while a request is under way."""
-        life = self._life
-        if life.asked:
+        """Return the time of the next periodic read, or FOREVER while a request is pending."""
+        state = self._life
+        if state.asked:
             return FOREVER
-        is_settled = life.read and not life.trouble and self.shares_voter_list
-        every_ms = READ_EVERY_MS if is_settled else RETRY_CALMLY_MS
-        if life.read and life.known_at < self.free_at():  # not seen unchanged for long enough yet
-            every_ms = min(every_ms, self._binds_ms(self._me))
-        first = life.asked_at == NEVER
-        return max(life.next_at, NEVER if first else later(life.asked_at, every_ms))
+        is_settled = state.read and not state.trouble and self.shares_voter_list
+        interval_ms = READ_EVERY_MS if is_settled else RETRY_CALMLY_MS
+        # The record has not yet been seen unchanged for a full promise duration.
+        if state.read and state.known_at < self.free_at():
+            interval_ms = min(interval_ms, self._binds_ms(self._me))
+        is_first_request = state.asked_at == NEVER
+        return max(state.next_at, NEVER if is_first_request else later(state.asked_at, interval_ms))
 
     def knows(self, at: Instant, within_ms: int) -> bool:
-        """Is what this node knows of the record no older than that?"""
+        """Return whether the cached arbiter record is at most `max_age_ms` old."""
         return self._life.read and not self._deadlines.passed(later(self._life.known_at, within_ms + 1), at)
 
     def read(self, at: Instant) -> list[AskArbiter]:
-        """Look at the record now."""
+        """Read the arbiter's record now, unless a request is pending or the retry delay has not elapsed."""
         return self._ask(at) if self._may_ask(at) else []
 
     @property
     def is_long(self) -> bool:
-        """Does its record say, as far as is known, that somebody holds it for longer than a grant?"""
+        """Return whether the cached record states an extended lease, held by any node."""
         return self._life.record is not None and self._life.record.long
 
     @property
     def held_long(self) -> bool:
-        """Is that this node?"""
+        """Return whether the cached record states an extended lease that this node holds."""
         record = self._life.record
         return record is not None and record.long and record.candidate == self._me
 
     def want(
         self, term: int, register: Register, at: Instant, *, is_over: bool, for_ms: int
     ) -> list[AskArbiter]:
-        """Try to get, or renew, its vote for this node in `term`; `is_over`: nobody counts what it holds."""
+        """Try to acquire or renew the arbiter's vote for this node in `term`, for `duration_ms`.
+
+        `superseded` means that the current holder no longer counts the vote, so this node need not wait for
+        it to expire. If the record has never been read, read it instead.
+        """
         if not self._may_ask(at):
             return []
         if not self._life.read:
@@ -163,9 +184,11 @@ class Arbitration:
         return self._ask(at, record, for_ms)
 
     def lacks(self, register: Register) -> bool:
-        """Would it take this register, and hasn't it got it? It gave its vote to nobody else.
+        """Return whether `register` should be written to the arbiter, which lacks it and votes for no other
+        node.
 
-        A newer one stays: this node has read that, and would forget it if it died before its disk has it.
+        A newer register in the record is never overwritten. This node has read that register, but would lose
+        it if it crashed before persisting it.
         """
         record = self._life.record
         if record is None or not self._life.read:
@@ -175,7 +198,9 @@ class Arbitration:
         return record.candidate in {None, self._me} and not is_known and not has_newer
 
     def tell(self, register: Register, at: Instant) -> list[AskArbiter]:
-        """Let it know a register that nobody claims; its vote is free after that."""
+        """Write the register of an unclaimed hierarchy to the arbiter, with no candidate, which leaves the
+        vote free.
+        """
         if not self.may_tell(at):
             return []
         if not self._life.read:
@@ -187,40 +212,46 @@ class Arbitration:
         return self._ask(at, record)
 
     def free_at(self) -> Instant:
-        """From when its vote may be taken, if nobody changes the record meanwhile."""
+        """Return the time from which this node may take the arbiter's vote, provided that the record does not
+        change.
+        """
         record = self._life.record
         if record is None or record.candidate in {None, self._me}:
             return NEVER
         return later(self._life.seen_at, max(self._binds_ms(record.candidate), binds_ms(record.runs_ms)))
 
     def answered(self, event: ArbiterAnswered) -> Vote | None:
-        """Take in an answer; None: it isn't the arbiter's vote for this node."""
-        life = self._life
+        """Apply the result of the pending request. Return the vote if the arbiter granted one, and otherwise
+        None.
+        """
+        state = self._life
         assert self.is_asked(event.request), event
-        vote = Vote(life.asked_term, life.asked_at, life.asked_for_ms)
-        life.asked = life.asked_term = life.asked_for_ms = 0
+        vote = Vote(state.asked_term, state.asked_at, state.asked_for_ms)
+        state.asked = state.asked_term = state.asked_for_ms = 0
         if event.outcome in {ArbiterOutcome.UNANSWERED, ArbiterOutcome.REFUSED}:
-            life.trouble, life.next_at = event.why or event.outcome.value, later(event.at, RETRY_MS)
+            state.trouble, state.next_at = event.why or event.outcome.value, later(event.at, RETRY_MS)
             return None
-        life.trouble, life.known_at = "", vote.asked_at
-        if not life.read or event.version != life.version:
-            life.read, life.record, life.version = True, event.record, event.version
-            life.seen_at = event.at
+        state.trouble, state.known_at = "", vote.asked_at
+        if not state.read or event.version != state.version:
+            state.read, state.record, state.version = True, event.record, event.version
+            state.seen_at = event.at
         if event.outcome is ArbiterOutcome.CONFLICT:
-            life.next_at = later(event.at, RETRY_MS)
+            state.next_at = later(event.at, RETRY_MS)
             return None
         return vote if vote.term else None
 
     def may_tell(self, at: Instant) -> bool:
-        """Is it time for a write that isn't urgent?"""
-        patience_ms = RETRY_CALMLY_MS if self._life.trouble else 0
-        return self._may_ask(at) and self._deadlines.passed(later(self._life.asked_at, patience_ms), at)
+        """Return whether a write that is not urgent may be sent now. After an error, such writes are retried
+        slowly.
+        """
+        delay_ms = RETRY_CALMLY_MS if self._life.trouble else 0
+        return self._may_ask(at) and self._deadlines.passed(later(self._life.asked_at, delay_ms), at)
 
     def _may_ask(self, at: Instant) -> bool:
         return not self._life.asked and self._deadlines.passed(self._life.next_at, at)
 
     def _ask(self, at: Instant, record: ArbiterRecord | None = None, for_ms: int = 0) -> list[AskArbiter]:
-        life, request = self._life, self._next_request()
-        life.asked, life.asked_at, life.asked_for_ms = request, at, for_ms
-        life.asked_term = record.term if record is not None and record.candidate is not None else 0
-        return [AskArbiter(request, self._hierarchy, record, life.version if record else None)]
+        state, request = self._life, self._next_request()
+        state.asked, state.asked_at, state.asked_for_ms = request, at, for_ms
+        state.asked_term = record.term if record is not None and record.candidate is not None else 0
+        return [AskArbiter(request, self._hierarchy, record, state.version if record else None)]

@@ -1,9 +1,11 @@
-"""How a node wins a term: its own vote first, then the peers', and the arbiter's where those don't suffice.
+"""The candidate role: win a term with this node's own vote, the peers' votes and, if needed, the arbiter's.
 
-Keeps:
-- it asks nobody before its own vote is on disk, and counts each answer from when it began to ask;
-- whoever wins has heard the newest register from a majority, and refuses what that forbids: a replica
-  that lacks writes, an operator's hold, an owner whose agent was stopped while its services run.
+Invariants:
+- A candidate requests no vote before its own vote is on disk, and counts each peer's reply from the time at
+  which it started to request votes.
+- The winner has received the newest register of a majority. It declines ownership if that register shows that
+  its replica is stale, that an operator holds the hierarchy out of service, or that another owner left the
+  hierarchy running when its agent was stopped, unless an operator has overridden that condition.
 """
 
 from __future__ import annotations
@@ -18,34 +20,42 @@ from agent.core.ids import Instant, NodeId, later
 from agent.core.messages import Register, VoteReply, VoteRequest
 from agent.core.phrases import Phrase, say
 
-MOST_DENIALS = 4  # campaigns lost in a row; the pause before the next one grows until then
-MOST_REFUSALS = 5  # by then the pauses of two nodes differ by more than a slow disk takes
+MOST_DENIALS = 4  # The backoff doubles with each lost campaign, up to this many times.
+# After this many doublings, the backoffs of two nodes differ by more than a slow disk write.
+MOST_REFUSALS = 5
 
 
 def why_not(seat: Election, at: Instant) -> Blocker | None:
-    """Why no campaign can begin: its vote isn't told or known, a majority is lacking, or a promise binds."""
-    table = seat.table
+    """Return the blocker that prevents this node from starting a campaign, or None.
+
+    A campaign is blocked by an existing claim, a failed store, an unfinished rejoin, too few reachable
+    voters, an unavailable arbiter vote, the backoff after a lost campaign, or a promise to another node.
+    """
+    shared = seat.table
     if seat.life.claim is not None:
         return Blocker(Reason.CAMPAIGNING)
-    if table.ledger.failed or table.life.learning is not None:
+    if shared.ledger.failed or shared.life.learning is not None:
         return Blocker(Reason.NOT_FIT)
-    if (votes_lacking := table.votes_lacking()) > 1 or (votes_lacking > 0 and not _knows_arbiter(seat, at)):
+    if (missing_votes := shared.votes_lacking()) > 1 or (missing_votes > 0 and not _knows_arbiter(seat, at)):
         return Blocker(Reason.UNREACHED)
-    if votes_lacking > 0 and seat.arbiter is not None and seat.arbiter.is_ahead:
+    if missing_votes > 0 and seat.arbiter is not None and seat.arbiter.is_ahead:
         return Blocker(Reason.VOTES)
-    if votes_lacking > 0 and seat.arbiter is not None and not _arbiter_is_free(seat, at):
+    if missing_votes > 0 and seat.arbiter is not None and not _arbiter_is_free(seat, at):
         return Blocker(Reason.ARBITER_BOUND, until=seat.arbiter.free_at())
-    if not table.deadlines.passed(seat.life.retry_at, at):  # an earlier one was lost
+    if not shared.deadlines.passed(seat.life.retry_at, at):  # The backoff after a lost campaign.
         return Blocker(Reason.VOTES, until=seat.life.retry_at)
-    if not seat.voter.may_vote(table.me, _next_term(seat), at):
+    if not seat.voter.may_vote(shared.me, _next_term(seat), at):
         return Blocker(Reason.PROMISED, until=seat.voter.free_at())
     return None
 
 
 def begin(seat: Election, at: Instant, trust: Trust) -> list[Effect]:
-    """Begin a campaign, unless something stands against it."""
-    if (wait := why_not(seat, at)) is not None:
-        return _look_at_arbiter(seat, at) if wait.is_for_votes else []
+    """Start a campaign by voting for this node in a new term, unless the campaign is blocked.
+
+    If it is blocked by missing votes, refresh the arbiter's record instead.
+    """
+    if (blocker := why_not(seat, at)) is not None:
+        return _look_at_arbiter(seat, at) if blocker.is_for_votes else []
     register, term = seat.register, _next_term(seat)
     seat.life.claim = Claim(
         LeaseLife(term),
@@ -59,13 +69,17 @@ def begin(seat: Election, at: Instant, trust: Trust) -> list[Effect]:
 
 
 def _next_term(seat: Election) -> int:
-    """Above all that this node has heard of."""
-    arbiters = seat.arbiter.highest_term() if seat.arbiter is not None else 0
-    return max(seat.voter.vote.term, seat.register.term, seat.life.ended, arbiters) + 1
+    """Return a term above this node's vote, its register, its ended terms and any arbiter vote for another
+    node.
+    """
+    arbiter_term = seat.arbiter.highest_term() if seat.arbiter is not None else 0
+    return max(seat.voter.vote.term, seat.register.term, seat.life.ended, arbiter_term) + 1
 
 
 def go_on(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
-    """Win, lose, or ask once more."""
+    """Advance a campaign: take ownership on a majority, abandon it on timeout, or request the missing
+    votes.
+    """
     if claim.stage is Stage.RECORDING:
         if seat.told_vote is None:
             return _lose(seat, at, say("vote-not-on-disk")) if _is_over(seat, claim, 1, at) else []
@@ -78,39 +92,49 @@ def go_on(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
 
 
 def answered(seat: Election, peer: NodeId, message: VoteReply, at: Instant) -> list[Effect]:
-    """A voter answered; its register is believed already."""
+    """Count a granted vote, or withdraw and back off if the voter has rejected this term.
+
+    The caller has already merged the register in the reply.
+    """
     claim = seat.life.claim
     if claim is None or claim.stage is not Stage.ASKING:
         return []
     if message.granted and message.term == claim.lease.term:
         seat.lease(claim).granted(peer, claim.since)
     elif not message.granted and message.term >= claim.lease.term:
-        seat.withdraw(at, until_term=message.term)  # and try again above that
-        seat.pause(at, seat.table.ask_every_ms << seat.life.refusals)  # candidates that meet must part
+        seat.withdraw(at, until_term=message.term)  # The next campaign uses a higher term.
+        # Exponential backoff separates candidates that compete for the same term.
+        seat.pause(at, seat.table.ask_every_ms << seat.life.refusals)
         seat.life.refusals = min(seat.life.refusals + 1, MOST_REFUSALS)
     return []
 
 
 def step_back(seat: Election, at: Instant) -> None:
-    """Another's term is higher, a candidate's or an owner's: it isn't outbid at once."""
+    """Withdraw in favor of another candidate or owner, and back off so as not to outbid it immediately."""
     seat.withdraw(at)
     seat.pause(at, seat.table.grant_ms // 4)
 
 
 def _knows_arbiter(seat: Election, at: Instant) -> bool:
-    """Is its record known as it is now? An owner that reaches it has written there a moment ago."""
+    """Return whether the cached arbiter record is recent enough to campaign on.
+
+    An owner that can reach the arbiter may have renewed its vote since an older read.
+    """
     return seat.arbiter is not None and seat.arbiter.knows(at, seat.table.grant_ms // 4)
 
 
 def _arbiter_is_free(seat: Election, at: Instant) -> bool:
-    """Would it vote for this node?"""
+    """Return whether this node may take the arbiter's vote now."""
     arbiter = seat.arbiter
     assert arbiter is not None, seat.name
     return seat.table.deadlines.passed(arbiter.free_at(), at) or seat.arbiters_vote_is_over
 
 
 def _look_at_arbiter(seat: Election, at: Instant) -> list[Effect]:
-    """While its vote is needed: so that it is known as soon as this node's own promise is over."""
+    """Keep the cached arbiter record fresh while a majority needs the arbiter's vote.
+
+    The campaign can then start as soon as this node's own promise expires.
+    """
     arbiter, grant_ms = seat.arbiter, seat.table.grant_ms
     if seat.table.votes_lacking() <= 0 or arbiter is None or arbiter.knows(at, grant_ms // 8):
         return []
@@ -118,41 +142,46 @@ def _look_at_arbiter(seat: Election, at: Instant) -> list[Effect]:
 
 
 def _is_over(seat: Election, claim: Claim, share: int, at: Instant) -> bool:
+    """Return whether the claim has been in its current stage for the lease duration divided by `divisor`."""
     return seat.table.deadlines.passed(later(claim.since, seat.table.grant_ms // share), at)
 
 
 def _ask_peers(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
-    deadlines, every_ms = seat.table.deadlines, seat.table.ask_every_ms
-    if not deadlines.passed(later(claim.asked_at, every_ms), at):
+    deadlines, retry_ms = seat.table.deadlines, seat.table.ask_every_ms
+    if not deadlines.passed(later(claim.asked_at, retry_ms), at):
         return []
     claim.asked_at = at
-    deadlines.passed(later(at, every_ms), at)  # for the next time
+    deadlines.passed(later(at, retry_ms), at)  # Schedule a step for the next retransmission.
     request = VoteRequest(hierarchy=seat.name, term=claim.lease.term, register=seat.told_register)
     lease = seat.lease(claim)
     return [Send(peer, request) for peer in seat.table.alive() if deadlines.passed(lease.until(peer), at)]
 
 
 def _ask_arbiter(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
-    """Where the living peers can't be a majority, or don't answer quickly."""
-    table, arbiter = seat.table, seat.arbiter
-    if arbiter is None or not table.deadlines.passed(seat.lease(claim).until(ARBITER), at):
+    """Request the arbiter's vote if the live peers cannot form a majority or are slow to reply."""
+    shared, arbiter = seat.table, seat.arbiter
+    if arbiter is None or not shared.deadlines.passed(seat.lease(claim).until(ARBITER), at):
         return []
-    patient_until = later(claim.since, table.grant_ms // 8)
-    if table.votes_lacking() <= 0 and not table.deadlines.passed(patient_until, at):
+    peers_deadline = later(claim.since, shared.grant_ms // 8)
+    if shared.votes_lacking() <= 0 and not shared.deadlines.passed(peers_deadline, at):
         return []
     if arbiter.highest_term() >= claim.lease.term:
         seat.withdraw(at)
-        seat.pause(at, table.ask_every_ms)
+        seat.pause(at, shared.ask_every_ms)
         return []
-    if not seat.register_is_durable:  # it would write the one before over what it has just read there
+    # Otherwise this node would overwrite the register that it has just read with its older durable one.
+    if not seat.register_is_durable:
         return []
-    return seat.want_arbiter(claim.lease.term, at, table.grant_ms)
+    return seat.want_arbiter(claim.lease.term, at, shared.grant_ms)
 
 
 def _win(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
-    """A majority's votes came with every register that an earlier majority knew."""
-    if why := _forbidden(seat.register, claim, seat.table.me):
-        return _lose(seat, at, why)
+    """Take ownership after a majority has voted, unless the newest register forbids it.
+
+    The votes carried every register that an earlier majority had committed.
+    """
+    if reason := _forbidden(seat.register, claim, seat.table.me):
+        return _lose(seat, at, reason)
     term = claim.lease.term
     suspect = seat.table.cluster.fencing is not Fencing.NONE
     register = taken(seat.register, seat.table.me, term, suspect=suspect, trust=claim.trust)
@@ -163,7 +192,7 @@ def _win(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
 
 
 def _forbidden(newest: Register, claim: Claim, me: NodeId) -> Phrase | None:
-    """Why a node that won may not own it all the same; None if it may."""
+    """Return the reason why the election winner may not own the hierarchy, or None if it may."""
     if newest.in_sync and me not in newest.in_sync and claim.trust is not Trust.FORCED:
         return say("copy-not-in-sync")
     if newest.held and not claim.despite_hold:
@@ -174,7 +203,7 @@ def _forbidden(newest: Register, claim: Claim, me: NodeId) -> Phrase | None:
 
 
 def _lose(seat: Election, at: Instant, why: Phrase) -> list[Effect]:
-    """The next try comes later each time, and on each node after another while."""
+    """Abandon the campaign and back off exponentially. Emit a warning for the first of consecutive losses."""
     seat.withdraw(at)
     denials = seat.life.denials
     seat.life.denials = min(denials + 1, MOST_DENIALS)

@@ -1,7 +1,8 @@
-"""What the core asks of a mode of authority, whichever it is.
+"""The interface through which the core acquires, checks and releases the authority to run a hierarchy.
 
-The invariant that each mode keeps in its own way: a node starts nothing of a hierarchy unless its
-standing is HELD. A standing becomes HELD only after what it rests on is durable.
+Invariants, in every quorum mode:
+- A node starts no resource of a hierarchy unless its status for that hierarchy is HELD.
+- The status becomes HELD only after the state that it depends on is durable.
 """
 
 from __future__ import annotations
@@ -21,98 +22,116 @@ from agent.core.state import OwnershipLife
 
 
 class Standing(Enum):
-    """A node's claim to a hierarchy."""
+    """The status of this node's authority to run one hierarchy."""
 
     NONE = "none"
-    SEEKING = "seeking"  # asked for, or waiting for the disk
+    SEEKING = "seeking"  # The node is campaigning, or waiting for a disk write.
     HELD = "held"
-    EXPIRED = "expired"  # the grants have run out: start nothing, ask anew, be harmless in time
+    EXPIRED = "expired"  # The lease has expired: start nothing, try to renew, and self-fence in time.
 
 
 class AuthorityMode(ABC):
-    """What both modes do alike, and the answers where nobody votes."""
+    """Base class of the two quorum modes. The default implementations suit the mode without voting."""
 
     def __init__(self, owned: OwnershipLife, ledger: Ledger) -> None:
         self._owned, self._ledger = owned, ledger
 
-    # What happens
+    # Events
 
     @abstractmethod
     def step(self, event: Event) -> list[Effect]:
-        """Take in what happened, if it is its business."""
+        """Handle an event that concerns authority, and ignore any other event."""
 
     @abstractmethod
     def pass_time(self, at: Instant) -> list[Effect]:
-        """What time alone brings about."""
+        """Run the time-driven work that is due, such as timeouts, retries and lease renewals."""
 
     @abstractmethod
     def hear(self, register: Register, at: Instant) -> list[Effect]:
-        """Somebody told his newest register."""
+        """Adopt an ownership register received from a peer or the arbiter, if it is newer than the local
+        one.
+        """
 
-    # What this node wants
+    # Requests from the rest of the core
 
     def why_not(self, hierarchy: HierarchyId, at: Instant) -> Blocker | None:  # noqa: ARG002
-        """Why `seek` wouldn't begin: who must agree, and doesn't or can't yet."""
+        """Return the blocker that prevents `acquire` from starting a campaign now, or None."""
         return None
 
     @abstractmethod
     def seek(self, hierarchy: HierarchyId, at: Instant, trust: Trust = Trust.IN_SYNC) -> list[Effect]:
-        """Try to become the owner; `trust` says why this node's copy of replicated data may be used."""
+        """Try to become the owner of the hierarchy. `trust` is the basis for using this node's replica."""
 
     @abstractmethod
     def release(
         self, hierarchy: HierarchyId, at: Instant, *, successor: NodeId | None, held: bool
     ) -> list[Effect]:
-        """Stop being the owner (or, without an owner, record that it is held out of service)."""
+        """Give up ownership of the hierarchy, or record an out-of-service hold if it has no owner.
+
+        `successor` is the node that should take over. `held` keeps the hierarchy out of service until an
+        operator requests it.
+        """
 
     @abstractmethod
     def amend(self, register: Register) -> list[Effect]:
-        """The owner says more, within its term; in force once it is `agreed`."""
+        """Change the register as its owner, within the current term.
 
-    def nothing_runs(self, hierarchy: HierarchyId, at: Instant) -> None:  # noqa: B027 (nobody is bound)
-        """Nothing of it runs here any more, by whatever authority there was."""
+        Callers may rely on the change once `is_committed` returns true.
+        """
 
-    def confirm_off(self, voter: NodeId) -> None:  # noqa: B027 (nobody is missing)
-        """An operator confirms that a voter is off: one of `unheard_voters`, or an owner."""
+    def nothing_runs(self, hierarchy: HierarchyId, at: Instant) -> None:  # noqa: B027 (no voter is bound)
+        """Record that no resource of the hierarchy runs on this node any more, under any term."""
+
+    def confirm_off(self, voter: NodeId) -> None:  # noqa: B027 (no voter is awaited)
+        """Record an operator's confirmation that an owner, or one of `awaited_voters`, is powered off."""
 
     def record(self) -> Persist:
-        """Everything durable as it is now, to be written once more."""
+        """Return an effect that writes a snapshot of the node's durable state to disk."""
         return self._ledger.record()
 
-    # What is so
+    # Queries
 
     @abstractmethod
     def standing(self, hierarchy: HierarchyId, at: Instant) -> Standing:
-        """May this node run it now?"""
+        """Return this node's authority status for the hierarchy. Only HELD permits starting resources."""
 
     def register(self, hierarchy: HierarchyId) -> Register:
-        """The newest register that this node knows."""
+        """Return the newest ownership register that this node knows for the hierarchy."""
         return self._owned.registers[hierarchy]
 
     def reported_register(self, hierarchy: HierarchyId) -> Register:
-        """The register as peers may hear it."""
+        """Return the version of the hierarchy's register that may be sent to peers."""
         return self.register(hierarchy)
 
     @abstractmethod
     def agreed(self, hierarchy: HierarchyId) -> bool:
-        """Does everybody who may own it later know its register as it is now?"""
+        """Return whether the current register is committed, so that any later owner will know of it."""
 
     def stance(self, hierarchy: HierarchyId) -> Stance | None:  # noqa: ARG002
-        """What heartbeats say of it, beside the register."""
+        """Return the vote state that heartbeats carry for the hierarchy, or None in a mode without voting."""
         return None
 
     def safe_until(self, hierarchy: HierarchyId) -> Instant:  # noqa: ARG002
-        """Until when it may run here, with the time to make it harmless: nobody else starts it before."""
+        """Return the time before which no other node starts the hierarchy.
+
+        This node must have stopped the hierarchy or self-fenced by then. The time includes the takeover
+        margin.
+        """
         return FOREVER
 
     def why_unable(self) -> str:
-        """Why this node can take nothing over, whatever it is; empty if it can, as far as is known."""
-        return f"its state can't be written to disk: {self._ledger.failed}" if self._ledger.failed else ""
+        """Return the reason why this node cannot take over any hierarchy, or "" if none is known."""
+        return (
+            f"the node cannot write its state to disk: {self._ledger.failed}" if self._ledger.failed else ""
+        )
 
     def why_no_change(self, after: Cluster, at: Instant) -> str:  # noqa: ARG002
-        """Why this node's next life may not go by other voters; empty if it may. `at` FOREVER: not ever."""
+        """Return the reason why this agent may not restart with the voters of `after`, or "" if it may.
+
+        With `at=FOREVER`, report only reasons that waiting alone does not resolve.
+        """
         return ""
 
     def unheard_voters(self) -> tuple[NodeId, ...]:
-        """Voters that a node which lost its memory has to hear first."""
+        """Return the voters that must report before this node, which is new or lost its state, may vote."""
         return ()

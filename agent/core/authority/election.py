@@ -4,9 +4,10 @@ The roles of owner (`owner.py`), candidate (`candidate.py`) and voter (`vote_req
 
 Invariants:
 - A claim exists only while this node's own vote is for itself.
-- A term that has ended never counts again in this incarnation. It is released, and peers may learn that,
-  once nothing runs under it.
-- A register is sent to peers only after it is durable here, so no peer relies on one that can be lost.
+- A term that has ended never counts again in this incarnation. The node gives the term up, which peers can
+  see, only once nothing runs under it.
+- A register is sent to peers only after it is durable on this node, so no peer relies on a register that can
+  be lost. The exception is a release while the store has failed.
 """
 
 from __future__ import annotations
@@ -29,12 +30,12 @@ from agent.core.phrases import Phrase
 from agent.core.state import OwnershipLife, PeerLife
 
 Sayings = dict[HierarchyId, tuple[Register, Stance]]
-ARBITER = NodeId("(arbiter)")  # the name of its vote; no node can be called so
+ARBITER = NodeId("(arbiter)")  # The arbiter's name as a voter. It is not a valid node name.
 
 
 @dataclass(frozen=True, kw_only=True)
 class ElectionContext:
-    """What all seats of a node have in common."""
+    """Configuration, peer state and services that the elections of all hierarchies on one node share."""
 
     me: NodeId
     cluster: Cluster
@@ -43,55 +44,62 @@ class ElectionContext:
     peers: dict[NodeId, PeerLife]
     ledger: Ledger
     deadlines: Deadlines
-    vocabulary: Callable[[], int]  # what every node of the cluster knows
-    sayings: dict[NodeId, tuple[Report, Sayings]] = field(default_factory=dict)  # by the newest report
+    vocabulary: Callable[[], int]  # Returns the highest protocol version that every node supports.
+    sayings: dict[NodeId, tuple[Report, Sayings]] = field(default_factory=dict)  # Cache for `peer_states`.
 
     @property
     def grant_ms(self) -> int:
-        """G: how long a grant lasts."""
+        """Return the lease duration, which is the time for which an owner counts a grant."""
         return self.cluster.heartbeat.dead_after_ms
 
     @property
     def ask_every_ms(self) -> int:
-        """How often a candidate repeats its question."""
+        """Return the interval at which a candidate retransmits its vote request."""
         return max(10, self.grant_ms // 100)
 
     def binds_ms(self, candidate: NodeId) -> int:
-        """How long a promise to a node binds: for as long as it may run by it, here or there."""
+        """Return how long a grant to `candidate` binds this voter, using the longer of the two nodes'
+        timeouts.
+        """
         peer = self.peers.get(candidate)
         return binds_ms(max(self.cluster.runs_ms, peer.runs_ms if peer is not None else 0))
 
     def alive(self) -> list[NodeId]:
-        """The peers that answer."""
+        """Return the peers whose heartbeats this node currently receives."""
         return [name for name, peer in self.peers.items() if peer.standing is PeerStanding.ALIVE]
 
     def said(self, peer: NodeId) -> Sayings:
-        """What a peer last said; its report is taken apart once, not with every heartbeat."""
+        """Return the register and the vote state of each hierarchy from the peer's latest report.
+
+        The result is cached per report, so it is not rebuilt for every heartbeat.
+        """
         report = self.peers[peer].report
         if report is None:
             return {}
-        known = self.sayings.get(peer)
-        if known is None or known[0] is not report:
-            said = {
-                each.register.hierarchy: (each.register, each.stance)
-                for each in report.hierarchies
-                if each.stance is not None
+        cached = self.sayings.get(peer)
+        if cached is None or cached[0] is not report:
+            states = {
+                entry.register.hierarchy: (entry.register, entry.stance)
+                for entry in report.hierarchies
+                if entry.stance is not None
             }
-            known = self.sayings[peer] = report, said
-        return known[1]
+            cached = self.sayings[peer] = report, states
+        return cached[1]
 
     def votes_lacking(self) -> int:
-        """How many a majority lacks if this node and every peer that answers vote alike; 0 or less: none."""
+        """Return how many votes short of a majority this node and its live peers are; 0 or less means
+        none.
+        """
         return self.cluster.voters // 2 - len(self.alive())
 
     def next_request(self) -> int:
-        """The id of a request to the arbiter."""
+        """Allocate the id for a new request to the arbiter."""
         self.life.request += 1
         return self.life.request
 
 
 class Election:
-    """See the module."""
+    """One hierarchy's election state, with the operations that the owner, candidate and voter roles share."""
 
     def __init__(self, name: HierarchyId, life: SeatLife, table: ElectionContext) -> None:
         self.name, self.life, self.table = name, life, table
@@ -114,135 +122,167 @@ class Election:
 
     @property
     def register(self) -> Register:
-        """The newest that this node knows."""
+        """Return the newest ownership register that this node knows for the hierarchy."""
         return self.table.owned.registers[self.name]
 
     @property
     def register_is_durable(self) -> bool:
-        """Is it on disk here?"""
+        """Return whether the newest register is on this node's disk."""
         return self.table.ledger.holds(self.life.voter.register_serial)
 
     @property
     def told_register(self) -> Register:
-        """As others may hear it: what is on disk, and a release also where the store has failed."""
-        gone = self.table.ledger.failed and self.register.owner is None
-        return self.register if gone or self.register_is_durable else self.life.kept
+        """Return the register that may be sent to other voters, which is the newest one on disk.
+
+        If the store has failed, an ownerless register (a release) is returned although it is not on disk.
+        """
+        is_unsaved_release = self.table.ledger.failed and self.register.owner is None
+        return self.register if is_unsaved_release or self.register_is_durable else self.life.kept
 
     @property
     def told_vote(self) -> VoteRecord | None:
-        """This node's vote as others may hear it: None while it isn't durable, or isn't known any more."""
-        known = self.table.life.learning is None and self.table.ledger.holds(self.life.voter.vote_serial)
-        return self.voter.vote if known else None
+        """Return the vote that may be sent to peers, or None while it is not durable or the node is
+        rejoining.
+        """
+        is_reportable = self.table.life.learning is None and self.table.ledger.holds(
+            self.life.voter.vote_serial
+        )
+        return self.voter.vote if is_reportable else None
 
     def lease(self, claim: Claim) -> Lease:
-        """The grants that a claim rests on; one for as long as the claim is the same."""
+        """Return the `Lease` that tracks the claim's grants. The object is reused while the claim is the
+        same.
+        """
         if self._lease is None or self._lease.life is not claim.lease:
-            table = self.table
-            self._lease = Lease(claim.lease, table.cluster.voters, table.grant_ms, table.deadlines)
+            shared = self.table
+            self._lease = Lease(claim.lease, shared.cluster.voters, shared.grant_ms, shared.deadlines)
         return self._lease
 
     def said(self, peer: NodeId) -> tuple[Register, Stance] | None:
-        """What a peer last said of this hierarchy."""
+        """Return the register and the vote state that the peer last reported for this hierarchy, if any."""
         return self.table.said(peer).get(self.name)
 
     def grants_me(self, stance: Stance) -> bool:
-        """Does that voter grant a term that this node hasn't given up?"""
+        """Return whether a peer's vote is for this node, in a term that this node has not ended."""
         vote = stance.vote
         return vote is not None and vote.candidate == self.table.me and vote.term > self.life.ended
 
     def cast(self, candidate: NodeId, term: int, at: Instant) -> Persist:
-        """Vote; it is told once it is on disk."""
+        """Vote for `candidate` in `term` and return the disk write that must complete before the vote is
+        sent.
+        """
         self.voter.cast(candidate, term, self.table.ledger.next_serial, at)
         return self.table.ledger.record()
 
     def change(self, register: Register) -> Persist:
-        """Put another register in the place of this one."""
+        """Replace the hierarchy's register and return the disk write that persists the new one."""
         self.table.owned.registers[self.name] = register
         self.life.voter.register_serial = self.table.ledger.next_serial
         return self.table.ledger.record()
 
     def keep(self) -> None:
-        """A record is on disk: perhaps the register's."""
+        """Remember the current register as the newest durable one, if its disk write has completed."""
         if self.register_is_durable:
             self.life.kept = self.register
 
     def end_claim(self, until_term: int = 0) -> None:
-        """Never again count a grant of its term. Something may run by it yet: the voters stay bound."""
+        """Drop the claim, and never again count a grant up to the term of this node's vote or `until_term`.
+
+        Resources may still be running under the claim, so the voters stay bound until `give_up` is called.
+        """
         self.life.claim = None
         self.life.ended = max(self.voter.vote.term, until_term, self.life.ended)
 
     def give_up(self, at: Instant) -> None:
-        """Nothing runs here by any term that has ended: this node's voters are free, itself as well."""
+        """Give up all ended terms, which frees their voters, including this node, from their promises.
+
+        The caller guarantees that nothing runs on this node under those terms.
+        """
         if self.may_run_yet:
             self.life.gave_up = self.life.ended
             self.voter.candidate_gave_up(self.table.me, self.life.gave_up, at)
 
     def end_forgotten_terms(self) -> None:
-        """Those in which peers still vote for this node, which claims none: its heartbeats bind them.
+        """End every term in which a peer still votes for this node although this node has no claim.
 
-        It gives them up when it has seen that nothing runs here.
+        This node's heartbeats keep such peers bound. The node gives the terms up once it has verified that no
+        resource of the hierarchy is running locally.
         """
         assert self.life.claim is None, self.life.claim
         for peer in self.table.peers:
-            said = self.said(peer)
-            if said is not None and (vote := said[1].vote) is not None and vote.candidate == self.table.me:
+            reported = self.said(peer)
+            if (
+                reported is not None
+                and (vote := reported[1].vote) is not None
+                and vote.candidate == self.table.me
+            ):
                 self.life.ended = max(self.life.ended, vote.term)
 
     def withdraw(self, at: Instant, until_term: int = 0) -> None:
-        """Both at once, for a claim by which nothing runs."""
+        """End the current claim, if any, and give up its term at once. Nothing may be running under the
+        claim.
+        """
         if self.life.claim is not None:
             self.end_claim(until_term)
             self.give_up(at)
 
     @property
     def may_run_yet(self) -> bool:
-        """May something run here by a term that has ended?"""
+        """Return whether resources may still be running on this node under a term that has ended."""
         return self.life.gave_up < self.life.ended
 
     @property
     def arbiters_vote_is_over(self) -> bool:
-        """Has the candidate of the arbiter's record voted for this node in a later term since?
+        """Return whether the holder of the arbiter's vote has since voted for this node in a later term.
 
-        Then no life of it counts that record again: the vote is durable, and a claim needs one of its own.
+        No incarnation of the holder can then count the arbiter's record again, because the holder's vote is
+        durable and a claim requires a vote for oneself.
         """
         record = self.arbiter.record if self.arbiter is not None else None
         if record is None or not record.is_whole or record.candidate not in self.table.peers:
             return False
-        said = self.said(record.candidate)
-        vote = said[1].vote if said is not None else None
+        reported = self.said(record.candidate)
+        vote = reported[1].vote if reported is not None else None
         return vote is not None and vote.candidate == self.table.me and vote.term > record.term
 
     def want_arbiter(self, term: int, at: Instant, for_ms: int) -> list[Effect]:
-        """Ask for the arbiter's vote in that term, to be held so long, if it may be had."""
+        """Request the arbiter's vote in `term` for `duration_ms`, if the vote is available to this node."""
         assert self.arbiter is not None, self.name
-        is_over = self.arbiters_vote_is_over
-        return [*self.arbiter.want(term, self.told_register, at, is_over=is_over, for_ms=for_ms)]
+        superseded = self.arbiters_vote_is_over
+        return [*self.arbiter.want(term, self.told_register, at, is_over=superseded, for_ms=for_ms)]
 
     def pause(self, at: Instant, ms: int) -> None:
-        """No campaign before that; each node waits another while, so that two don't meet for ever."""
+        """Delay the next campaign by `ms` times this node's position in the cluster's node list.
+
+        Each node waits for a different time, so that two candidates do not keep splitting the vote.
+        """
         position = self.table.cluster.nodes.index(self.table.me) + 1
         self.life.retry_at = later(at, ms * position)
 
     def invited(self, at: Instant) -> None:
-        """It was released to this node: nobody else asks for it, so what campaigns came to counts no more."""
+        """Reset the campaign backoff after the hierarchy was released to this node, which has no
+        competitor.
+        """
         self.life.denials = self.life.refusals = 0
         self.life.retry_at = min(self.life.retry_at, at)
 
     @property
     def owes_word(self) -> bool:
-        """Is it nobody's, and the arbiter doesn't know while a node is away?
+        """Return whether the arbiter must be sent an ownerless register because a peer is unreachable.
 
-        That node may come back with nobody but the arbiter and an old register. It would start what an
-        operator holds out of service, or what has another name by now.
+        That peer may return with an old register and reach only the arbiter. It would then start a hierarchy
+        that an operator holds out of service, or that has since been renamed.
         """
-        register, table = self.told_register, self.table
+        register, shared = self.told_register, self.table
         if self.arbiter is None or register.owner is not None or not register.term or self.may_run_yet:
             return False
-        away = len(table.alive()) < len(table.peers)
-        return away and table.life.learning is None and self.arbiter.lacks(register)
+        has_absent_peer = len(shared.alive()) < len(shared.peers)
+        return has_absent_peer and shared.life.learning is None and self.arbiter.lacks(register)
 
     def look(self, at: Instant) -> list[Effect]:
-        """Read the arbiter's record now and then, while it isn't urgent; or tell it what it has to know."""
+        """Write a pending register or voter list to the arbiter, or otherwise refresh the cached record when
+        due.
+        """
         if self.arbiter is None:
             return []
         if self.owes_word or self._owes_voter_list(at):
@@ -250,7 +290,9 @@ class Election:
         return [*self.arbiter.refresh(at, silent_at=self._silent_at())]
 
     def _owes_voter_list(self, at: Instant) -> bool:
-        """Doesn't the arbiter know by whom this is decided, though nobody else can tell it?"""
+        """Return whether this node should write the current voter list to the arbiter because no owner
+        will.
+        """
         if self.arbiter is None or not self.arbiter.is_behind or not self._is_unclaimed:
             return False
         is_free = self.table.deadlines.passed(self.arbiter.free_at(), at)
@@ -260,32 +302,40 @@ class Election:
 
     @property
     def _is_unclaimed(self) -> bool:
-        """Is its owner gone, or is there none? Another machine may have its name, and know nothing of it."""
-        owner, table = self.register.owner, self.table
-        if owner not in table.cluster.nodes or owner in table.life.confirmed_off:
+        """Return whether the hierarchy has no owner that could update the arbiter's record.
+
+        This is the case if the register names no owner, a removed node or a node that is confirmed off. It is
+        also the case if the named node is alive and uses this node's voter list but claims no term, as a
+        replacement host with the same name does.
+        """
+        owner, shared = self.register.owner, self.table
+        if owner not in shared.cluster.nodes or owner in shared.life.confirmed_off:
             return True
-        said = self.said(owner) if owner in table.alive() else None
-        if said is None or said[1].claims:
+        reported = self.said(owner) if owner in shared.alive() else None
+        if reported is None or reported[1].claims:
             return False
-        report = table.peers[owner].report
-        known = report.voter_list if report is not None else None
-        return known is not None and known.mark == table.life.voter_list.mark
+        report = shared.peers[owner].report
+        owner_list = report.voter_list if report is not None else None
+        return owner_list is not None and owner_list.mark == shared.life.voter_list.mark
 
     def _silent_at(self) -> Instant:
-        """When two heartbeats of the peer that this node votes for are missed; NEVER: it votes for itself."""
-        candidate, table = self.voter.vote.candidate, self.table
-        if candidate not in table.peers:
+        """Return when the peer that this node votes for will have missed two heartbeats.
+
+        Return NEVER if this node does not vote for a peer.
+        """
+        candidate, shared = self.voter.vote.candidate, self.table
+        if candidate not in shared.peers:
             return NEVER
-        missed_ms = table.cluster.heartbeat.interval_ms * 5 // 2
-        silent_at = later(self.voter.free_at(), missed_ms - table.binds_ms(candidate))
+        missed_ms = shared.cluster.heartbeat.interval_ms * 5 // 2
+        silent_at = later(self.voter.free_at(), missed_ms - shared.binds_ms(candidate))
         if silent_at <= self.life.arbiter.asked_at:
-            said = self.said(candidate)
-            if said is None or said[1].gave_up < self.voter.vote.term:
-                table.deadlines.hope()  # after its next heartbeat it can fall silent anew
+            reported = self.said(candidate)
+            if reported is None or reported[1].gave_up < self.voter.vote.term:
+                shared.deadlines.hope()  # The peer's next heartbeat moves this deadline.
         return silent_at
 
     def tell(self, kind: Kind, at: Instant, says: Phrase, severity: Severity = Severity.INFO) -> Notify:
-        """Tell people about this hierarchy."""
+        """Return a notice about this hierarchy."""
         return notify(at, kind, severity, says, hierarchy=self.name)
 
 
@@ -298,17 +348,20 @@ def begin_seat(
     at: Instant,
     peers: Iterable[PeerLife],
 ) -> SeatLife:
-    """A voter that has just started; what it owned in this boot it asks to be granted anew.
+    """Build a hierarchy's election state from the stored register and vote, for example at agent start.
 
-    Every other term up to its vote's it gives up once more: a voter may have missed that.
+    If this node owned the hierarchy since the host booted, it resumes the claim with an expired lease and
+    must obtain new grants. Otherwise it gives up every term up to that of its vote again, because a voter may
+    have missed the earlier announcement.
     """
-    binds = binds_ms(max([cluster.runs_ms, *(peer.runs_ms for peer in peers)]))
-    life = SeatLife(fresh(vote, at, binds), register)
+    promise_ms = binds_ms(max([cluster.runs_ms, *(peer.runs_ms for peer in peers)]))
+    state = SeatLife(fresh(vote, at, promise_ms), register)
     if register.owner == me and vote.candidate == me and vote.term >= register.term:
-        patience_ms = cluster.heartbeat.dead_after_ms
-        life.claim = Claim(
-            LeaseLife(register.term), Stage.OWNING, since=at, expired_since=at, patience_ms=patience_ms
+        grace_ms = cluster.heartbeat.dead_after_ms
+        state.claim = Claim(
+            LeaseLife(register.term), Stage.OWNING, since=at, expired_since=at, patience_ms=grace_ms
         )
-    elif vote.candidate is not None:  # never won, or another's for long; or it voted for another since
-        life.ended = life.gave_up = vote.term
-    return life
+    # This node lost the term, no longer owns the hierarchy, or voted for a peer.
+    elif vote.candidate is not None:
+        state.ended = state.gave_up = vote.term
+    return state

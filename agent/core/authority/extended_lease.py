@@ -1,17 +1,21 @@
-"""An owner that is alone: its peers' grants are no majority without the arbiter's vote.
+"""Extended arbiter lease for an owner that has no majority without the arbiter's vote.
 
-Nobody else could take over then, and a few slow answers would end what runs. So it holds that vote for long
-(`Cluster.alone_ms`). Keeps:
-- the arbiter's record says for how long; whoever comes for the vote waits as long (`arbitration`). So a grant
-  that is merely late is no reason: too few peers must answer at all;
-- only an owner that holds it already asks for so much, and only while every node's last heard version can
-  read such a record: an older one would wait for less, or refuse it for ever;
-- once the peers' grants suffice again, the vote counts for one more grant at most, whatever was or will be
-  answered; only after that may the record say so. Whoever owns it by then writes that, once it may have the
-  vote: the record may be of an owner that handed over while the arbiter was silent;
-- what runs ends one grant and the margin after its agent's last step all the same
-  (`NodeContext.harmless_by`): so neither a guardian nor the agent's next life has to know that a vote was
-  held for longer.
+While the peers are unreachable, no other node could take over, yet a few slow responses from the arbiter
+would make the owner self-fence. The owner therefore holds the arbiter's vote for longer than the normal lease
+duration (`Cluster.alone_ms`, configured as `arbiter_silence`).
+
+Invariants:
+- The arbiter's record states the duration, and any candidate waits that long for the vote (`arbiter_vote`). A
+  late grant is therefore no reason to extend the lease: too few peers must be reachable.
+- Only an owner with a valid lease requests the extension, and only while the last known protocol version of
+  every node supports such a record. An older agent would wait too briefly, or reject the record permanently.
+- Once the peers' grants suffice again, the arbiter's vote counts for at most one more normal lease duration,
+  whatever responses have arrived or will arrive. Only after the lease is shortened may the record state the
+  normal duration. The node that is the owner at that point rewrites the record as soon as it may take the
+  vote, because the record may belong to an owner that handed over while the arbiter was unavailable.
+- The self-fence deadline remains at most one normal lease duration plus the margin after the agent's last
+  step (`NodeContext.harmless_by`). Neither the guardian nor a restarted agent needs to know about the
+  extension.
 """
 
 from __future__ import annotations
@@ -23,17 +27,24 @@ from agent.core.protocol_version import LONG_VOTES
 
 
 def settle_for(seat: Election, claim: Claim, at: Instant) -> int:
-    """For how long the arbiter's vote is needed from now on, in ms; it counts for no longer than that."""
+    """Return the duration in ms for which the owner should request the arbiter's vote from now on.
+
+    If the extended lease is not needed, also shorten the arbiter's current grant to the normal duration.
+    """
     lease, grant_ms = seat.lease(claim), seat.table.grant_ms
     needs_arbiter = lease.holds(at) and not lease.holds(at, without=ARBITER)
-    is_alone = seat.table.votes_lacking() > 0 or (seat.arbiter is not None and seat.arbiter.held_long)
-    if needs_arbiter and is_alone and seat.table.vocabulary() >= LONG_VOTES:
+    is_isolated = seat.table.votes_lacking() > 0 or (seat.arbiter is not None and seat.arbiter.held_long)
+    if needs_arbiter and is_isolated and seat.table.vocabulary() >= LONG_VOTES:
         return max(seat.table.cluster.alone_ms, grant_ms)
     lease.shorten(ARBITER, later(at, grant_ms))
     return grant_ms
 
 
 def is_over(seat: Election, for_ms: int, at: Instant) -> bool:
-    """Does the arbiter's record still say that it is held for long? Whoever comes would wait for that."""
+    """Return whether to rewrite an arbiter record that still states an extended lease that is no longer
+    needed.
+
+    Such a record would make the next candidate wait for the whole extended duration.
+    """
     arbiter = seat.arbiter
     return arbiter is not None and arbiter.is_long and for_ms == seat.table.grant_ms and arbiter.may_tell(at)

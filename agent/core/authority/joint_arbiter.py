@@ -1,11 +1,13 @@
-"""Two arbiters whose votes count as one, while the one takes the place of the other.
+"""Combination of two arbiters into a single voter during an arbiter migration.
 
-Each holds a record of its own. Keeps:
-- their vote is had once each of them has written it down for this node. So of two nodes, of which one goes by
-  both and the other by one of them, that one arbiter has given it to one alone;
-- while either holds it for somebody else it isn't free: for as long as the longer record says, from the
-  last change of either on;
-- a register that only one of them holds isn't known to them.
+Each arbiter stores its own record.
+
+Invariants:
+- A node has the joint vote only once both arbiters have recorded it for that node. If one node uses both
+  arbiters and another node uses only one, the shared arbiter therefore gives its vote to only one of them.
+- The joint vote is not free while either arbiter holds it for another node. A candidate waits for the longer
+  of the two recorded durations, counted from the last change to either record.
+- A register that only one arbiter stores does not count as stored by the joint arbiter.
 """
 
 from __future__ import annotations
@@ -16,13 +18,16 @@ from dataclasses import replace
 from agent.core.ids import NodeId
 from agent.core.messages import ArbiterRecord
 
-Held = tuple[ArbiterRecord | None, str | None]  # a record and its version; None: there is none yet
+Held = tuple[ArbiterRecord | None, str | None]  # A record and its version; None if no record exists yet.
 
-_BETWEEN = "\n"  # in no version that DynamoDB or S3 gives
+_BETWEEN = "\n"  # DynamoDB and S3 versions never contain this character.
 
 
 def joined(held: Sequence[Held], me: NodeId) -> Held:
-    """What all of them hold, as if one did."""
+    """Merge the records and versions of all arbiters into the record and version of one logical arbiter.
+
+    If the records differ or one is missing, the merged record has `is_whole=False`.
+    """
     if len(held) == 1:
         return held[0]
     records = [record for record, _ in held if record is not None]
@@ -30,32 +35,33 @@ def joined(held: Sequence[Held], me: NodeId) -> Held:
         return None, None
     version = _BETWEEN.join(version or "" for _, version in held)
     first = records[0]
-    if len(records) == len(held) and all(each == first for each in records):
+    if len(records) == len(held) and all(record == first for record in records):
         return first, version
-    newest = max(records, key=lambda each: (each.register.term, each.register.revision))
-    together = replace(
+    newest = max(records, key=lambda record: (record.register.term, record.register.revision))
+    merged = replace(
         newest,
-        term=max(each.term for each in records),
+        term=max(record.term for record in records),
         candidate=_holder(records, me),
-        runs_ms=max(each.runs_ms for each in records),
-        long=any(each.long for each in records),
-        voter_list=max((each.voter_list for each in records), key=lambda each: each.number),
+        runs_ms=max(record.runs_ms for record in records),
+        long=any(record.long for record in records),
+        voter_list=max((record.voter_list for record in records), key=lambda voters: voters.number),
         is_whole=False,
     )
-    return together, version
+    return merged, version
 
 
 def _holder(records: Sequence[ArbiterRecord], me: NodeId) -> NodeId | None:
-    """Whoever else has the vote of one of them, and so keeps this node from having both.
+    """Return the candidate of the merged record, preferring another node that holds either arbiter's vote.
 
-    Without one it is the newest's: a vote that reached one of them alone is asked for again in its term.
+    Such a node prevents `me` from having both votes. If there is none, use the candidate of the newest
+    record, so that a vote that reached only one arbiter is requested again in the same term.
     """
-    others = [each for each in records if each.candidate not in {None, me}]
-    return max(others or records, key=lambda each: (each.term, each.candidate is None)).candidate
+    others = [record for record in records if record.candidate not in {None, me}]
+    return max(others or records, key=lambda record: (record.term, record.candidate is None)).candidate
 
 
 def parted(version: str | None, count: int) -> list[str | None]:
-    """The version of each, of one that `joined` gave."""
+    """Split a version that `merge_records` returned into the versions of the `count` individual arbiters."""
     if version is None or count == 1:
         return [version] * count
-    return [each or None for each in version.split(_BETWEEN)]
+    return [part or None for part in version.split(_BETWEEN)]

@@ -1,8 +1,11 @@
-"""What this node holds: the grants of others, and until when they last by this node's own clock.
+"""The owner's side of a quorum lease: the grants from other voters, and their expiry on this node's clock.
 
-Keeps: a grant counts from the moment this node *sent* what it answers, and for G only (the arbiter's for what
-its record says, see `alone`), while the voter is bound from the moment it heard that, for G stretched by the
-drift allowance. So the owner's time is over before the voter's is.
+Invariants:
+- A grant counts from the moment this node *sent* the heartbeat or request that the grant responds to, and
+  only for the lease duration (`dead_after`). The arbiter's grant counts for the duration stated in its record
+  (see `extended_lease`).
+- The voter is bound from the moment it *received* that message, for at least the lease duration extended by
+  the clock drift allowance. The owner's lease therefore expires before the voter's promise.
 """
 
 from __future__ import annotations
@@ -13,27 +16,32 @@ from agent.core.ids import FOREVER, NEVER, Instant, NodeId, later
 
 
 class Lease:
-    """Counts the grants of one term."""
+    """Tracks the grants of one term and computes when they no longer form a majority."""
 
     def __init__(self, life: LeaseLife, voters: int, grant_ms: int, deadlines: Deadlines) -> None:
         self.life, self._grant_ms, self._deadlines = life, grant_ms, deadlines
-        self._others_needed = voters // 2  # with this node's own vote that is more than half
+        self._others_needed = voters // 2  # Together with this node's own vote, this is a majority.
 
     def granted(self, voter: NodeId, sent_at: Instant, for_ms: int = 0) -> None:
-        """A voter's answer to what this node sent at `sent_at`; `for_ms`: if that asked for longer than G."""
+        """Record a voter's grant in response to a message that this node sent at `sent_at`.
+
+        The grant lasts for the lease duration, or for `duration_ms` if that is longer.
+        """
         self.life.until[voter] = max(self.until(voter), later(sent_at, max(for_ms, self._grant_ms)))
 
     def shorten(self, voter: NodeId, until: Instant) -> None:
-        """Its grant counts no longer than that."""
+        """Make the voter's grant expire no later than `until`."""
         if self.until(voter) > until:
             self.life.until[voter] = until
 
     def refused(self, voter: NodeId) -> None:
-        """The voter says that its vote is another's."""
+        """Discard the grant of a voter that no longer votes for this node's claim."""
         self.life.until.pop(voter, None)
 
     def expires_at(self, without: NodeId | None = None) -> Instant:
-        """When fewer than a majority are left; `without` leaves one voter out of the count."""
+        """Return the time at which the unexpired grants stop forming a majority, ignoring the voter
+        `without`.
+        """
         needed = self._others_needed
         if needed == 0:
             return FOREVER
@@ -41,11 +49,11 @@ class Lease:
         return sorted(times)[-needed] if len(times) >= needed else NEVER
 
     def until(self, voter: NodeId) -> Instant:
-        """When that voter's grant ends."""
+        """Return the time at which the voter's grant expires, or NEVER if there is no grant."""
         return self.life.until.get(voter, NEVER)
 
     def holds(self, at: Instant, without: NodeId | None = None) -> bool:
-        """Has a majority granted this term, still? `without`: even if that voter hadn't."""
+        """Return whether a majority of voters has unexpired grants at `at`, ignoring the voter `without`."""
         if not self._deadlines.passed(self.expires_at(without), at):
             return True
         self._deadlines.hope()

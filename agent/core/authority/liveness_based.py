@@ -1,8 +1,11 @@
-"""Authority in mode `quorum = "none"`: whoever is alive may own.
+"""Authority for `quorum = "none"`: any live node may take ownership, without an election.
 
-Keeps: a takeover is durable before it is told or acted on; the newest register heard wins, so when
-parted nodes meet again all but one of two owners step down. It does not keep two parted nodes from
-owning at the same time: that is what the mode lacks, and why it is shown as a permanent warning.
+This mode does not prevent split brain: two partitioned nodes can own a hierarchy at the same time. The status
+output therefore shows a permanent warning.
+
+Invariants:
+- A takeover is durable before it is announced or acted on.
+- The newest register wins, so all owners but one step down when a partition heals.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from agent.core.state import OwnershipLife, Pending
 
 
 class LivenessBased(AuthorityMode):
-    """Registers of every hierarchy, and the changes of them that wait for the disk."""
+    """Authority mode without voting, in which a node owns a hierarchy once its takeover is on disk."""
 
     def __init__(
         self,
@@ -36,35 +39,39 @@ class LivenessBased(AuthorityMode):
         beside: Callable[[], Durable],
         deadlines: Deadlines,
     ) -> None:
-        """`beside`: what else is to be durable."""
+        """Initialize the mode. `other_durable` returns the durable state to persist along with the
+        registers.
+        """
         super().__init__(life, Ledger(life, self._durable, deadlines))
         self._me, self._cluster, self._beside = me, cluster, beside
 
     def step(self, event: Event) -> list[Effect]:
-        """Only what becomes of records matters."""
+        """Handle the results of disk writes, and ignore all other events."""
         match event:
             case Persisted(at, serial):
                 return self._persisted(serial, at)
-            case PersistFailed(at, serial, why):
-                return self._persist_failed(serial, why, at)
+            case PersistFailed(at, serial, error):
+                return self._persist_failed(serial, error, at)
             case _:
                 return []
 
     def pass_time(self, at: Instant) -> list[Effect]:
-        """Only a store that failed waits for time to pass."""
+        """Retry a failed disk write when the retry is due."""
         return self._ledger.retry(at)
 
     def hear(self, register: Register, at: Instant) -> list[Effect]:
-        """Believe the newest; step down if it isn't mine any more."""
+        """Adopt a received register if it is newer, and step down if it no longer names this node as the
+        owner.
+        """
         name = register.hierarchy
-        mine, spec = self._owned.registers[name], self._cluster.hierarchy(name)
-        if not is_newer(register, mine, spec):
+        current, spec = self._owned.registers[name], self._cluster.hierarchy(name)
+        if not is_newer(register, current, spec):
             return []
-        self._owned.pending.pop(name, None)  # it rested on what was known before: somebody was quicker
-        if register.owner == self._me:  # of an earlier life that this node doesn't remember
+        self._owned.pending.pop(name, None)  # A pending takeover was based on the superseded register.
+        if register.owner == self._me:  # A previous run wrote it, and this run does not remember it.
             return self._own(register)
         self._owned.registers[name] = register
-        if mine.owner != self._me:
+        if current.owner != self._me:
             return [self.record()]
         text = say("stops-for-owner", owner=register.owner or say("nobody"), term=register.term)
         return [self.record(), notify(at, Kind.OWNERSHIP_LOST, Severity.ALARM, text, hierarchy=name)]
@@ -72,43 +79,48 @@ class LivenessBased(AuthorityMode):
     def seek(
         self,
         hierarchy: HierarchyId,
-        at: Instant,  # noqa: ARG002 (a campaign needs it)
+        at: Instant,  # noqa: ARG002 (only the majority mode needs it)
         trust: Trust = Trust.IN_SYNC,
     ) -> list[Effect]:
-        """Become the owner as soon as that is on disk."""
+        """Take over the hierarchy in the next term. Ownership starts once the new register is on disk."""
         register = self._owned.registers[hierarchy]
         return self._own(taken(register, self._me, register.term + 1, trust=trust))
 
     def release(
         self, hierarchy: HierarchyId, at: Instant, *, successor: NodeId | None, held: bool
     ) -> list[Effect]:
-        """At once: forgetting a release is safe, forgetting a takeover isn't."""
+        """Release the hierarchy without waiting for the disk. Unlike a takeover, a release is safe to
+        lose.
+        """
         register = released(self._owned.registers[hierarchy], successor=successor, held=held)
         self._owned.registers[hierarchy] = register
-        self._owned.pending.pop(hierarchy, None)  # an operator's hold ends a takeover that waits for the disk
+        # An operator's hold cancels a takeover that is not yet on disk.
+        self._owned.pending.pop(hierarchy, None)
         text = say("released-held") if held else say("released", to=successor or say("any-node"))
         return [self.record(), notify(at, Kind.OWNERSHIP_RELEASED, Severity.INFO, text, hierarchy=hierarchy)]
 
     def amend(self, register: Register) -> list[Effect]:
-        """In force at once; nobody has to agree."""
-        mine = self._owned.registers[register.hierarchy]
-        if register == mine:
+        """Apply a change to the register immediately and persist it. No other node has to acknowledge it."""
+        current = self._owned.registers[register.hierarchy]
+        if register == current:
             return []
-        self._owned.registers[register.hierarchy] = replace(register, revision=mine.revision + 1)
+        self._owned.registers[register.hierarchy] = replace(register, revision=current.revision + 1)
         return [self.record()]
 
-    def standing(self, hierarchy: HierarchyId, at: Instant) -> Standing:  # noqa: ARG002 (a lease needs it)
-        """HELD as soon as the register that says so is durable, until a newer one is heard."""
+    def standing(self, hierarchy: HierarchyId, at: Instant) -> Standing:  # noqa: ARG002 (there is no lease)
+        """Return the authority status, which is HELD from a durable takeover until a newer register."""
         if hierarchy in self._owned.pending:
             return Standing.SEEKING
         return Standing.HELD if self._owned.registers[hierarchy].owner == self._me else Standing.NONE
 
     def agreed(self, hierarchy: HierarchyId) -> bool:  # noqa: ARG002
-        """It is only to be on disk."""
+        """Return whether all changes are on the local disk, which is all that a commit requires in this
+        mode.
+        """
         return self._ledger.is_idle
 
     def _persisted(self, serial: int, at: Instant) -> list[Effect]:
-        """Takeovers recorded by then now hold."""
+        """Complete the pending takeovers that the disk write `serial` has made durable."""
         effects = self._ledger.persisted(serial, at)
         for name, pending in list(self._owned.pending.items()):
             if pending.serial <= serial:
@@ -119,19 +131,21 @@ class LivenessBased(AuthorityMode):
         return effects
 
     def _persist_failed(self, serial: int, why: str, at: Instant) -> list[Effect]:
-        """No takeover comes true; what already held goes on."""
-        if self._ledger.is_newest(serial):  # else a newer record, with the same takeovers, is on its way
+        """Cancel the pending takeovers after a failed disk write. Existing ownership is not affected."""
+        if self._ledger.is_newest(serial):  # Otherwise a newer write with the same takeovers is pending.
             self._owned.pending.clear()
         return self._ledger.persist_failed(why, say("store-failed", why=why), at)
 
     def _own(self, register: Register) -> list[Effect]:
-        """It is mine as soon as that is on disk."""
+        """Persist a register that names this node as the owner, and keep it pending until the write
+        completes.
+        """
         serial = self._ledger.next_serial
         self._owned.pending[register.hierarchy] = Pending(serial=serial, register=register)
         return [self._ledger.record()]
 
     def _durable(self) -> Durable:
-        pending = {name: each.register for name, each in self._owned.pending.items()}
+        pending = {name: takeover.register for name, takeover in self._owned.pending.items()}
         registers = self._owned.registers | pending
-        beside = self._beside()
-        return replace(beside, registers=(*registers.values(), *beside.registers))
+        other = self._beside()
+        return replace(other, registers=(*registers.values(), *other.registers))

@@ -1,7 +1,10 @@
-"""Which of two lists of voters is in force. How one takes the place of another: `voter_change`.
+"""Numbering and comparison of voter lists. `membership_change` has the rules for changing the list.
 
-Keeps: a node whose list isn't the newest doesn't write at the arbiter, whose record has another mark then and
-a number that is as great.
+A voter list has a fingerprint (`mark`) and a number that increases with each membership change.
+
+Invariants:
+- A node whose list is outdated does not write to the arbiter. The node detects this because the arbiter's
+  record has a different fingerprint and a number that is at least as high as its own.
 """
 
 from __future__ import annotations
@@ -10,16 +13,16 @@ from agent.core.model import VoterList
 
 
 def begun(known: VoterList, mark: str) -> VoterList:
-    """The list of a node that starts with this configuration, and went by that list before."""
+    """Return the voter list for an agent start, incrementing the stored number if the voters have changed."""
     changed = known.mark not in {"", mark}
     return VoterList(number=known.number + changed, mark=mark)
 
 
 def adopted(mine: VoterList, other: VoterList | None) -> VoterList:
-    """This node's list, with the greatest number that anybody knows it by."""
+    """Return `other` if it is the same voter list as `local` with a higher number, and otherwise `local`."""
     return other if other is not None and other.mark == mine.mark and other.number > mine.number else mine
 
 
 def is_outdated(mine: VoterList, other: VoterList) -> bool:
-    """Is there a list that isn't older than this node's, and another?"""
+    """Return whether `other` is a different voter list whose number is at least that of `local`."""
     return other.mark not in {"", mine.mark} and other.number >= mine.number

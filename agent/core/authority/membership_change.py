@@ -1,32 +1,37 @@
-"""Who votes may change while everything runs: a machine is replaced, a node or the arbiter comes or goes.
+"""Rules for online membership changes: replacing a host, and adding or removing a node or the arbiter.
 
-Each node goes by the list of its configuration, and takes up another one between two lives of its agent, one
-node after the other. So for a while two lists are in force. Keeps:
-- a node takes up another list only while all that stay are heard, and go by the next list, or by its own with
-  an agent that it has known for as long as a promise binds;
-- one voter comes or goes at a time, or machines are replaced and enough voters stay (`_overlap`);
-- an arbiter takes the place of another one in two steps: in between both vote as one (`arbiters`), and the
-  former goes when both know by which list;
-- whoever goes has no promise of this node's, owns nothing, and isn't still to be fenced: all three are by its
-  name, which another machine may get. If it came back and won a term in the middle of the change, perhaps
-  nobody can take over: an operator confirms that it is off;
-- what that rests on is on disk: the next life knows nothing else;
-- whoever goes stays named in `replaced`: two lists of the same names, before and after, aren't the same list;
-- a new voter grants nobody before it has heard all others, and before the arbiter's records are by its list;
-  one that has another machine's name waits for one promise's time more (`learning`);
-- whoever finds at the arbiter that his list is outdated writes nothing there (`voter_list`);
-- a machine that has lost its memory, and begins with an old file, takes up a list that a peer goes by: it
-  has granted nobody by its own.
+Each node uses the voter list of its configuration, and switches to a new list by restarting its agent. The
+nodes restart one at a time, so two lists are active for a while.
 
-Why that is safe: of two majorities that can form while two lists are in force, one by each, both have a voter
-that stays. It votes once in a term and is bound by what it promised, whichever list it goes by. Once all that
-stay have the new list, nobody gets a majority by the old one: those that stay don't hear a voter that went,
-and it doesn't write at the arbiter. But a majority that has formed counts for one promise's time more. Each
-one that needn't share a voter with it waits so long: one with a machine that takes another's place, and one
-by the list after the next.
+Invariants:
+- A node switches lists only while every remaining node is reachable and either uses the new list, or uses
+  this node's list with an agent incarnation that this node has known for one promise duration.
+- One voter is added or removed at a time, or hosts are replaced while enough voters remain
+  (`_majorities_overlap`).
+- An arbiter is replaced in two steps. In between, both arbiters vote as one (`joint_arbiter`), and the old
+  arbiter is removed only once both have the current voter list.
+- A departing node holds no promise from this node, owns nothing, and is not waiting to be fenced. All three
+  refer to the node's name, which another host may receive. If the departing node returned and won a term
+  during the change, it may be that no node can take over until an operator confirms that it is off.
+- The state on which these checks rely is on disk, because the restarted agent knows nothing else.
+- A departing node stays listed in `cluster.replaced`, so that the lists before and after a replacement differ
+  although they contain the same names.
+- A new voter grants no vote until all other voters have reported and the arbiter's records use its list. A
+  host that takes over another host's name waits for one more promise duration (`rejoin`).
+- A node that learns from the arbiter's record that its list is outdated does not write to the arbiter
+  (`membership`).
+- A host that has lost its state and starts with an old configuration may switch to a list that a peer uses,
+  because it has granted no vote under its own list.
 
-That needs all that stay to remember, and to get the new list before they go themselves. What follows where
-they don't is in docs/safety.md, under "What isn't promised".
+Safety argument: while two lists are active, a majority under the old list and a majority under the new list
+share a remaining voter. That voter votes once per term and keeps its promises, whichever list it uses. Once
+all remaining nodes have the new list, no node can obtain a majority under the old one, because the remaining
+nodes ignore a removed voter and the removed voter does not write to the arbiter. However, a majority that has
+already formed stays valid for one more promise duration. Every majority that need not share a voter with it
+waits that long: one that includes a replacement host, and one under the list after next.
+
+This argument requires that the remaining nodes keep their stored state, and receive the new list before they
+are removed themselves. The consequences if they do not are in docs/safety.md, under "What isn't promised".
 """
 
 from __future__ import annotations
@@ -43,47 +48,54 @@ from agent.core.protocol_version import VOTER_LISTS
 
 
 def why_not(table: ElectionContext, seats: Collection[Election], after: Cluster, at: Instant) -> str:
-    """Why this node's next life may not go by the voters of that configuration; empty if it may.
+    """Return the reason why this agent may not restart with the voters of `after`, or "" if it may.
 
-    `at` FOREVER: why not, however long it waits while nothing happens.
+    With `at=FOREVER`, report only reasons that waiting alone does not resolve.
     """
     before = table.cluster
     if before.voters_mark == after.voters_mark:
         return ""
     if table.life.learning is not None and any(_has(table, name, after) for name in table.alive()):
         return ""
-    gone = _gone(before, after)
-    if why := _too_much(before, after, gone):
-        return why
+    departing = _gone(before, after)
+    if reason := _too_much(before, after, departing):
+        return reason
     if table.life.learning is not None or table.ledger.failed:
-        return f"{table.me} doesn't vote now: kage status says why"
+        return f"{table.me} cannot vote at the moment. Run kage status to see the reason"
     if not table.ledger.is_idle:
-        return f"{table.me} is writing its state to disk: try again in a moment"
-    whys = [
-        _why_not_without(table, name) if name in gone else _why_not_with(table, name, after)
+        return f"{table.me} is writing its state to disk. Try again in a moment"
+    reasons = [
+        _why_not_without(table, name) if name in departing else _why_not_with(table, name, after)
         for name in table.peers
     ]
-    lacking = [name for name in table.peers if not _has(table, name, after)]
-    is_first_without_one = _parts_arbiters(before, after) and not any(
+    not_switched = [name for name in table.peers if not _has(table, name, after)]
+    is_first_to_drop_arbiter = _parts_arbiters(before, after) and not any(
         _has(table, name, after) and _list_of(table, name).number for name in table.peers
     )
-    for seat in seats:
-        whys += [_why_not_yet(seat, name) for name in lacking if name not in gone]
-        whys += [_why_named(seat, name) for name in sorted(gone)]
-        if seat.arbiter is not None and after.arbiter and seat.arbiter.trouble:
-            whys.append(f"the arbiter must answer: {seat.arbiter.trouble}")
-        elif is_first_without_one and seat.arbiter is not None and not seat.arbiter.shares_voter_list:
-            whys.append(f"the arbiters don't all know of the previous change yet ({seat.name})")
-    whys += [
-        _why_bound(seats, name, at) if name in gone else _why_too_soon(table, name, at)
+    for election in seats:
+        reasons += [_why_not_yet(election, name) for name in not_switched if name not in departing]
+        reasons += [_why_named(election, name) for name in sorted(departing)]
+        if election.arbiter is not None and after.arbiter and election.arbiter.trouble:
+            reasons.append(f"the arbiter must be available to change the voters: {election.arbiter.trouble}")
+        elif (
+            is_first_to_drop_arbiter
+            and election.arbiter is not None
+            and not election.arbiter.shares_voter_list
+        ):
+            reasons.append(f"not all arbiters have recorded the previous change yet ({election.name})")
+    reasons += [
+        _why_bound(seats, name, at) if name in departing else _why_too_soon(table, name, at)
         for name in table.peers
-        if name in gone or name in lacking
+        if name in departing or name in not_switched
     ]
-    return next(filter(None, whys), "")
+    return next(filter(None, reasons), "")
 
 
 def tell_outdated(seat: Election, at: Instant) -> list[Effect]:
-    """The arbiter knows a newer list. No alarm if a peer that is heard has it: this node restarts soon."""
+    """Raise an alarm because the arbiter's record has a newer voter list than this node.
+
+    Raise none if a live peer uses that list, because this node is then about to restart with it.
+    """
     assert seat.arbiter is not None, seat.name
     assert seat.arbiter.record is not None, seat.name
     newer = seat.arbiter.record.voter_list.mark
@@ -93,75 +105,91 @@ def tell_outdated(seat: Election, at: Instant) -> list[Effect]:
 
 
 def _has(table: ElectionContext, peer: NodeId, after: Cluster) -> bool:
-    """Does that peer go by it already?"""
+    """Return whether the peer already uses the voter list of `after`."""
     return _list_of(table, peer).mark == after.voters_mark
 
 
 def _why_not_without(table: ElectionContext, peer: NodeId) -> str:
-    is_heard = table.peers[peer].standing is PeerStanding.ALIVE
+    """Return a rejection if the agent of a departing peer is still running, and otherwise ""."""
+    is_alive = table.peers[peer].standing is PeerStanding.ALIVE
     return (
-        f"{peer} is still heard: end its agent first: systemctl disable --now kagemusha" if is_heard else ""
+        f"the agent on {peer} is still running. Stop it there first: systemctl disable --now kagemusha"
+        if is_alive
+        else ""
     )
 
 
 def _why_not_with(table: ElectionContext, name: NodeId, after: Cluster) -> str:
+    """Return a rejection if a remaining peer is unreachable, too old or on another voter list, and otherwise
+    "".
+    """
     peer = table.peers[name]
     if peer.standing is not PeerStanding.ALIVE:
-        return f"{name} isn't heard, and all nodes that stay must be"
+        return f"{name} is unreachable, and every node that stays in the cluster must be reachable"
     if peer.vocabulary < VOTER_LISTS:
-        return f"{name} has an older version, which can't do this while services run: upgrade it first"
-    return "" if _is_near(table, name, after) else f"{name} hasn't applied the previous change yet"
+        return f"{name} runs an older version that cannot change voters while services run. Upgrade it first"
+    return "" if _is_near(table, name, after) else f"{name} has not applied the previous change yet"
 
 
 def _why_not_yet(seat: Election, peer: NodeId) -> str:
-    """A voter that still has to hear one that goes would wait for it for ever.
+    """Return a rejection if a remaining peer does not vote yet, and otherwise "".
 
-    It isn't asked of one that has the next list: that one waits for this node to take it up.
+    A rejoining peer that still awaits a report from a departing voter would wait forever. The caller skips
+    peers that already use the new list, because those are waiting for this node to switch.
     """
-    said = seat.said(peer)
+    reported = seat.said(peer)
     return (
         ""
-        if said is not None and said[1].vote is not None
-        else f"{peer} doesn't vote yet: kage status says why"
+        if reported is not None and reported[1].vote is not None
+        else f"{peer} is not voting yet. Run kage status to see the reason"
     )
 
 
 def _why_named(seat: Election, node: NodeId) -> str:
-    """The machine that gets its name would be taken for the owner, or be fenced in its place.
+    """Return a rejection if the register names a departing node as the owner or as a node to fence, and
+    otherwise "".
 
-    An owner fences until it has an operator's word for this very hierarchy.
+    A host that receives the node's name would be mistaken for the owner, or be fenced in the old host's
+    place. An operator's confirmation that the node is off lifts the rejection, except on the owner, which
+    keeps fencing until it has a confirmation for this specific hierarchy.
     """
     if node in seat.table.life.confirmed_off and seat.register.owner != seat.table.me:
         return ""
     if node == seat.register.owner:
-        why = f"{seat.name} belongs to {node}: another node must take it over first. If none does"
+        reason = f"{seat.name} is owned by {node}, so another node must take it over first. If none does"
     elif node in seat.register.suspects:
-        why = f"{seat.name} was taken from {node}, which must be fenced first. If that fails"
+        reason = f"{seat.name} was taken over from {node}, which must be fenced first. If fencing fails"
     else:
         return ""
     command = f"kage in-service {seat.name} --owner-is-off {node}"
-    return f"{why}, and that machine is certainly off, run on {seat.table.me}: {command}"
+    return f"{reason} and you are certain that {node} is powered off, run on {seat.table.me}: {command}"
 
 
 def _why_bound(seats: Collection[Election], peer: NodeId, at: Instant) -> str:
-    """It may have won a term by this node's vote, and have been cut off before it could say so."""
-    for seat in seats:
-        if seat.voter.vote.candidate == peer and at < seat.voter.free_at():
-            return f"{peer} may still run {seat.name}: end its agent, or switch that machine off"
+    """Return a rejection if this node has an unexpired promise to a departing peer, and otherwise "".
+
+    The peer may have won a term with this node's vote, and been partitioned before it could announce that.
+    """
+    for election in seats:
+        if election.voter.vote.candidate == peer and at < election.voter.free_at():
+            return f"{peer} may still be running {election.name}. Stop its agent or power off that host"
     return ""
 
 
 def _why_too_soon(table: ElectionContext, peer: NodeId, at: Instant) -> str:
-    """An earlier life of its agent may have had a majority by the list before: that may still count.
+    """Return a rejection if the peer's agent has been known for less than one promise duration, and otherwise
+    "".
 
-    It isn't asked of one that has the next list: that one has waited so long itself.
+    The peer's previous incarnation may have had a majority under the previous list, and that lease may still
+    be valid. The caller skips peers that already use the new list, because those have waited that long
+    themselves.
     """
     is_long_known = at >= later(table.peers[peer].met_at, table.binds_ms(peer))
-    return "" if is_long_known else f"the agent of {peer} has only been heard for a short time"
+    return "" if is_long_known else f"the agent on {peer} became reachable too recently. Try again shortly"
 
 
 def _gone(before: Cluster, after: Cluster) -> set[NodeId]:
-    """The nodes of which no machine stays that votes now."""
+    """Return the nodes that the change removes or whose hosts it replaces."""
     return {
         node
         for node in before.nodes
@@ -170,60 +198,66 @@ def _gone(before: Cluster, after: Cluster) -> set[NodeId]:
 
 
 def _too_much(before: Cluster, after: Cluster, gone: set[NodeId]) -> str:
-    """Why that can't be done in one step."""
-    if lacking := _forgotten(before, after):
+    """Return the reason why the membership change is invalid or unsafe as a single step, or "" if it is
+    allowed.
+    """
+    if unlisted := _forgotten(before, after):
         return (
-            f"add {', '.join(lacking)} to cluster.replaced, and keep the other entries: this takes the vote "
-            "from the old machine, in case it comes back"
+            f"add {', '.join(unlisted)} to cluster.replaced and keep the existing entries. This revokes the "
+            "old host's vote in case that host comes back"
         )
-    if strange := _more_often(after.replaced, before.replaced).difference(before.nodes, after.nodes):
+    if unexpected := _more_often(after.replaced, before.replaced).difference(before.nodes, after.nodes):
         return (
-            f"cluster.replaced has {', '.join(sorted(strange))}, "
-            "but no machine of that name is removed or replaced: correct it"
+            f"cluster.replaced lists {', '.join(sorted(unexpected))}, "
+            "but this change does not remove or replace a host of that name. Correct the list"
         )
     added, removed = set(after.nodes).difference(before.nodes), gone.difference(after.nodes)
-    other_arbiter = before.arbiter != after.arbiter or set(before.arbiters) != set(after.arbiters)
-    if len(added) + len(removed) + (len(gone) > len(removed)) + other_arbiter > 1:
+    arbiter_changes = before.arbiter != after.arbiter or set(before.arbiters) != set(after.arbiters)
+    if len(added) + len(removed) + (len(gone) > len(removed)) + arbiter_changes > 1:
         return (
-            "more than one voter is added or removed: change one, "
-            "and the next when all nodes have that change"
+            "the change adds or removes more than one voter. Change one voter at a time, "
+            "and wait until all nodes have applied each change"
         )
-    if before.arbiter and after.arbiter and other_arbiter and not _shares_arbiter(before, after):
+    if before.arbiter and after.arbiter and arbiter_changes and not _shares_arbiter(before, after):
         return (
-            "it has another arbiter, and the old one must also vote during the change: use kage config apply"
+            "the configuration replaces the arbiter, and the old arbiter must keep voting during the change. "
+            "Use kage config apply"
         )
-    if len(gone) > len(removed) and after.runs_ms < before.runs_ms:  # the new machine would wait too little
-        return "a machine is replaced, and a time of the cluster gets shorter: apply one, and then the other"
+    # With shorter timeouts, the replacement host would not wait long enough for the old host's promises.
+    if len(gone) > len(removed) and after.runs_ms < before.runs_ms:
+        return "the change replaces a host and also shortens a cluster timeout. Apply the two separately"
     if not _overlap(before, after, staying_nodes=len(before.nodes) - len(gone)):
-        return "too few voters stay: the others could be a majority without them"
+        return "too few voters remain: the removed or new voters could form a majority without them"
     return ""
 
 
 def _shares_arbiter(before: Cluster, after: Cluster) -> bool:
-    """Does one of those that vote now vote then, too?"""
+    """Return whether at least one arbiter votes both before and after the change."""
     return not set(before.arbiters).isdisjoint(after.arbiters)
 
 
 def _parts_arbiters(before: Cluster, after: Cluster) -> bool:
-    """Does one of two arbiters go?"""
+    """Return whether the change drops a current arbiter while the cluster keeps an arbiter vote."""
     return after.arbiter and not set(before.arbiters) <= set(after.arbiters)
 
 
 def _forgotten(before: Cluster, after: Cluster) -> list[NodeId]:
-    """Nodes whose machines went, and of which the list after that doesn't say so."""
+    """Return the removed or previously replaced nodes that are missing from `after.replaced`."""
     removed = tuple(node for node in before.nodes if node not in after.nodes)
     return sorted(_more_often(before.replaced + removed, after.replaced))
 
 
 def _more_often(these: tuple[NodeId, ...], those: tuple[NodeId, ...]) -> set[NodeId]:
-    """The nodes that the first list names more often than the second."""
+    """Return the nodes that occur more often in `first` than in `second`."""
     return {node for node in these if these.count(node) > those.count(node)}
 
 
 def _overlap(before: Cluster, after: Cluster, *, staying_nodes: int) -> bool:
-    """Do any two majorities, one by each list, share a voter that stays?
+    """Return whether every majority of the old voters shares a remaining voter with every majority of the
+    new.
 
-    A new node doesn't vote yet; a new arbiter does at once, and a former one may still be asked.
+    The remaining voters must also suffice for a majority under the new list. A new node does not vote yet,
+    but a new arbiter votes immediately, and a node may still obtain the vote of a removed arbiter.
     """
     staying = staying_nodes + (before.arbiter and after.arbiter)
     by_old = before.voters // 2 + 1 - (before.voters - staying)
@@ -232,12 +266,16 @@ def _overlap(before: Cluster, after: Cluster, *, staying_nodes: int) -> bool:
 
 
 def _is_near(table: ElectionContext, peer: NodeId, after: Cluster) -> bool:
-    """Does that peer go by this node's list, or by the next one?"""
-    said, mine = _list_of(table, peer), table.life.voter_list
-    return _has(table, peer, after) or (said == mine if said.number else mine.number == 0)
+    """Return whether the peer uses either this node's current voter list or the list of `after`."""
+    peer_list, local_list = _list_of(table, peer), table.life.voter_list
+    return _has(table, peer, after) or (
+        peer_list == local_list if peer_list.number else local_list.number == 0
+    )
 
 
 def _list_of(table: ElectionContext, peer: NodeId) -> VoterList:
-    """By which that peer goes."""
+    """Return the voter list that the peer last reported, or the cluster's initial list if it reported
+    none.
+    """
     report = table.peers[peer].report
     return (report.voter_list if report is not None else None) or FIRST_VOTERS

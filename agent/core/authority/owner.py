@@ -1,11 +1,13 @@
-"""What an owner does: counts its grants, renews the arbiter's while the peers' run short, ends in time.
+"""The owner role: keep the lease valid, renew the arbiter's vote when needed, and end the term on expiry.
 
-Keeps:
-- the arbiter is written only while the peers' grants don't suffice, and once after that (`alone`) or after a
-  change of the voters;
-- what contradicts a majority's live grants is an alarm and demotes nobody;
-- a term ends half a margin after its grants did, so that the other half is left to be harmless;
-- a change of the register is in force once a majority that votes for this owner has it on disk.
+Invariants:
+- The owner writes to the arbiter only while the peers' grants are insufficient, and once after an extended
+  lease ends (`extended_lease`) or the voter list changes.
+- A register that conflicts with unexpired grants from a majority raises an alarm and does not demote the
+  owner.
+- A term ends half of the takeover margin after its lease expired, which leaves the other half for
+  self-fencing.
+- A change to the register is committed once it is on disk on a majority that votes for this owner.
 """
 
 from __future__ import annotations
@@ -22,13 +24,17 @@ from agent.core.phrases import Phrase, say
 
 
 def go_on(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
-    """Renew, rise above a vote for somebody else, or come to an end."""
+    """Maintain the owner's lease: renew it, move above competing terms, or lose ownership after it
+    expires.
+    """
     lease, effects = seat.lease(claim), _renew(seat, claim, at)
     if lease.holds(at):
         claim.expired_since, claim.patience_ms = None, seat.table.cluster.takeover_margin_ms // 2
         claim.renewed = True
         return [*effects, *_rise(seat, claim, at)]
-    if claim.expired_since is None:  # a late look at the clock is no excuse, a long sleep is
+    if claim.expired_since is None:
+        # The grace period counts from the actual expiry, even if this step is slightly late. If a long pause
+        # has consumed the whole grace period, the period starts now.
         expiry = lease.expires_at()
         claim.expired_since = expiry if at - expiry < claim.patience_ms else at
     if not seat.table.deadlines.passed(later(claim.expired_since, claim.patience_ms), at):
@@ -37,48 +43,58 @@ def go_on(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
 
 
 def lose(seat: Election, claim: Claim, why: Phrase, at: Instant) -> list[Effect]:
-    """The term is over. That is no alarm where only an earlier life of the agent had it: a node is back."""
+    """End the owner's claim and emit a notice that ownership is lost.
+
+    The notice is an alarm only if this run of the agent held the lease. Otherwise the node has merely
+    restarted with an outdated claim.
+    """
     seat.end_claim()
     return [seat.tell(Kind.OWNERSHIP_LOST, at, why, Severity.ALARM if claim.renewed else Severity.INFO)]
 
 
 def _renewal_at(seat: Election, claim: Claim) -> Instant:
-    """When an owner turns to the arbiter: the peers' grants run short, and so does the arbiter's.
+    """Return the time at which the owner should next write to the arbiter to renew its vote.
 
-    Or it doesn't know the register as it is now: somebody may be waiting until a majority does.
+    A write is due when the peers' grants are close to expiry and the arbiter's grant has reached its renewal
+    age. The second condition is waived if the arbiter lacks the current register, because a caller may be
+    waiting for that register to be committed.
     """
     lease, grant_ms = seat.lease(claim), seat.table.grant_ms
-    short = later(lease.expires_at(without=ARBITER), -_early_ms(seat))
+    peers_expiring_at = later(lease.expires_at(without=ARBITER), -_early_ms(seat))
     record = seat.arbiter.record if seat.arbiter is not None else None
     if record is not None and record.register != seat.told_register:
-        return short
-    is_long = seat.arbiter is not None and seat.arbiter.held_long
-    held_ms = seat.table.cluster.alone_ms if is_long else grant_ms
-    return max(short, later(lease.until(ARBITER), max(grant_ms // 3, held_ms // 10) - held_ms))
+        return peers_expiring_at
+    is_extended = seat.arbiter is not None and seat.arbiter.held_long
+    duration_ms = seat.table.cluster.alone_ms if is_extended else grant_ms
+    return max(
+        peers_expiring_at, later(lease.until(ARBITER), max(grant_ms // 3, duration_ms // 10) - duration_ms)
+    )
 
 
 def _early_ms(seat: Election) -> int:
-    """So long before its peers' grants end: time for two requests, of which each may take a third of a grant.
+    """Return how long before the peers' grants expire the owner starts to request the arbiter's vote.
 
-    But not before they are older than they get by themselves: two intervals, and some way.
+    The lead time is half of the lease duration, so that a second request can follow a first one that takes a
+    third of the lease duration. It is reduced, to no less than a third, so that the normal age of a grant
+    (two heartbeat intervals plus latency) does not trigger a request.
     """
     grant_ms, interval_ms = seat.table.grant_ms, seat.table.cluster.heartbeat.interval_ms
     return max(grant_ms // 3, min(grant_ms // 2, grant_ms - 3 * interval_ms))
 
 
 def agreed(seat: Election) -> bool:
-    """Is the register of this node's term, as it is now, durable at a majority that votes for it?
+    """Return whether the owner's current register is durable on a majority of voters that vote for this node.
 
-    So that whoever wins a later term has heard of it.
+    The winner of any later term is then certain to learn of the register.
     """
     claim = seat.life.claim
     if claim is None or claim.stage is not Stage.OWNING or not seat.register_is_durable:
         return False
     votes = 1
     for peer in seat.table.peers:
-        said = seat.said(peer)
-        if said is not None and said[0] == seat.register:
-            votes += seat.grants_me(said[1])
+        reported = seat.said(peer)
+        if reported is not None and reported[0] == seat.register:
+            votes += seat.grants_me(reported[1])
     record = seat.arbiter.record if seat.arbiter is not None else None
     if record is not None and record.is_whole and record.register == seat.register:
         votes += record.candidate == seat.table.me
@@ -86,35 +102,37 @@ def agreed(seat: Election) -> bool:
 
 
 def keep_on(seat: Election, forgotten: Register, at: Instant) -> list[Effect]:
-    """An earlier life released this term and couldn't write that down; this life was granted it anew.
+    """Keep ownership after learning that a previous run released this term but failed to persist the release.
 
-    What it runs by those grants can't be given up at a stroke: others would start it at once. So it goes on,
-    by a register that is newer than that release.
+    This run has obtained new grants and may be running resources on them. Accepting the release would let
+    other nodes start the hierarchy at once, so the owner supersedes the release with a newer revision.
     """
-    told = seat.tell(Kind.OWNERSHIP_TAKEN, at, say("release-forgotten"), Severity.WARNING)
-    return [seat.change(replace(seat.register, revision=forgotten.revision + 1)), told]
+    notice = seat.tell(Kind.OWNERSHIP_TAKEN, at, say("release-forgotten"), Severity.WARNING)
+    return [seat.change(replace(seat.register, revision=forgotten.revision + 1)), notice]
 
 
 def outvotes(seat: Election, claim: Claim, register: Register, at: Instant) -> bool:
-    """Is this word of a later term refuted by the grants of this one?
+    """Return whether a register claims a later term while this node's lease is still valid.
 
-    While a majority grants this node its term nobody can have won a later one, so whoever
-    wrote that had no votes: somebody edited the arbiter's record, or it is another cluster's.
+    No node can win a later term while a majority grants this one, so such a register was written without
+    votes. Either the arbiter's record was edited by hand, or it belongs to another cluster.
     """
     return claim.stage is Stage.OWNING and register.term > claim.lease.term and seat.lease(claim).holds(at)
 
 
 def contradict(seat: Election, register: Register, at: Instant) -> list[Effect]:
-    """Go on, tell people, and rise above that term, so that nobody else believes it for long."""
-    known, seat.life.outbid = seat.life.outbid, max(seat.life.outbid, register.term)
-    if known >= register.term:
+    """Keep ownership, raise one alarm, and record the conflicting term so that this node advances past it."""
+    previous_term, seat.life.outbid = seat.life.outbid, max(seat.life.outbid, register.term)
+    if previous_term >= register.term:
         return []
     text = say("contradicted", owner=register.owner or say("nobody"), term=register.term)
     return [seat.tell(Kind.ARBITER_TROUBLE, at, text, Severity.ALARM)]
 
 
 def adopt_vote(seat: Election, claim: Claim) -> list[Effect]:
-    """This node's own vote for a higher term is on disk: the register follows it."""
+    """Move the lease and the register to a higher term once the owner's vote for itself in that term is
+    durable.
+    """
     vote, register = seat.told_vote, seat.register
     if vote is None or vote.term <= claim.lease.term:
         return []
@@ -125,30 +143,40 @@ def adopt_vote(seat: Election, claim: Claim) -> list[Effect]:
 def _renew(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
     if seat.arbiter is None:
         return []
-    for_ms, deadlines = extended_lease.settle_for(seat, claim, at), seat.table.deadlines
+    duration_ms, deadlines = extended_lease.settle_for(seat, claim, at), seat.table.deadlines
     is_due = deadlines.passed(_renewal_at(seat, claim), at)
-    if not is_due and not extended_lease.is_over(seat, for_ms, at) and not _tells_voter_list(seat, at):
+    if not is_due and not extended_lease.is_over(seat, duration_ms, at) and not _tells_voter_list(seat, at):
         return seat.look(at)
-    if not (asked := seat.want_arbiter(claim.lease.term, at, for_ms)):
-        deadlines.hope()  # for a peer's grant, which makes it needless
-    return asked
+    if not (requests := seat.want_arbiter(claim.lease.term, at, duration_ms)):
+        deadlines.hope()  # A peer's grant may make the request unnecessary.
+    return requests
 
 
 def _tells_voter_list(seat: Election, at: Instant) -> bool:
-    """Is the arbiter still to learn by whom this is decided? Only its vote's holder can tell it."""
+    """Return whether the owner should write to the arbiter now because the record has an older voter list.
+
+    Only the holder of the arbiter's vote can update the record.
+    """
     return seat.arbiter is not None and seat.arbiter.is_behind and seat.arbiter.may_tell(at)
 
 
 def _rise(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
-    """Voters whose vote is somebody else's, in a campaign that failed, can grant only a higher term."""
-    others = [seat.life.outbid]
+    """Vote for this node in a higher term if a competing term is at least as high as the owner's.
+
+    A voter that voted for another node in a failed campaign can grant the lease only in a higher term.
+    """
+    competing_terms = [seat.life.outbid]
     if seat.arbiter is not None:
-        others.append(seat.arbiter.highest_term())
+        competing_terms.append(seat.arbiter.highest_term())
     for peer in seat.table.alive():
-        said = seat.said(peer)
-        if said is not None and said[1].vote is not None and said[1].vote.candidate != seat.table.me:
-            others.append(said[1].vote.term)
-    highest, ledger = max(others, default=0), seat.table.ledger
-    if highest < claim.lease.term or ledger.failed or not ledger.is_idle:
+        reported = seat.said(peer)
+        if (
+            reported is not None
+            and reported[1].vote is not None
+            and reported[1].vote.candidate != seat.table.me
+        ):
+            competing_terms.append(reported[1].vote.term)
+    highest, store = max(competing_terms, default=0), seat.table.ledger
+    if highest < claim.lease.term or store.failed or not store.is_idle:
         return []
     return [seat.cast(seat.table.me, highest + 1, at)]

@@ -1,7 +1,8 @@
-"""What of a node's authority must outlive its agent, and how much of that is on disk.
+"""Tracking of the asynchronous disk writes that persist a node's votes, registers and other durable state.
 
-Keeps: each record holds everything as it is when it is made, so a newer one replaces an older one; a
-store that failed is tried each second, because what it lacks may be a release or a failure.
+Invariants:
+- Each write is a complete snapshot of the durable state, so a newer write supersedes an older one.
+- A failed write is retried every second, because the unsaved state may include a release or a failure.
 """
 
 from __future__ import annotations
@@ -18,49 +19,55 @@ RETRY_MS = 1_000
 
 
 class Ledger:
-    """Makes records and follows what becomes of them."""
+    """Issues numbered snapshots of the durable state and tracks which of them have reached the disk."""
 
     def __init__(self, life: OwnershipLife, contents: Callable[[], Durable], deadlines: Deadlines) -> None:
         self._life, self._contents, self._deadlines = life, contents, deadlines
 
     @property
     def failed(self) -> str:
-        """Why the newest record isn't on disk and won't be; empty while all is well."""
+        """Return the error of the last failed disk write, or "" if there is none or a write has succeeded
+        since.
+        """
         return self._life.store_failed
 
     @property
     def next_serial(self) -> int:
-        """Of the next record."""
+        """Return the serial number that the next disk write will have."""
         return self._life.serial + 1
 
     @property
     def is_idle(self) -> bool:
-        """Is the newest record on disk?"""
+        """Return whether the newest snapshot is on disk."""
         return self._life.durable_serial == self._life.serial
 
     @property
     def has_begun(self) -> bool:
-        """Was anything recorded in this life of the agent?"""
+        """Return whether this run of the agent has issued any disk write."""
         return self._life.serial > 0
 
     def holds(self, serial: int) -> bool:
-        """Is the record of that serial, or a newer one, on disk?"""
+        """Return whether the snapshot with this serial number, or a newer one, is on disk."""
         return serial <= self._life.durable_serial
 
     def record(self) -> Persist:
-        """Everything durable as it is now."""
+        """Return an effect that writes a snapshot of the current durable state under the next serial
+        number.
+        """
         self._life.serial += 1
         return Persist(self._life.serial, self._contents())
 
     def retry(self, at: Instant) -> list[Effect]:
-        """Try a store that failed again, now and then."""
+        """Issue a new disk write if the last one failed and the retry interval has elapsed."""
         if not self.failed or not self._deadlines.passed(self._life.store_retry_at, at):
             return []
         self._life.store_retry_at = later(at, RETRY_MS)
         return [self.record()]
 
     def persisted(self, serial: int, at: Instant) -> list[Effect]:
-        """The record of that serial is on disk."""
+        """Record that the snapshot `serial` is on disk, and emit a recovery notice if the store had
+        failed.
+        """
         self._life.durable_serial = max(self._life.durable_serial, serial)
         if not self.failed:
             return []
@@ -68,11 +75,13 @@ class Ledger:
         return [notify(at, Kind.STORE_MENDED, Severity.INFO, say("store-works"))]
 
     def persist_failed(self, why: str, says: Phrase, at: Instant) -> list[Effect]:
-        """A record isn't on disk; people are told what this node can't do until it can be written."""
-        known, self._life.store_failed = bool(self.failed), why
+        """Record a failed disk write and schedule a retry. Raise an alarm with `text` on the first
+        failure.
+        """
+        already_failed, self._life.store_failed = bool(self.failed), why
         self._life.store_retry_at = later(at, RETRY_MS)
-        return [] if known else [notify(at, Kind.STORE_FAILED, Severity.ALARM, says)]
+        return [] if already_failed else [notify(at, Kind.STORE_FAILED, Severity.ALARM, says)]
 
     def is_newest(self, serial: int) -> bool:
-        """Or is a newer record on its way?"""
+        """Return whether `serial` is the most recently issued disk write."""
         return serial == self._life.serial

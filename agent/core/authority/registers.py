@@ -1,10 +1,10 @@
-"""Registers: which of two is the truth.
+"""Ordering and state transitions of registers, the replicated ownership records of hierarchies.
 
-A register changes in two ways only: its owner changes it (same term, next revision), or somebody
-takes over (next term). So of one hierarchy's registers the one with the greater (term, revision)
-is the newer. In mode `none` two nodes that couldn't hear each other can make two registers of one
-term; then a hold by an operator counts most, and else the owner of higher priority keeps it, which
-both sides decide alike.
+A register changes within its term (next revision), or by a takeover (higher term). Of two registers for one
+hierarchy, the one with the greater (term, revision) is therefore the newer. With `quorum = "none"`, two
+partitioned nodes can produce different registers with the same term and revision. An operator's
+out-of-service hold then wins, and otherwise the owner with the higher priority. Both sides reach the same
+result.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from agent.core.model import Hierarchy
 
 
 def is_newer(one: Register, other: Register, hierarchy: Hierarchy) -> bool:
-    """Does `one` replace `other`?"""
+    """Return whether `register` supersedes `other`."""
     return _weight(one, hierarchy) > _weight(other, hierarchy)
 
 
@@ -36,10 +36,11 @@ def taken(
     suspect: bool = False,
     trust: Trust = Trust.IN_SYNC,
 ) -> Register:
-    """The register after `me` takes the hierarchy over.
+    """Return the register after node `me` takes over the hierarchy in `term`.
 
-    `suspect`: an owner that it is taken from. `trust`: other than IN_SYNC, and the copy of `me` alone counts.
-    What `me` left running stays so until it has authority, and says otherwise.
+    If `suspect` is true, the previous owner is added to the suspects, the nodes that still have to be fenced.
+    If `trust` is not IN_SYNC, the replica of `me` becomes the only in-sync replica. A hierarchy that `me`
+    itself left running unattended stays marked as unattended until `me` has authority and clears the flag.
     """
     owner, suspects = register.owner, register.suspects
     if suspect and owner is not None and owner not in {me, *suspects}:
@@ -59,14 +60,17 @@ def taken(
 
 
 def released(register: Register, *, successor: NodeId | None, held: bool) -> Register:
-    """The register after its owner gives the hierarchy up, or an ownerless one is held."""
-    orphan = register.owner is None
+    """Return the register after its owner releases the hierarchy, or after a hold on an ownerless hierarchy.
+
+    The term is incremented only in the ownerless case.
+    """
+    is_ownerless = register.owner is None
     return replace(
         register,
-        term=register.term + 1 if orphan else register.term,
+        term=register.term + 1 if is_ownerless else register.term,
         revision=register.revision + 1,
         owner=None,
-        previous=register.previous if orphan else register.owner,
+        previous=register.previous if is_ownerless else register.owner,
         successor=successor,
         held=held,
         unattended=False,
@@ -74,17 +78,22 @@ def released(register: Register, *, successor: NodeId | None, held: bool) -> Reg
 
 
 def cleared(register: Register, harmless: NodeId) -> Register:
-    """The register without one of its suspects, which runs nothing."""
-    return replace(register, suspects=tuple(each for each in register.suspects if each != harmless))
+    """Return the register without `node` among its suspects, once that node is known to run nothing."""
+    return replace(register, suspects=tuple(suspect for suspect in register.suspects if suspect != harmless))
 
 
 def held_back(register: Register) -> Register:
-    """An ownerless register after an operator holds it out of service: the same term, for nobody voted."""
+    """Return an ownerless register with an operator's out-of-service hold set.
+
+    The term stays the same, because no election took place.
+    """
     return replace(register, revision=register.revision + 1, successor=None, held=True)
 
 
 def after_reboot(register: Register, me: NodeId) -> Register:
-    """What a rebooted machine knows: whatever it owned it doesn't run any more."""
+    """Return the stored register after a reboot of node `me`, which releases the hierarchy if `me` owned
+    it.
+    """
     if register.owner != me:
         return register
     return released(register, successor=None, held=register.held)

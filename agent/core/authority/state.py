@@ -1,4 +1,7 @@
-"""What a node knows of its authority in mode `quorum = "majority"`, as plain data."""
+"""Election and lease state of one node for `quorum = "majority"`, as plain data.
+
+These classes are part of `NodeState`, so their field names and enum values are stored in the journal.
+"""
 
 from __future__ import annotations
 
@@ -13,67 +16,73 @@ from agent.core.model import FIRST_VOTERS, VoterList
 
 @dataclass
 class VoterLife:
-    """One hierarchy's vote, and until when it binds."""
+    """This node's latest vote for one hierarchy, and the expiry of the promise that comes with the vote."""
 
     vote: VoteRecord
-    bound_until: Instant  # no vote for anybody else before this
-    vote_serial: int = 0  # of the record that holds the vote; it isn't told before that is on disk
-    register_serial: int = 0  # of the one that holds the register
+    bound_until: Instant  # Until this time, the node must not vote for a different candidate.
+    vote_serial: int = 0  # The disk write that must complete before the vote is sent to peers.
+    register_serial: int = 0  # The disk write that contains the current register.
 
 
 @dataclass
 class LeaseLife:
-    """A term of ownership: whose grants it rests on."""
+    """The grants that this node has received for a term that it campaigns for or owns."""
 
     term: int
-    until: dict[NodeId, Instant] = field(default_factory=dict)  # by voter; this node isn't among them
+    until: dict[NodeId, Instant] = field(default_factory=dict)  # Expiry by voter, excluding this node.
 
 
 @dataclass
 class ArbitrationLife:
-    """What is known of the arbiter's record."""
+    """This node's cached copy of the arbiter's record for one hierarchy, and its pending request."""
 
-    read: bool = False  # it was read at least once; record None then means that there is none
+    # Whether the arbiter has ever responded. If so, `record` None means that no record exists.
+    read: bool = False
     record: ArbiterRecord | None = None
     version: str | None = None
-    seen_at: Instant = NEVER  # when this version was first seen
-    known_at: Instant = NEVER  # when the newest request that was answered was sent
-    asked: int = 0  # id of the request under way; 0: none
+    seen_at: Instant = NEVER  # When this version was first seen.
+    known_at: Instant = NEVER  # When the latest request that received a response was sent.
+    asked: int = 0  # The id of the pending request, or 0 if there is none.
     asked_at: Instant = NEVER
-    asked_term: int = 0  # of a write under way; 0: a read
-    asked_for_ms: int = 0  # … and how long the vote is to be held
-    next_at: Instant = NEVER  # no request before this
-    trouble: str = ""  # why it doesn't answer
+    asked_term: int = 0  # The term for which the pending request seeks the vote, or 0 if it seeks no vote.
+    asked_for_ms: int = 0  # The lease duration that the pending request seeks.
+    next_at: Instant = NEVER  # The earliest time for the next request.
+    trouble: str = ""  # The error of the last request; empty if the arbiter responded.
 
 
 class Stage(Enum):
-    """How far this node is with a term of its own."""
+    """Progress of this node's claim to a term, from the start of the campaign to ownership."""
 
-    RECORDING = "recording"  # its own vote is on its way to the disk
-    ASKING = "asking"
-    OWNING = "owning"  # won; held once the register that says so is durable
+    RECORDING = "recording"  # The node's vote for itself is being written to disk.
+    ASKING = "asking"  # The node is requesting votes.
+    OWNING = "owning"  # The node has won. It has authority once the new register is durable.
 
 
 @dataclass
 class Claim:
-    """A term that this node campaigns for or owns."""
+    """An election term that this node campaigns for or has won, with its lease and progress."""
 
     lease: LeaseLife
     stage: Stage
-    since: Instant  # of the stage
-    despite_hold: bool = False  # an operator asked for it though it was held out of service
-    despite_owner: NodeId | None = None  # … or said that this owner, whose agent was stopped, is off
-    trust: Trust = Trust.IN_SYNC  # … or said that this node's copy of the data is the truth
-    asked_at: Instant = NEVER  # ASKING: when the peers were last asked
-    serial: int = 0  # OWNING: of the record that holds the register of this term
-    renewed: bool = False  # OWNING: a majority granted it in this life of the agent
-    expired_since: Instant | None = None  # OWNING: when the grants had run out
-    patience_ms: int = 0  # how long after that it is given up
+    since: Instant  # When the current stage started.
+    despite_hold: bool = False  # An operator requested the hierarchy although it was held out of service.
+    # The owner of an unattended hierarchy that an operator confirmed is off.
+    despite_owner: NodeId | None = None
+    trust: Trust = Trust.IN_SYNC  # The basis for using this node's replica; an operator may force it.
+    asked_at: Instant = NEVER  # ASKING: when vote requests were last sent to the peers.
+    serial: int = 0  # OWNING: the disk write that contains the register of this term.
+    renewed: bool = False  # OWNING: whether a majority has granted the lease in this run of the agent.
+    expired_since: Instant | None = None  # OWNING: when the lease expired; None while it is valid.
+    patience_ms: int = 0  # The grace period after `expired_since` in which the lease can still be renewed.
 
 
 @dataclass(frozen=True)
 class Echo:
-    """A peer's heartbeat that answers one of this node's, but whose report isn't at hand yet."""
+    """A peer's heartbeat whose grants cannot be counted until the peer's matching report arrives.
+
+    `incarnation` and `revision` identify that report. `answers` is the time at which this node sent the
+    heartbeat that the peer echoed.
+    """
 
     incarnation: int
     revision: int
@@ -82,7 +91,7 @@ class Echo:
 
 @dataclass(frozen=True)
 class Owed:
-    """An answer to a candidate, to be sent once the vote is durable."""
+    """A reply to a vote request, held back until the disk write `serial` has made the vote durable."""
 
     serial: int
     to: NodeId
@@ -91,39 +100,41 @@ class Owed:
 
 @dataclass
 class SeatLife:
-    """One hierarchy's authority on this node."""
+    """This node's election state for one hierarchy: its vote, its claim and its view of the arbiter."""
 
     voter: VoterLife
-    kept: Register  # the newest register that is on disk here
+    kept: Register  # The newest register that is on this node's disk.
     arbiter: ArbitrationLife = field(default_factory=ArbitrationLife)
     claim: Claim | None = None
-    ended: int = 0  # up to this term this life never again counts a grant
-    gave_up: int = 0  # … and runs nothing by one that it counted: so far its voters are free
-    outbid: int = 0  # the highest term that somebody claimed against a majority's grants
+    ended: int = 0  # This incarnation never again counts a grant for a term up to this number.
+    gave_up: int = 0  # Like `ended`, but nothing runs under those terms any more, so their voters are free.
+    outbid: int = 0  # The highest term seen in a register that conflicted with this node's valid lease.
     owed: Owed | None = None
-    denials: int = 0  # campaigns in a row that no majority answered
-    refusals: int = 0  # … and that a voter refused
-    retry_at: Instant = NEVER  # no campaign before this
+    denials: int = 0  # Consecutive campaigns that timed out or were abandoned after winning, for backoff.
+    refusals: int = 0  # Consecutive campaigns that a voter rejected, for backoff.
+    retry_at: Instant = NEVER  # The earliest time for the next campaign.
 
 
 @dataclass
 class Learning:
-    """This node's memory is gone; see `learning`."""
+    """Progress of a voter that is new or has lost its stored state, and may not vote yet; see `rejoin`."""
 
-    bound_until: Instant  # a forgotten promise may bind so long
-    tell_at: Instant  # people are told when it takes longer
-    heard: list[NodeId] = field(default_factory=list)  # voters, since this agent began; or an operator's word
+    bound_until: Instant  # A promise that the node has forgotten may be valid until this time.
+    tell_at: Instant  # An alarm is raised if voters are still missing at this time.
+    # Voters that have reported since the agent started, or that an operator confirmed are off.
+    heard: list[NodeId] = field(default_factory=list)
     has_heard_all: bool = False
-    told: bool = False
+    told: bool = False  # Whether the alarm was raised.
 
 
 @dataclass
 class QuorumLife:
-    """Authority in mode `majority`."""
+    """This node's election state for all hierarchies, used with `quorum = "majority"`."""
 
     seats: dict[HierarchyId, SeatLife] = field(default_factory=dict)
     echoes: dict[NodeId, Echo] = field(default_factory=dict)
-    request: int = 0  # id of the newest one to the arbiter
-    learning: Learning | None = None  # None: it remembers
+    request: int = 0  # The id of the latest request to the arbiter.
+    learning: Learning | None = None  # None unless the node is rejoining without its stored votes.
     voter_list: VoterList = FIRST_VOTERS
-    confirmed_off: tuple[NodeId, ...] = ()  # by an operator, and not heard since
+    # Nodes that an operator confirmed are off, until they are seen again.
+    confirmed_off: tuple[NodeId, ...] = ()

@@ -1,8 +1,10 @@
-"""What a voter does: who asks for its vote, and whom it grants without being asked.
+"""The voter role: respond to vote requests, and vote for an established owner without a request.
 
-Keeps: a node with a term of its own votes for nobody else, unless it is still a candidate and the other's
-term is higher; nor does one on which something may run yet by a term that is over; an answer is sent once the
-vote is on disk, and only if it is still the newest.
+Invariants:
+- A node that has a claim of its own votes for no other node, unless it is still a candidate and the other
+  node's term is higher.
+- A node that may still be running resources under an ended term votes for no other node.
+- A reply that grants a vote is sent only once the vote is on disk, and only if it is still the latest vote.
 """
 
 from __future__ import annotations
@@ -18,12 +20,15 @@ from agent.core.messages import VoteReply, VoteRequest
 
 
 def asked(seat: Election, peer: NodeId, message: VoteRequest, at: Instant) -> list[Effect]:
-    """A candidate wants this node's vote; its register is believed already."""
-    said = seat.said(peer)
-    if said is not None and message.term <= said[1].gave_up:
-        return []  # an old question
+    """Reject a candidate's vote request, or cast the vote and queue the reply until the vote is durable.
+
+    The caller has already merged the register in the request.
+    """
+    reported = seat.said(peer)
+    if reported is not None and message.term <= reported[1].gave_up:
+        return []  # The request is stale: the candidate has given up this term.
     if seat.table.life.learning is not None:
-        return []  # a refusal would name the term of a vote, and that is forgotten
+        return []  # A rejection would have to name the term of the latest vote, which this node has lost.
     if not _may_vote(seat, peer, message.term, at):
         term = seat.voter.vote.term
         return [
@@ -36,25 +41,31 @@ def asked(seat: Election, peer: NodeId, message: VoteRequest, at: Instant) -> li
 
 
 def grant(seat: Election, owner: NodeId, claims: int, at: Instant) -> list[Effect]:
-    """An owner that claims a term gets this node's vote as soon as that breaks no promise."""
+    """Vote for an owner that claims a term above this node's vote, as soon as no promise prevents it."""
     if claims <= seat.voter.vote.term or not _may_vote(seat, owner, claims, at):
         return []
     return [seat.cast(owner, claims, at)]
 
 
 def answer(seat: Election) -> list[Effect]:
-    """What is owed to a candidate, once the vote is on disk: with the register that is there, too."""
-    owed, vote = seat.life.owed, seat.voter.vote
-    if owed is None or not seat.table.ledger.holds(owed.serial):
+    """Send the queued vote reply, with the newest durable register, once the vote is on disk.
+
+    Drop the reply if this node has cast a different vote in the meantime.
+    """
+    pending, vote = seat.life.owed, seat.voter.vote
+    if pending is None or not seat.table.ledger.holds(pending.serial):
         return []
     seat.life.owed = None
-    if (vote.term, vote.candidate) != (owed.reply.term, owed.to):
+    if (vote.term, vote.candidate) != (pending.reply.term, pending.to):
         return []
-    return [Send(owed.to, replace(owed.reply, register=seat.told_register))]
+    return [Send(pending.to, replace(pending.reply, register=seat.told_register))]
 
 
 def _may_vote(seat: Election, candidate: NodeId, term: int, at: Instant) -> bool:
-    """May this node vote for a peer? A campaign of its own that has no majority yet yields to it."""
+    """Return whether this node may vote for a peer in `term`.
+
+    As a side effect, withdraw this node's own unfinished campaign if the peer's term is higher.
+    """
     claim = seat.life.claim
     if seat.may_run_yet or seat.table.life.learning is not None:
         return False

@@ -1,12 +1,16 @@
-"""What this node has promised to others: its vote.
+"""This node's vote for one hierarchy, and its promise not to vote for another node while the lease may be
+valid.
 
-Keeps, for each hierarchy:
-- one vote in a term, durable before it is told;
-- a live promise is always to the candidate of that vote; it lasts until G and the margin after this
-  node last heard a heartbeat of that candidate (it may echo each), stretched by the drift allowance;
-  of the two nodes' G and margin the longer ones, for they may be of two versions;
-- until then it votes for nobody else, unless that life of the candidate gave the term up for good;
-- a restarted voter can't know what it promised, so for one such time it votes for nobody new.
+Invariants, for each hierarchy:
+- The node casts one vote per term, and the vote is durable before it is sent.
+- An unexpired promise is always to the candidate of that vote. It lasts for the lease duration plus the
+  takeover margin, extended by the clock drift allowance, after the last heartbeat received from the
+  candidate, because the voter may echo any heartbeat. If the two nodes have different timeouts, for example
+  during an upgrade, the longer ones apply.
+- Until the promise expires, the node votes for no other candidate, unless that incarnation of the candidate
+  has permanently given up the term.
+- A restarted voter does not know when its promise expires, so it votes for no new candidate for one full
+  promise duration.
 """
 
 from __future__ import annotations
@@ -19,54 +23,60 @@ from agent.core.deadlines import Deadlines
 from agent.core.ids import Instant, NodeId, later
 from agent.core.messages import VoteRecord
 
-DRIFT_PERCENT = 1  # clocks of two nodes may run apart by so much
+DRIFT_PERCENT = 1  # The maximum difference between the clock rates of two nodes.
 
 
 class Voter:
-    """Casts this node's vote for one hierarchy."""
+    """Casts this node's vote for one hierarchy and tracks the promise that comes with the vote."""
 
     def __init__(self, life: VoterLife, binds_ms: Callable[[NodeId], int], deadlines: Deadlines) -> None:
-        """`binds_ms`: how long a promise to that candidate binds."""
+        """Wrap the stored vote. `promise_ms` returns the duration of a promise to a given candidate."""
         self._life, self._binds_ms, self._deadlines = life, binds_ms, deadlines
 
     @property
     def vote(self) -> VoteRecord:
-        """Term and candidate of the newest vote."""
+        """Return the term and the candidate of this node's latest vote."""
         return self._life.vote
 
     def heard(self, candidate: NodeId, gave_up: int, at: Instant) -> None:
-        """A heartbeat came in; it may be echoed, so a promise to its sender is renewed.
+        """Extend the promise if the heartbeat comes from the candidate that this node voted for.
 
-        Unless that very life of the sender says that it never again counts a grant up to `gave_up`.
+        This node may echo the heartbeat, which renews the sender's lease. The promise is not extended if the
+        sending incarnation has given up the term of the vote; `gave_up` is the highest term that it has given
+        up.
         """
         if candidate == self._life.vote.candidate and gave_up < self._life.vote.term:
             self._bind(candidate, at)
 
     def candidate_gave_up(self, candidate: NodeId, gave_up: int, at: Instant) -> None:
-        """The candidate never again counts a grant up to that term: a promise to it is over."""
+        """End the promise to `candidate` if it has given up the term in which this node voted for it."""
         if candidate == self._life.vote.candidate and gave_up >= self._life.vote.term:
             self._life.bound_until = min(self._life.bound_until, at)
 
     def may_vote(self, candidate: NodeId, term: int, at: Instant) -> bool:
-        """Would a vote for this candidate in this term break no promise?"""
+        """Return whether voting for `candidate` in `term` respects one vote per term and the current
+        promise.
+        """
         vote = self._life.vote
         if (term, candidate) == (vote.term, vote.candidate):
-            return True  # the same vote once more
+            return True  # Repeating the same vote is always safe.
         if term <= vote.term:
             return False
         return candidate == vote.candidate or self._deadlines.passed(self._life.bound_until, at)
 
     def free_at(self) -> Instant:
-        """From when it may vote for somebody new."""
+        """Return the time from which this node may vote for a different candidate."""
         return self._life.bound_until
 
     def cast(self, candidate: NodeId, term: int, serial: int, at: Instant) -> None:
-        """Vote; it is durable when `serial` is."""
+        """Vote for `candidate` in `term` and extend the promise. Disk write `serial` makes a new vote
+        durable.
+        """
         assert self.may_vote(candidate, term, at), (candidate, term, self._life)
-        life = self._life
-        if (term, candidate) != (life.vote.term, life.vote.candidate):
-            life.vote = replace(life.vote, term=term, candidate=candidate)
-            life.vote_serial = serial
+        state = self._life
+        if (term, candidate) != (state.vote.term, state.vote.candidate):
+            state.vote = replace(state.vote, term=term, candidate=candidate)
+            state.vote_serial = serial
         self._bind(candidate, at)
 
     def _bind(self, candidate: NodeId, at: Instant) -> None:
@@ -74,10 +84,17 @@ class Voter:
 
 
 def binds_ms(owners_ms: int) -> int:
-    """How long a voter is bound by a grant, by its own clock: an owner runs by it for `owners_ms`."""
-    return owners_ms + owners_ms * DRIFT_PERCENT // 100 + 2  # both roundings: of this sum, and of the clock
+    """Return how long a grant binds the voter, given that the owner may run resources on it for
+    `owner_run_ms`.
+
+    The result is measured on the voter's clock and includes the clock drift allowance.
+    """
+    # The extra 2 ms cover the rounding of this division and the rounding of the clock.
+    return owners_ms + owners_ms * DRIFT_PERCENT // 100 + 2
 
 
 def fresh(vote: VoteRecord, started_at: Instant, binds: int) -> VoterLife:
-    """A voter that has just started; an earlier life's promise may bind it."""
+    """Return the voter state after an agent start, which assumes that a promise of the previous run still
+    binds.
+    """
     return VoterLife(vote=vote, bound_until=later(started_at, binds))
