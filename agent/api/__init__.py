@@ -1,1 +1,1 @@
-"""One HTTP API on a Unix socket; every report the CLI and the console show."""
+"""The agent's HTTP API on a Unix socket, with the report types that the CLI and the web console display."""

@@ -1,7 +1,8 @@
-"""A small client of the agent's API over its Unix socket: one request, one connection, one typed report.
+"""Synchronous, typed client for the agent's HTTP API on its Unix socket.
 
-Fields that a newer agent adds are ignored. Raises `ApiError` when the agent says no, `Unreachable`
-when no agent's answer came back.
+Each request uses a new connection and returns a typed report. Fields added by a newer agent are ignored.
+Methods raise `ApiError` if the agent responds with an error, and `Unreachable` if no valid response arrives.
+A command that the agent declines raises nothing: it returns an `AnswerReport` with `accepted=False`.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ from agent.system.instance_lock import is_back_soon
 
 T = TypeVar("T")
 
-TIMEOUT_S = 15.0  # above the server's own limit, so that its words arrive
+TIMEOUT_S = 15.0  # Longer than the server's request timeout, so that the server's error arrives first.
 LARGEST_ANSWER_BYTES = 16 * 1024 * 1024
 
 
@@ -70,173 +71,226 @@ class _UnixConnection(http.client.HTTPConnection):
 
 
 class AgentClient:
-    """Asks the agent that listens at `socket_path`; each step of a request may take `timeout_s`."""
+    """Client for the agent that listens on `socket_path`.
+
+    `timeout_s` applies to each socket operation of a request (connect, send, receive), not to the whole
+    request.
+    """
 
     def __init__(self, socket_path: Path, timeout_s: float = TIMEOUT_S) -> None:
         self._path, self._timeout_s = socket_path, timeout_s
 
     def status(self) -> StatusReport:
-        """The cluster as the answering node sees it, with a verdict on each hierarchy."""
+        """Return the cluster status as the local agent sees it, with a health verdict for each hierarchy."""
         return judged(self._get("/v1/status", StatusReport))
 
     def events(self, limit: int, after: int = 0) -> list[EventView]:
-        """The newest `limit` events, or the next ones above the id `after`; oldest first."""
+        """Return the local node's newest `limit` events, oldest first.
+
+        If `after` is not 0, return the first `limit` events whose ID is greater than `after` instead.
+        """
         return self._get(f"/v1/events?limit={limit}&after={after}", list[EventView])
 
     def timelines(self, limit: int) -> list[TimelineReport]:
-        """The newest `limit` timelines, newest first."""
+        """Return the local node's newest `limit` failover, switchover and start timelines, newest first."""
         return self._get(f"/v1/timelines?limit={limit}", list[TimelineReport])
 
     def history(self, wanted: Wanted) -> HistoryReport:
-        """The whole cluster's events; raises NotOffered."""
+        """Return the events of all nodes that match the query. Raise `NotOffered` if the agent is too old."""
         return self._get(f"/v1/history/events?{_query(wanted)}", HistoryReport)
 
     def all_timelines(self, wanted: Wanted) -> TimelinesReport:
-        """The whole cluster's timelines; raises NotOffered."""
+        """Return the takeover timelines of all nodes that match the query.
+
+        Raise `NotOffered` if the agent is too old.
+        """
         return self._get(f"/v1/history/timelines?{_query(wanted)}", TimelinesReport)
 
     def availability(self, wanted: Wanted) -> AvailabilityReport:
-        """How long each hierarchy was in service in that time; raises NotOffered."""
+        """Return the uptime and the outages of each hierarchy in the queried period.
+
+        Raise `NotOffered` if the agent is too old.
+        """
         return self._get(f"/v1/history/availability?{_query(wanted)}", AvailabilityReport)
 
     def ready(self) -> list[ReadyView]:
-        """Whether standbys are as good as the owners; raises NotOffered."""
+        """Return, for each hierarchy, whether its standby nodes are ready to take over.
+
+        Raise `NotOffered` if the agent is too old.
+        """
         return self._get("/v1/ready", list[ReadyView])
 
     def config(self) -> ConfigReport:
-        """The configuration in force."""
+        """Return the agent's active configuration."""
         return self._get("/v1/config", ConfigReport)
 
     def console(self) -> ConsoleReport:
-        """What lets people in to the console."""
+        """Return the settings and signing secrets that the web console needs to authenticate users."""
         return self._get("/v1/console", ConsoleReport)
 
     def reload_config(self) -> AnswerReport:
-        """Make the agent read its file again."""
+        """Make the agent reload its configuration file."""
         return self._command("/v1/config/reload")
 
     def preview_config(self) -> AnswerReport:
-        """What `reload_config` would do; nothing is changed. May take `APPLIED_WITHIN_S`."""
+        """Describe the changes that `reload_config` would make, without making them.
+
+        The request can take up to `APPLIED_WITHIN_S` seconds.
+        """
         return self._command("/v1/config/preview")
 
     def apply_config(self, text: str, *, dry_run: bool, instead_of: str = "", name: str = "") -> AnswerReport:
-        """Put a configuration in force on every node, or on none; may take `APPLIED_WITHIN_S`."""
+        """Activate the configuration `text` on all nodes or on none (two-phase commit).
+
+        With `dry_run`, only validate the text and describe the changes. If `instead_of` is given, the change
+        is rejected unless it equals the digest of the active configuration's text. `name` is the name of the
+        file that the text came from. The request can take up to `APPLIED_WITHIN_S` seconds.
+        """
         body = msgspec.json.encode({"text": text, "dry_run": dry_run, "instead_of": instead_of, "name": name})
         return self._command("/v1/config/apply", body)
 
     def explain(self, name: str) -> list[ExplanationView]:
-        """Why each node runs the hierarchy (its name, or a tag in it) or doesn't."""
+        """Return each node's reason for running or not running a hierarchy.
+
+        `name` is the name of the hierarchy or the tag of one of its resources.
+        """
         return self._get(f"/v1/hierarchies/{_part(name)}/explain", list[ExplanationView])
 
     def plan(self, wanted: PlanWanted) -> PlanReport:
-        """What would happen."""
+        """Simulate an event, such as a node loss, and return its predicted effect on each hierarchy."""
         return self._ask("POST", "/v1/plan", msgspec.json.encode(wanted), PlanReport)
 
     def plan_config(self, text: str, name: str) -> PlanReport:
-        """What `apply_config` would do to the services; may take `APPLIED_WITHIN_S`."""
+        """Predict how applying the configuration `text` would affect the running services.
+
+        The request can take up to `APPLIED_WITHIN_S` seconds.
+        """
         body = msgspec.json.encode({"text": text, "name": name})
         return self._ask("POST", "/v1/config/plan", body, PlanReport)
 
     def drill(self, wanted: PlanWanted) -> AnswerReport:
-        """Have it happen for real."""
+        """Start a drill, which causes the given event, such as the loss of a node, in the live cluster."""
         return self._command("/v1/drills", msgspec.json.encode(wanted))
 
     def keep_drill(self, report: DrillReport) -> DrillReport:
-        """Have every node know how it went; the same with where it is kept."""
+        """Store a drill's report on the local node and record its results in the event log.
+
+        Return the report with the storage location filled in.
+        """
         return self._ask("POST", "/v1/drills/report", msgspec.json.encode(report), DrillReport)
 
     def drills(self) -> DrillsReport:
-        """The reports of drills that nodes have kept."""
+        """Return the drill reports stored on all nodes, newest first."""
         return self._get("/v1/drills", DrillsReport)
 
     def versions(self) -> list[VersionView]:
-        """The configurations that were in force on the answering node, the newest last."""
+        """Return the local node's configuration history, oldest first."""
         return self._get("/v1/config/versions", list[VersionView])
 
     def config_of(self, node: str) -> ConfigText:
-        """What a node has in force."""
+        """Return the text of the active configuration on `node`."""
         return self._get(f"/v1/config/nodes/{_part(node)}", ConfigText)
 
     def depart(self) -> AnswerReport:
-        """Say that the agent's machine is about to stop: all that runs there is handed over or stopped."""
+        """Make the agent hand over or stop all its services, because its host is about to stop."""
         return self._command("/v1/depart")
 
     def bring_in_service(
         self, name: str, node: str | None = None, owner_is_off: str | None = None
     ) -> AnswerReport:
-        """Start or move the hierarchy (its name, or a tag in it)."""
+        """Start a hierarchy on `node`, or move it there. If `node` is None, the cluster chooses the node.
+
+        `name` is the name of the hierarchy or the tag of one of its resources. `owner_is_off` names a node
+        that the operator confirms to be powered off.
+        """
         body = msgspec.json.encode({"node": node, "owner_is_off": owner_is_off})
         return self._command(f"/v1/hierarchies/{_part(name)}/in-service", body)
 
     def take_out_of_service(self, name: str, *, with_all: bool = False) -> AnswerReport:
-        """Stop the hierarchy (its name, or a tag in it) everywhere; `with_all`: as everything stops."""
+        """Stop a hierarchy, given by its name or one of its resource tags, and keep it stopped on all nodes.
+
+        `with_all` marks the stop as part of a cluster-wide stop, which `kage in-service --all` reverses.
+        """
         body = msgspec.json.encode({"with_all": True}) if with_all else None
         return self._command(f"/v1/hierarchies/{_part(name)}/out-of-service", body)
 
     def recover(self, tag: str) -> AnswerReport:
-        """Repair a resource, and forget the failures of its hierarchy."""
+        """Recover a resource and clear the recorded failures of its hierarchy."""
         return self._command(f"/v1/resources/{_part(tag)}/recover")
 
     def stop_alone(self, tag: str, *, above: bool) -> AnswerReport:
-        """Stop one resource, or it and what depends on it, and let the rest of its hierarchy run."""
+        """Stop one resource while the rest of its hierarchy keeps running.
+
+        With `above`, also stop the resources that depend on it.
+        """
         return self._command(f"/v1/resources/{_part(tag)}/stop", msgspec.json.encode({"above": above}))
 
     def start_alone(self, tag: str) -> AnswerReport:
-        """Start it again."""
+        """Start a resource that was stopped with `stop_alone`."""
         return self._command(f"/v1/resources/{_part(tag)}/start")
 
     def maintain(
         self, name: str | None, *, for_ms: int | None, why: str = "", stop: bool = False, move: bool = False
     ) -> AnswerReport:
-        """Put a node or a hierarchy in maintenance, or all of these (None); 0 ms: it is over.
+        """Start, change or end maintenance mode for a node or a hierarchy.
 
-        What isn't said stays as it is; None ms: so does the end.
+        `for_ms` is the duration: 0 ends maintenance, and None keeps the current expiry time, or uses the
+        default duration for a new maintenance window. Other options that are omitted keep their current
+        values. If `name` is None, the request applies to all hierarchies, and when it ends maintenance, to
+        all nodes as well.
         """
         body = {"name": name, "for_ms": for_ms, "why": why, "stop": stop, "move": move}
         return self._command("/v1/maintenance", msgspec.json.encode(body))
 
     def tasks(self) -> TasksReport:
-        """What waits for an operator's word, on whichever node."""
+        """Return the tasks on all nodes that are waiting for an operator's approval."""
         return self._get("/v1/tasks", TasksReport)
 
     def answer_task(self, number: int, *, accept: bool) -> AnswerReport:
-        """Answer one of these."""
+        """Accept or deny the pending approval task with the given number."""
         return self._command(f"/v1/tasks/{number}", msgspec.json.encode({"accept": accept}))
 
     def confirm(self, name: str, *, take: bool) -> AnswerReport:
-        """Answer whether the hierarchy (its name, or a tag in it) shall be taken from its lost owner."""
+        """Confirm or decline the failover of a hierarchy whose owner is lost.
+
+        `name` is the name of the hierarchy or the tag of one of its resources.
+        """
         body = msgspec.json.encode({"take": take})
         return self._command(f"/v1/hierarchies/{_part(name)}/confirm", body)
 
     def mirrors(self) -> list[MirrorReport]:
-        """Every replicated resource."""
+        """Return the status of every mirror (replicated resource)."""
         return self._get("/v1/mirrors", list[MirrorReport])
 
     def mirror(self, tag: str) -> MirrorReport:
-        """One replicated resource."""
+        """Return the status of the mirror (replicated resource) with the given tag."""
         return self._get(f"/v1/mirrors/{_part(tag)}", MirrorReport)
 
     def ask_mirror(self, tag: str, verb: str, body: Mapping[str, object] | None = None) -> AnswerReport:
-        """Ask something of a replicated resource: see docs/api.md for the verbs and their bodies."""
+        """Run the subcommand `verb` on a mirror. docs/api.md lists the subcommands and their bodies."""
         return self._command(f"/v1/mirrors/{_part(tag)}/{verb}", msgspec.json.encode(body or {}))
 
     def pools(self) -> list[PoolReport]:
-        """The pool of every load balancer."""
+        """Return the backend pools of all load balancers."""
         return self._get("/v1/pools", list[PoolReport])
 
     def drain(
         self, member: str, *, end: bool = False, now: bool = False, for_s: float | None = None
     ) -> AnswerReport:
-        """Give a member of a pool no new clients; `end`: it gets requests again."""
+        """Drain a load balancer backend, so that it receives no new clients.
+
+        `end` ends the drain instead. `now` also moves existing clients away immediately. `for_s` limits the
+        duration of the drain.
+        """
         body = {"member": member, "end": end, "now": now, "for_s": for_s}
         return self._command("/v1/pools/drain", msgspec.json.encode(body))
 
     def switch_rule(self, name: str, *, on: bool, for_s: float | None = None) -> AnswerReport:
-        """Have a rule of the load balancers hold, or not."""
+        """Enable or disable a load balancer rule, for `for_s` seconds or until it is switched again."""
         return self._command(f"/v1/rules/{_part(name)}", msgspec.json.encode({"on": on, "for_s": for_s}))
 
     def run_pools(self) -> list[PoolShown]:
-        """The pools that the cluster runs."""
+        """Return the status of the managed pools, whose instances the cluster starts and stops."""
         return self._get("/v1/instances", list[PoolShown])
 
     def order_pool(
@@ -251,18 +305,22 @@ class AgentClient:
         settle_s: float = 60.0,
         with_all: bool = False,
     ) -> AnswerReport:
-        """Start or stop a pool, or one instance; say who decides about it; have a change go through it."""
+        """Send the command `do` to a managed pool, or to its instance on `node`.
+
+        The commands are "start", "stop", "mode" (select automatic, supervised or manual control), "roll"
+        (start a rolling change) and "end-roll".
+        """
         body = {"do": do, "node": node, "mode": mode, "for_s": for_s}
         body |= {"program": program, "settle_s": settle_s}
-        body |= {"with_all": True} if with_all else {}  # which older agents don't know
+        body |= {"with_all": True} if with_all else {}  # Older agents reject this field.
         return self._command(f"/v1/instances/{_part(name)}", msgspec.json.encode(body))
 
     def together(self) -> list[Together]:
-        """What is started and stopped in which order."""
+        """Return the order in which a cluster-wide start or stop processes hierarchies and pools."""
         return self._get("/v1/together", list[Together])
 
     def metrics(self) -> str:
-        """Figures in Prometheus' text format."""
+        """Return the agent's metrics in the Prometheus text format."""
         status, data = self._exchange("GET", "/v1/metrics", None)
         if status != 200:
             raise self._refusal(status, data)
@@ -279,14 +337,16 @@ class AgentClient:
 
     def _command(self, target: str, body: bytes | None = None) -> AnswerReport:
         status, data = self._exchange("POST", target, body)
-        if status not in (200, 409):  # 409: the agent refuses, and says why in the same report
+        # A 409 response also carries an `AnswerReport`, with the reason for the rejection.
+        if status not in (200, 409):
             raise self._refusal(status, data)
         return self._decode(data, AnswerReport)
 
     def _exchange(self, method: str, target: str, body: bytes | None) -> tuple[int, bytes]:
         connection = _UnixConnection(self._path, self._timeout_s)
         try:
-            with suppress(BrokenPipeError):  # refused before all of it was sent: the answer has the reason
+            # The server may reject a request before reading all of it. Its response then gives the reason.
+            with suppress(BrokenPipeError):
                 connection.request(method, target, body, {"Connection": "close", **headers()})
             response = connection.getresponse()
             data = response.read(LARGEST_ANSWER_BYTES + 1)
@@ -295,56 +355,63 @@ class AgentClient:
         finally:
             connection.close()
         if len(data) > LARGEST_ANSWER_BYTES:
-            raise self._strange(f"an answer of more than {LARGEST_ANSWER_BYTES} bytes")
+            raise self._strange(f"the response is larger than {LARGEST_ANSWER_BYTES} bytes")
         return response.status, data
 
     def _unreachable(self, exc: Exception) -> Unreachable:
         match exc:
             case FileNotFoundError() | ConnectionRefusedError() if _is_held(self._path.parent):
                 return Unreachable(
-                    f"the agent of {self._path.parent} is running, but doesn't answer yet",
-                    "it has just started; try again in a moment",
+                    f"the agent that uses {self._path.parent} is running but does not accept requests yet",
+                    "it is still starting; try again in a moment",
                 )
             case FileNotFoundError() | ConnectionRefusedError() if is_back_soon(self._path.parent):
                 return Unreachable(
-                    f"the agent of {self._path.parent} is restarting to load a new configuration",
+                    f"the agent that uses {self._path.parent} is restarting to load a new configuration",
                     "applications keep running; try again in a moment",
                 )
             case FileNotFoundError() | ConnectionRefusedError() | NotADirectoryError():
                 return Unreachable(
-                    f"no agent answers at {self._path}",
-                    "systemctl start kagemusha; if it can't: journalctl -u kagemusha, kage check",
+                    f"no agent is listening on {self._path}",
+                    "start it with `systemctl start kagemusha`; if that fails, run "
+                    "`journalctl -u kagemusha` and `kage check`",
                 )
             case PermissionError():
-                return Unreachable(f"may not talk to the agent at {self._path}", "use sudo")
+                return Unreachable(
+                    f"cannot connect to the agent at {self._path}: permission denied", "use sudo"
+                )
             case TimeoutError() | BlockingIOError():
                 return Unreachable(
-                    f"the agent at {self._path} did not answer within {self._timeout_s:g} s",
-                    "journalctl -u kagemusha may say what it is busy with",
+                    f"the agent at {self._path} did not respond within {self._timeout_s:g} s",
+                    "run `journalctl -u kagemusha` to see what the agent is doing",
                 )
             case ConnectionError():
                 return Unreachable(
-                    f"the agent at {self._path} broke off", "it may be restarting: systemctl status kagemusha"
+                    f"the agent at {self._path} closed the connection",
+                    "it may be restarting; check with `systemctl status kagemusha`",
                 )
             case OSError():
-                return Unreachable(f"can't reach {self._path}: {exc.strerror or exc}", "check --socket")
+                return Unreachable(
+                    f"cannot connect to {self._path}: {exc.strerror or exc}", "check the --socket option"
+                )
             case _:
                 return self._strange(str(exc) or type(exc).__name__)
 
     def _refusal(self, status: int, data: bytes) -> ApiError:
         if status == 503:
             return Unreachable(
-                f"the agent at {self._path} has too many open requests and refused this one",
+                f"the agent at {self._path} rejected the request because it has too many open requests",
                 "try again in a moment; `ss -xp` shows the other clients",
             )
         try:
             body = msgspec.json.decode(data, type=_Error)
         except (msgspec.DecodeError, UnicodeDecodeError):
             return self._strange(f"HTTP {status}")
-        if status == 404 and body.error.endswith(": Not Found"):  # the address; a name has words of its own
+        # This suffix means that the route does not exist. An unknown object name has a different message.
+        if status == 404 and body.error.endswith(": Not Found"):
             return NotOffered(
-                "the agent here is an older version, which can't do this",
-                "systemctl restart kagemusha; applications keep running",
+                "the running agent is an older version that does not support this command",
+                "restart it with `systemctl restart kagemusha`; applications keep running",
             )
         return ApiError(body.error, body.hint)
 
@@ -356,14 +423,17 @@ class AgentClient:
 
     def _strange(self, what: str) -> Unreachable:
         return Unreachable(
-            f"what answers at {self._path} is not an agent that this kage understands: {what[:200]}",
-            "check --socket, and that agent and kage are of the same version (kage version)",
+            f"the server at {self._path} sent a response that this version of kage cannot read: {what[:200]}",
+            "check the --socket option, and run `kage version` to check that the agent and kage have the "
+            "same version",
         )
 
 
 def _query(wanted: Wanted) -> str:
-    told = {name: value for name, value in msgspec.to_builtins(wanted).items() if value is not None}
-    return urlencode({name: int(value) if value is True else value for name, value in told.items() if value})
+    fields = {name: value for name, value in msgspec.to_builtins(wanted).items() if value is not None}
+    return urlencode(
+        {name: int(value) if value is True else value for name, value in fields.items() if value}
+    )
 
 
 def _part(name: str) -> str:
@@ -371,12 +441,13 @@ def _part(name: str) -> str:
 
 
 def _is_held(directory: Path) -> bool:
-    """Does an agent have it (`agent.system.instance_lock`)? Only looked up: a try might keep one from
-    starting.
+    """Return whether an agent holds the instance lock (`agent.system.instance_lock`) on `directory`.
+
+    The lock is looked up in /proc/locks, because trying to acquire it could prevent an agent from starting.
     """
     try:
-        found, locks = directory.stat(), Path("/proc/locks").read_text()
+        info, locks = directory.stat(), Path("/proc/locks").read_text()
     except OSError:
         return False
-    device = f"{os.major(found.st_dev):02x}:{os.minor(found.st_dev):02x}:{found.st_ino}"
+    device = f"{os.major(info.st_dev):02x}:{os.minor(info.st_dev):02x}:{info.st_ino}"
     return any("FLOCK" in line and f" {device} " in line for line in locks.splitlines())

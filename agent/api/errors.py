@@ -1,10 +1,13 @@
-"""What can go wrong between a client and the agent, told with what to do next."""
+"""Exceptions raised by the API client. Each carries a message and a hint about the next step."""
 
 from __future__ import annotations
 
 
 class ApiError(Exception):
-    """The agent refused a request. `hint` says what to do next and may be empty."""
+    """An error response from the agent.
+
+    `text` gives the reason. `hint` suggests the next step and may be empty.
+    """
 
     def __init__(self, text: str, hint: str = "") -> None:
         super().__init__(text)
@@ -12,8 +15,12 @@ class ApiError(Exception):
 
 
 class NotOffered(ApiError):
-    """The agent doesn't know what is asked: this `kage` was installed, and the agent not restarted yet."""
+    """The running agent does not implement the requested operation.
+
+    This happens when the package was upgraded, so that `kage` is new, but the agent has not been restarted
+    yet.
+    """
 
 
 class Unreachable(ApiError):
-    """No agent's answer came back: nothing was learnt, and a command may or may not have been carried out."""
+    """No valid response was received from the agent. A command may or may not have been executed."""

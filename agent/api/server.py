@@ -1,7 +1,8 @@
-"""The agent's HTTP API, on a Unix socket that only its owner may open, and a part of it on the console's.
+"""HTTP server for the agent's API.
 
-Every answer but the metrics is JSON: a report, or `{"error": …, "hint": …}` with a fitting status. Every wait
-has an end.
+The full API is served on a Unix socket that only the agent's user can open. A subset is served on a second
+socket for the web console. Every response except the metrics and the event stream is JSON: either a report,
+or `{"error": …, "hint": …}` with a matching HTTP status. Every wait has a timeout.
 """
 
 from __future__ import annotations
@@ -33,13 +34,13 @@ _log = logging.getLogger(__name__)
 
 
 def _application(backend: Backend, api: Endpoints, *, console: bool) -> Starlette:
-    asked = [each for each in operations(backend, api) if each.console or not console]
+    offered = [operation for operation in operations(backend, api) if operation.console or not console]
 
     async def describe(_request: Request) -> Response:
-        return to_json(openapi(asked, version()))
+        return to_json(openapi(offered, version()))
 
     return Starlette(
-        routes=[*(each.route() for each in asked), Route("/v1/openapi.json", describe)],
+        routes=[*(operation.route() for operation in offered), Route("/v1/openapi.json", describe)],
         middleware=[Middleware(KnowsAsker)],
         exception_handlers={
             HttpError: on_refused,
@@ -51,13 +52,16 @@ def _application(backend: Backend, api: Endpoints, *, console: bool) -> Starlett
 
 
 async def serve(backend: Backend, socket_path: Path) -> None:
-    """Serve until cancelled, as `agent.api.transport.listener` does."""
+    """Serve the full API on the Unix socket `socket_path` until cancelled, then remove the socket."""
     api = Endpoints(backend)
     await serve_on(socket_path, _application(backend, api, console=False), api.end)
 
 
 async def serve_console(backend: Backend, directory: Path) -> None:
-    """The same for the console, on a socket that its group may open; the agent can do without."""
+    """Serve the web console's subset of the API until cancelled, on a socket that its group can open.
+
+    If the socket cannot be created, log a warning and return, because the agent works without a console.
+    """
     api = Endpoints(backend, believed=False)
     try:
         group = _make_way(directory)
@@ -65,13 +69,14 @@ async def serve_console(backend: Backend, directory: Path) -> None:
             directory / "agent.sock", _application(backend, api, console=True), api.end, group=group
         )
     except OSError as error:
-        _log.warning("no console can reach this agent: %s: %s", error.filename, error.strerror)
+        _log.warning("cannot serve the API for the web console: %s: %s", error.filename, error.strerror)
 
 
 def _make_way(directory: Path) -> int | None:
-    """Make the folder, and say which group may use it.
+    """Create the directory of the console's socket, and return the ID of the group that may use it.
 
-    The packages make that group; without it the console runs as the agent's own user.
+    The installation packages create that group. If it does not exist, return None: the console then runs as
+    the agent's own user.
     """
     directory.mkdir(mode=0o750, exist_ok=True)
     try:

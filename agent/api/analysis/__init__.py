@@ -1,1 +1,1 @@
-"""Pure functions of reports: verdicts, timelines, availability and metrics."""
+"""Pure functions that derive health verdicts, timelines, availability and metrics from the API's reports."""

@@ -1,7 +1,11 @@
-"""When a hierarchy was in service, when it wasn't, and when nobody can know: from the events of all nodes.
+"""Computes a hierarchy's uptime, downtime and unobserved time from the event logs of all nodes.
 
-Keeps: what no agent watched is unknown, never "in service". A node's own events tell how it stood while its
-agent lived; `agent-started` tells since when none had, and the last word of its peers tells it more exactly.
+A node's own events give the hierarchy's state on that node while its agent was running. The `agent-started`
+event records since when no agent had been running, and the peers' `peer-lost` and `peer-left` events refine
+that time.
+
+Invariants:
+- Time that no agent observed counts as unknown, never as in service.
 """
 
 from __future__ import annotations
@@ -13,36 +17,37 @@ from typing import NamedTuple
 from agent.api.reports import AvailabilityView, EventView, SpanView
 
 UP, FAILURE, PLANNED, UNKNOWN = "in-service", "failure", "planned", "unknown"
-OFF = "off"  # of a node: it doesn't run the hierarchy, and that is nobody's fault
-LATE_S = 60.0  # a power cut costs the disk the last half a minute of what says that an agent lived
-_STOPS = {  # what begins to stop a hierarchy, and of which kind the time is until it runs again
+OFF = "off"  # A per-node state: the node does not run the hierarchy, which is not a failure in itself.
+# Tolerance for the end of an agent's run: a power failure loses about the last 30 s of disk writes.
+LATE_S = 60.0
+_STOPS = {  # Events that start to stop a hierarchy, and the category of the downtime that follows.
     "move-begun": PLANNED,
     "failover-begun": FAILURE,
     "ownership-lost": FAILURE,
     "fencing-myself": FAILURE,
-    "out-of-service": FAILURE,  # where nothing of these was told before
+    "out-of-service": FAILURE,  # Applies only if none of the events above came first.
 }
 
-Events = Mapping[str, Sequence[EventView]]  # by node, oldest first
+Events = Mapping[str, Sequence[EventView]]  # By node, oldest first.
 
 
 class _AgentLife(NamedTuple):
-    """One life of a node's agent."""
+    """One run of a node's agent, from its start to its exit, with the events that it recorded."""
 
     events: Sequence[EventView]
-    until: float | None  # None: it goes on
-    why: str = ""  # it ended
-    lost: bool = False  # peers took the node for dead
+    until: float | None  # End time of the run, or None if the agent is still running.
+    why: str = ""  # The reason why the run ended.
+    lost: bool = False  # The peers declared the node lost.
 
 
 class _Mark(NamedTuple):
-    """How a hierarchy stands on a node from then on."""
+    """A change of a hierarchy's state on one node. The state applies from `time` until the next change."""
 
     time: float
     node: str
     kind: str
     why: str = ""
-    alive: bool = True  # the node's agent
+    alive: bool = True  # Whether the node's agent is running.
 
 
 class _Span(NamedTuple):
@@ -54,19 +59,24 @@ class _Span(NamedTuple):
 def availability(
     hierarchy: str, events: Events, silent: Collection[str], *, since: float, until: float
 ) -> AvailabilityView:
-    """`silent`: the nodes that can't be asked for news."""
-    marks = [mark for node in events for mark in _marks(hierarchy, node, list(_lives(node, events, silent)))]
-    found = list(_views(_whole(marks), since, until))
-    took_s = {kind: sum(each.length_s for each in found if each.kind == kind) for kind in _KINDS}
-    known_s = sum(took_s[kind] for kind in (UP, FAILURE, PLANNED))
+    """Compute the uptime, downtime and outages of a hierarchy between `since` and `until`.
+
+    `unreachable` lists the nodes whose latest events could not be fetched.
+    """
+    changes = [
+        change for node in events for change in _marks(hierarchy, node, list(_lives(node, events, silent)))
+    ]
+    spans = list(_views(_whole(changes), since, until))
+    total_s = {kind: sum(span.length_s for span in spans if span.kind == kind) for kind in _KINDS}
+    known_s = sum(total_s[kind] for kind in (UP, FAILURE, PLANNED))
     return AvailabilityView(
         hierarchy=hierarchy,
-        percent=100 * took_s[UP] / known_s if known_s else None,
-        in_service_s=took_s[UP],
-        failure_s=took_s[FAILURE],
-        planned_s=took_s[PLANNED],
-        unknown_s=took_s[UNKNOWN],
-        spans=[each for each in found if each.kind != UP],
+        percent=100 * total_s[UP] / known_s if known_s else None,
+        in_service_s=total_s[UP],
+        failure_s=total_s[FAILURE],
+        planned_s=total_s[PLANNED],
+        unknown_s=total_s[UNKNOWN],
+        spans=[span for span in spans if span.kind != UP],
     )
 
 
@@ -74,80 +84,94 @@ _KINDS = (UP, FAILURE, PLANNED, UNKNOWN)
 
 
 def _lives(node: str, events: Events, silent: Collection[str]) -> Iterator[_AgentLife]:
-    own = events[node]
-    begins = [index for index, each in enumerate(own) if each.kind == "agent-started" or not index]
-    for begin, end in pairwise([*begins, len(own)]):
-        its, next_start = own[begin:end], own[end] if end < len(own) else None
+    node_events = events[node]
+    starts = [index for index, event in enumerate(node_events) if event.kind == "agent-started" or not index]
+    for start, end in pairwise([*starts, len(node_events)]):
+        run_events, next_start = node_events[start:end], node_events[end] if end < len(node_events) else None
         if next_start is None and node not in silent:
-            yield _AgentLife(its, None)
+            yield _AgentLife(run_events, None)
             continue
-        until = max(its[-1].time, _began(next_start) if next_start is not None else 0.0)
-        told = _last_words(node, events, until - LATE_S, next_start)
-        if told is None:
-            yield _AgentLife(its, until, f"no agent ran on {node}")
+        until = max(run_events[-1].time, _began(next_start) if next_start is not None else 0.0)
+        peer_event = _last_words(node, events, until - LATE_S, next_start)
+        if peer_event is None:
+            yield _AgentLife(run_events, until, f"no agent was running on {node}")
         else:
-            yield _AgentLife(its, _began(told), f"{node}: {told.text}", told.kind == "peer-lost")
+            yield _AgentLife(
+                run_events, _began(peer_event), f"{node}: {peer_event.text}", peer_event.kind == "peer-lost"
+            )
 
 
 def _began(event: EventView) -> float:
-    """Of a silence that the event ended or told."""
+    """Return the start time of the heartbeat silence or agent downtime that `event` reports."""
     return event.time - (event.took_ms or 0) / 1_000
 
 
 def _last_words(node: str, events: Events, since: float, next_start: EventView | None) -> EventView | None:
-    """How its peers told the end of a node's agent, if any did."""
-    words = []
+    """Return the earliest event in which a peer reported that the agent on `node` was lost or had left.
+
+    Only events between `since` and the agent's next start are considered. Return None if there is none.
+    """
+    reports = []
     for peer in events.keys() - {node}:
-        about = (
-            each
-            for each in reversed(events[peer])
-            if each.peer == node
-            and each.kind in {"peer-lost", "peer-left", "peer-alive"}
-            and (next_start is None or each.time < next_start.time)
+        peer_events = (
+            event
+            for event in reversed(events[peer])
+            if event.peer == node
+            and event.kind in {"peer-lost", "peer-left", "peer-alive"}
+            and (next_start is None or event.time < next_start.time)
         )
-        last = next(about, None)
+        last = next(peer_events, None)
         if last is not None and last.kind != "peer-alive" and last.time >= since:
-            words.append(last)
-    return min(words, key=_began, default=None)
+            reports.append(last)
+    return min(reports, key=_began, default=None)
 
 
 def _marks(hierarchy: str, node: str, lives: Sequence[_AgentLife]) -> Iterator[_Mark]:
-    """In the order of time, but for clocks that were set."""
-    kind = UNKNOWN  # how it stands when the next life begins
-    for life, after in zip(lives, [*lives[1:], None], strict=False):
-        start = life.events[0]
-        booted = start.took_ms is not None and start.at_ms <= start.took_ms  # since the life before
+    """Yield a hierarchy's state changes on one node, in time order unless the clock was changed."""
+    kind = UNKNOWN  # The hierarchy's state at the start of the next agent run.
+    for run, next_run in zip(lives, [*lives[1:], None], strict=False):
+        start = run.events[0]
+        # The host has rebooted since the previous run.
+        booted = start.took_ms is not None and start.at_ms <= start.took_ms
         first = start.kind == "agent-started" and start.took_ms is None
         kind = OFF if booted or first else kind
-        yield _Mark(start.time, node, kind, "it isn't known yet whether it runs")
+        yield _Mark(
+            start.time, node, kind, "the agent has not yet determined whether the hierarchy is running"
+        )
         failed = set[str]()
-        for event in _about(hierarchy, life):
-            now, why = _after(event, kind, failed)
-            if now != kind:
-                yield _Mark(event.time, node, now, why)
-            kind = OFF if event.kind in _STOPS else now
-        if life.until is None:
+        for event in _about(hierarchy, run):
+            new_kind, reason = _after(event, kind, failed)
+            if new_kind != kind:
+                yield _Mark(event.time, node, new_kind, reason)
+            kind = OFF if event.kind in _STOPS else new_kind
+        if run.until is None:
             return
         if kind == OFF:
-            yield _Mark(life.until, node, OFF, alive=False)
+            yield _Mark(run.until, node, OFF, alive=False)
             continue
-        went_on = (
-            after is not None and next((each.kind for each in _about(hierarchy, after)), "") == "adopted"
+        kept_running = (
+            next_run is not None
+            and next((later.kind for later in _about(hierarchy, next_run)), "") == "adopted"
         )
-        ended = life.lost and not went_on
-        yield _Mark(life.until, node, FAILURE if ended else UNKNOWN, life.why, alive=False)
+        ended = run.lost and not kept_running
+        yield _Mark(run.until, node, FAILURE if ended else UNKNOWN, run.why, alive=False)
         kind = OFF if ended else UNKNOWN
 
 
 def _about(hierarchy: str, life: _AgentLife) -> Iterator[EventView]:
-    """What it told of the hierarchy before its peers took it for dead."""
+    """Return an agent run's events about a hierarchy, up to the time at which the run counts as ended."""
     return (
-        each for each in life.events if each.hierarchy == hierarchy and each.time <= (life.until or each.time)
+        event
+        for event in life.events
+        if event.hierarchy == hierarchy and event.time <= (life.until or event.time)
     )
 
 
 def _after(event: EventView, kind: str, failed: set[str]) -> tuple[str, str]:
-    """How the hierarchy stands on the node after the event, and why."""
+    """Return a hierarchy's state on a node after `event`, with the reason.
+
+    The set of `failed` resource tags is updated in place.
+    """
     if event.kind in {"adopted", "in-service"}:
         failed.clear()
         return UP, ""
@@ -165,29 +189,36 @@ def _after(event: EventView, kind: str, failed: set[str]) -> tuple[str, str]:
 
 
 def _whole(marks: Sequence[_Mark]) -> Iterator[_Span]:
-    """How it stands in the cluster. It runs on one node at a time, so whoever took it settles the others."""
-    unseen = "no earlier event of it is known"
-    here = {
-        each.node: _Mark(0.0, each.node, UNKNOWN, f"{each.node}: {unseen}", alive=False) for each in marks
+    """Combine the per-node state changes of a hierarchy into its cluster-wide state over time.
+
+    A hierarchy runs on one node at a time, so when it comes into service on one node it counts as stopped on
+    all others.
+    """
+    unseen = "no earlier events of the hierarchy are available"
+    by_node = {
+        change.node: _Mark(0.0, change.node, UNKNOWN, f"{change.node}: {unseen}", alive=False)
+        for change in marks
     }
-    down = _Span(0.0, FAILURE, "it wasn't running when agents started")
-    for time, together in groupby(sorted(marks, key=_time), key=_time):
-        for mark in together:
-            settled = mark.kind == UNKNOWN and here[mark.node].kind == OFF
-            here[mark.node] = mark._replace(kind=OFF) if settled else mark
-            if mark.kind == UP:
-                others = {node: each._replace(kind=OFF) for node, each in here.items() if node != mark.node}
-                here = {mark.node: mark, **others}
-            elif mark.kind in {FAILURE, PLANNED}:
-                down = _Span(time, mark.kind, mark.why)
-        kinds = {each.kind for each in here.values()}
-        unsure = next((each.why for each in here.values() if each.kind == UNKNOWN), None)
+    down = _Span(0.0, FAILURE, "the hierarchy was not running when the agents started")
+    for time, simultaneous in groupby(sorted(marks, key=_time), key=_time):
+        for change in simultaneous:
+            settled = change.kind == UNKNOWN and by_node[change.node].kind == OFF
+            by_node[change.node] = change._replace(kind=OFF) if settled else change
+            if change.kind == UP:
+                others = {
+                    node: latest._replace(kind=OFF) for node, latest in by_node.items() if node != change.node
+                }
+                by_node = {change.node: change, **others}
+            elif change.kind in {FAILURE, PLANNED}:
+                down = _Span(time, change.kind, change.why)
+        kinds = {latest.kind for latest in by_node.values()}
+        unknown_reason = next((latest.why for latest in by_node.values() if latest.kind == UNKNOWN), None)
         if UP in kinds:
             yield _Span(time, UP, "")
-        elif unsure is not None:
-            yield _Span(time, UNKNOWN, unsure)
-        elif not any(each.alive for each in here.values()):
-            yield _Span(time, UNKNOWN, "no agent ran on any node")
+        elif unknown_reason is not None:
+            yield _Span(time, UNKNOWN, unknown_reason)
+        elif not any(latest.alive for latest in by_node.values()):
+            yield _Span(time, UNKNOWN, "no agent was running on any node")
         else:
             yield down._replace(since=time)
 
@@ -197,8 +228,11 @@ def _time(mark: _Mark) -> float:
 
 
 def _views(spans: Iterable[_Span], since: float, until: float) -> Iterator[SpanView]:
-    """Within that time, each kind in one piece; the first reason stands for it."""
-    pieces = [_Span(float("-inf"), UNKNOWN, "no events are kept of that time")]
+    """Merge consecutive spans of the same kind and clip them to the period from `since` to `until`.
+
+    A merged span keeps the reason of its first part.
+    """
+    pieces = [_Span(float("-inf"), UNKNOWN, "no events are stored for this period")]
     for span in spans:
         if span.kind != pieces[-1].kind:
             pieces.append(span)

@@ -1,7 +1,8 @@
-"""Which of the cluster's events are asked for, and in which order they are told.
+"""Filtering, merging and pagination of the event logs of all nodes.
 
-Keeps: a node's own events stay in their order, whatever became of its clock; those of several nodes are put
-together by time.
+Invariants:
+- The events of one node keep their order, even if its clock was changed.
+- Events of different nodes are merged by wall-clock time.
 """
 
 from __future__ import annotations
@@ -15,57 +16,65 @@ import msgspec
 
 from agent.api.reports import EventView, TimelineReport
 
-LARGEST_LIMIT = 1_000  # events or timelines in one answer
+LARGEST_LIMIT = 1_000  # Maximum number of events or timelines in one response.
 SEVERITIES = ("info", "warning", "alarm")
-CLOCKS_DIFFER_S = 0.1  # of synchronised machines: what came first on two nodes can't be told within it
+# Expected skew of synchronized clocks. Events on two nodes that are closer than this cannot be ordered.
+CLOCKS_DIFFER_S = 0.1
 
 
 class Wanted(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What is asked for."""
+    """Query parameters that select events, timelines or a period from the cluster's history."""
 
-    since: float = 0.0  # seconds since the epoch
+    since: float = 0.0  # Seconds since the epoch.
     until: float | None = None
-    severity: Literal["info", "warning", "alarm"] = "info"  # at least
-    of: str = ""  # a hierarchy, resource or node
+    severity: Literal["info", "warning", "alarm"] = "info"  # Minimum severity.
+    of: str = ""  # The name of a hierarchy, resource or node to filter by.
     limit: Annotated[int, msgspec.Meta(ge=1, le=LARGEST_LIMIT)] = 100
-    here: bool = False  # of the answering node alone
-    after: str = ""  # HistoryReport.after of an earlier answer: only what came since
+    here: bool = False  # Query only the local node.
+    after: str = ""  # The cursor `HistoryReport.after` from an earlier response. Selects only later events.
 
     def is_event(self, event: EventView, tags: Sequence[str] = ()) -> bool:
-        """`tags`: the resources of the hierarchy that `of` names."""
+        """Return whether an event matches the query's period, severity and name filters.
+
+        If the name filter `of` refers to a hierarchy, `tags` lists the resources of that hierarchy.
+        """
         severities = SEVERITIES[SEVERITIES.index(self.severity) :]
-        named = {event.hierarchy, event.tag, event.node, event.peer}
+        names = {event.hierarchy, event.tag, event.node, event.peer}
         return (
             self._is_time(event.time)
             and (event.severity in severities or event.severity not in SEVERITIES)
-            and (not self.of or self.of in named or event.tag in tags)
+            and (not self.of or self.of in names or event.tag in tags)
         )
 
     def is_timeline(self, timeline: TimelineReport) -> bool:
-        """Does it begin at such a time, and concern what is named?"""
-        named = {timeline.hierarchy, timeline.node}
-        return self._is_time(timeline.start_time) and (not self.of or self.of in named)
+        """Return whether a timeline starts within the query's period and matches its name filter."""
+        names = {timeline.hierarchy, timeline.node}
+        return self._is_time(timeline.start_time) and (not self.of or self.of in names)
 
     def _is_time(self, at: float) -> bool:
         return self.since <= at and (self.until is None or at < self.until)
 
 
 def merged(by_node: Mapping[str, Sequence[EventView]]) -> Iterator[EventView]:
-    """All events by time."""
+    """Merge the event lists of several nodes by time, preserving the order within each node."""
 
     def dated(events: Sequence[EventView]) -> Iterator[tuple[float, str, int, EventView]]:
-        latest = accumulate((each.time for each in events), max)  # a clock that was set back
-        return ((at, each.node, each.id, each) for at, each in zip(latest, events, strict=True))
+        # The running maximum keeps the sort key monotonic if the node's clock was set back.
+        latest = accumulate((event.time for event in events), max)
+        return ((at, event.node, event.id, event) for at, event in zip(latest, events, strict=True))
 
     return (event for *_, event in heapq.merge(*map(dated, by_node.values())))
 
 
 def write_places(ids: Mapping[str, int]) -> str:
-    """The newest id told of each node, for `Wanted.after`."""
+    """Encode the last event ID returned from each node as a pagination cursor for `HistoryQuery.after`."""
     return ",".join(f"{node}:{number}" for node, number in ids.items())
 
 
 def read_places(text: str) -> dict[str, int]:
-    """The other way round; raises ValueError."""
-    parts = (each.rpartition(":") for each in text.split(",") if each)
+    """Decode a pagination cursor into the last event ID of each node.
+
+    Raise `ValueError` if the cursor is malformed.
+    """
+    parts = (entry.rpartition(":") for entry in text.split(",") if entry)
     return {node: int(number) for node, _, number in parts}

@@ -1,4 +1,4 @@
-"""Finding what an operator named: people type a hierarchy's name or the tag of any resource in it."""
+"""Queries on a status report: find a hierarchy by its name or a resource tag, and test its state."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ from agent.api.errors import ApiError
 from agent.api.reports import HierarchyView, StatusReport
 
 RUNNING = frozenset({"ISP", "ISU"})
-CHANGING = frozenset({"restore", "remove", "force-remove", "recover"})  # a check changes nothing
+# Actions that change a resource's state, unlike checks.
+CHANGING = frozenset({"restore", "remove", "force-remove", "recover"})
 
 
 def find_hierarchy(status: StatusReport, name: str) -> HierarchyView | None:
-    """The hierarchy of that name, or else the one that holds the resource of that tag."""
+    """Return the hierarchy called `name`, otherwise the hierarchy with a resource tagged `name`, or None."""
     for hierarchy in status.hierarchies:
         if hierarchy.name == name:
             return hierarchy
@@ -18,29 +19,35 @@ def find_hierarchy(status: StatusReport, name: str) -> HierarchyView | None:
 
 
 def named(status: StatusReport, name: str) -> HierarchyView:
-    """The same for who can't go on without; raises ApiError."""
+    """Return the hierarchy that has the given name or resource tag. Raise `ApiError` if there is none."""
     hierarchy = find_hierarchy(status, name)
     if hierarchy is None:
-        raise ApiError(unknown(status, name), "`kage status` shows hierarchies and tags")
+        raise ApiError(unknown(status, name), "run `kage status` to list the hierarchies and resource tags")
     return hierarchy
 
 
 def unknown(status: StatusReport, name: str) -> str:
-    """That no hierarchy or resource has this name, and what has it, or one much like it."""
-    if name in status.pools:
-        return f"{name} is a pool: `kage pools` shows it, `kage pool` starts, stops and changes it"
-    if name in status.workers:
-        return f"{name} is a worker, which runs pools alone: see `kage pools`; `kage maintenance` works there"
-    import difflib  # noqa: PLC0415 (only after a mistake)
+    """Return the error message for a name that matches no hierarchy or resource.
 
-    known = [each.name for each in status.hierarchies]
-    known += [resource.tag for each in status.hierarchies for resource in each.resources]
+    The message explains if the name belongs to a pool or a worker, and otherwise suggests a similar name.
+    """
+    if name in status.pools:
+        return f"{name} is a pool, not a hierarchy. Use `kage pools` to show it and `kage pool` to control it"
+    if name in status.workers:
+        return (
+            f"{name} is a worker node, which runs only pool instances. Use `kage pools` to show them, or run "
+            "`kage maintenance` on that node"
+        )
+    import difflib  # noqa: PLC0415 (needed only on this error path)
+
+    known = [hierarchy.name for hierarchy in status.hierarchies]
+    known += [resource.tag for hierarchy in status.hierarchies for resource in hierarchy.resources]
     close = difflib.get_close_matches(name, known, n=1)
-    return f'nothing is called "{name}"' + (f'; did you mean "{close[0]}"?' if close else "")
+    return f'no hierarchy or resource is named "{name}"' + (f'; did you mean "{close[0]}"?' if close else "")
 
 
 def hierarchy_of_resource(status: StatusReport, tag: str) -> HierarchyView | None:
-    """The hierarchy that holds the resource of that tag."""
+    """Return the hierarchy that contains the resource with the given tag, or None."""
     for hierarchy in status.hierarchies:
         if any(resource.tag == tag for resource in hierarchy.resources):
             return hierarchy
@@ -48,33 +55,42 @@ def hierarchy_of_resource(status: StatusReport, tag: str) -> HierarchyView | Non
 
 
 def is_in_service(hierarchy: HierarchyView) -> bool:
-    """Does all of it run on its owner, as far as is known?"""
+    """Return whether all resources of the hierarchy are known to be running on its owner."""
     owner = hierarchy.owner or ""
     if owner not in hierarchy.nodes or hierarchy.nodes[owner].phase != "running":
         return False
-    states = (each.nodes.get(owner) for each in hierarchy.resources)
-    return all(on is not None and on.state in RUNNING for on in states)
+    states = (resource.nodes.get(owner) for resource in hierarchy.resources)
+    return all(status is not None and status.state in RUNNING for status in states)
 
 
 def runs_here(status: StatusReport, hierarchy: HierarchyView) -> bool:
-    """Has the answering node started it, and may it go on? Single resources of it may have failed."""
-    here, authority = hierarchy.nodes.get(status.node), hierarchy.authority
-    started = hierarchy.owner == status.node and here is not None and here.phase == "running"
+    """Return whether the reporting node has started the hierarchy and still holds any lease that it needs.
+
+    Individual resources of the hierarchy may have failed.
+    """
+    local, authority = hierarchy.nodes.get(status.node), hierarchy.authority
+    started = hierarchy.owner == status.node and local is not None and local.phase == "running"
     return started and (authority is None or authority.standing == "held")
 
 
 def failed(hierarchy: HierarchyView) -> list[str]:
-    """What failed where it should run, with nothing in progress to fix it; what others depend on first."""
+    """Return the tags of the resources that have failed on the hierarchy's owner, dependencies first.
+
+    The list is empty unless the hierarchy is starting or running there, and also while an action that changes
+    a resource's state, and so may fix the failure, is in progress.
+    """
     owner = hierarchy.owner or ""
     if owner not in hierarchy.nodes or hierarchy.nodes[owner].phase not in {"starting", "running"}:
         return []
-    if any(on.action in CHANGING for each in hierarchy.resources for on in each.nodes.values()):
+    if any(
+        status.action in CHANGING for resource in hierarchy.resources for status in resource.nodes.values()
+    ):
         return []
-    states = ((each.tag, each.nodes.get(owner)) for each in reversed(hierarchy.resources))
-    return [tag for tag, on in states if on is not None and on.state == "OSF"]
+    states = ((resource.tag, resource.nodes.get(owner)) for resource in reversed(hierarchy.resources))
+    return [tag for tag, status in states if status is not None and status.state == "OSF"]
 
 
 def left_running(hierarchy: HierarchyView) -> bool:
-    """Was the owner's agent stopped, and is still?"""
+    """Return whether the owner's agent was stopped with the hierarchy left running, and is still down."""
     owner = hierarchy.nodes.get(hierarchy.owner or "")
     return hierarchy.unattended and owner is not None and owner.phase == "unknown"

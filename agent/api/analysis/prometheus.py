@@ -1,6 +1,8 @@
-"""Figures for Prometheus, in its text format 0.0.4 (prometheus.io/docs/instrumenting/exposition_formats).
+"""Renders metrics in the Prometheus text format 0.0.4 (prometheus.io/docs/instrumenting/exposition_formats).
 
-Keeps: what is unknown has no sample, rather than a zero; each node tells what it sees itself.
+Invariants:
+- An unknown value produces no sample, rather than a zero.
+- Each node exports only its own view of the cluster.
 """
 
 from __future__ import annotations
@@ -19,83 +21,109 @@ from agent.pools.reports import PoolShown, Watched
 
 PREFIX = "kagemusha_"
 STANDINGS = ("alive", "lost", "left", "never-heard")
-INSTANCE_STATES = (*(each.value for each in InstanceState), "lost")
+INSTANCE_STATES = (*(state.value for state in InstanceState), "lost")
 WATCHES_NOTHING = Watched()
 RESOURCE_STATES = ("ISP", "ISU", "OSU", "OSF", "unknown")
 
 
 class Metric(NamedTuple):
-    """What a family of samples is, in words; docs/metrics.md says the same."""
+    """The type and help text of a Prometheus metric family. docs/metrics.md lists every family."""
 
     type: str  # "gauge" | "counter"
     help: str
 
 
 METRICS = {
-    "agent_info": Metric("gauge", "1; the agent that answers: its version and its configuration's digest."),
-    "warnings": Metric("gauge", "Warnings in kage status."),
-    "peer_standing": Metric("gauge", "1 for what a peer is to this node: alive, lost, left, never-heard."),
-    "peer_config_same": Metric("gauge", "1 if a peer runs with the same configuration as this node."),
-    "path_up": Metric("gauge", "1 while a comm path to a peer is up."),
-    "path_rtt_seconds": Metric("gauge", "Round-trip time of the newest answered heartbeat on a comm path."),
-    "path_loss_ratio": Metric("gauge", "Lost heartbeats among the last hundred on a comm path, 0 to 1."),
+    "agent_info": Metric("gauge", "Always 1. The labels give the agent's version and configuration digest."),
+    "warnings": Metric("gauge", "Number of warnings shown by kage status."),
+    "peer_standing": Metric("gauge", "1 for the peer's current status: alive, lost, left or never-heard."),
+    "peer_config_same": Metric("gauge", "1 if the peer has the same active configuration as this node."),
+    "path_up": Metric("gauge", "1 while the comm path to the peer is up."),
+    "path_rtt_seconds": Metric("gauge", "Round-trip time of the last acknowledged heartbeat on a comm path."),
+    "path_loss_ratio": Metric("gauge", "Fraction of the last 100 heartbeats lost on a comm path, 0 to 1."),
     "heartbeats_sent_total": Metric("counter", "Heartbeats sent since the agent started."),
     "heartbeats_heard_total": Metric("counter", "Valid heartbeats received since the agent started."),
     "dropped_total": Metric("counter", "Datagrams, frames and messages dropped since the agent started."),
     "arbiter_trouble": Metric("gauge", "1 while the arbiter is unavailable."),
-    "hierarchy_owner": Metric("gauge", "1 for the node that owns a hierarchy, 0 for the others."),
-    "hierarchy_in_service": Metric("gauge", "1 while all of a hierarchy runs on its owner."),
-    "hierarchy_held": Metric("gauge", "1 while an operator holds a hierarchy out of service."),
-    "hierarchy_maintenance": Metric("gauge", "1 while a hierarchy is in maintenance."),
-    "node_maintenance": Metric("gauge", "1 while a node is in maintenance."),
-    "hierarchy_term": Metric("gauge", "A hierarchy's term: it grows with each change of the owner."),
-    "hierarchy_eligible": Metric("gauge", "1 for each node that could run a hierarchy now."),
-    "resource_state": Metric("gauge", "1 for a resource's state on a node: ISP, ISU, OSU, OSF, unknown."),
-    "pool_waiting": Metric("gauge", "Requests that wait for a member of a load balancer's pool."),
-    "pool_member_state": Metric("gauge", "1 for a member's state: up, down, closing, draining, drained."),
-    "pool_member_requests": Metric("gauge", "Requests that a member is answering."),
-    "pool_member_requests_total": Metric("counter", "Requests that a member got since the balancer started."),
-    "pool_member_answer_seconds": Metric("gauge", "How long a member takes for an answer, on average."),
-    "class_requests_total": Metric("counter", "Requests of a class since the balancer was reloaded."),
-    "class_refused_total": Metric("counter", "Requests of a class that were refused for a full queue."),
-    "class_in_time_total": Metric("counter", "Requests of a class that were answered within its goal."),
-    "instance_state": Metric("gauge", "1 for the state of a pool's instance on a node; where it is planned."),
-    "instance_wanted": Metric("gauge", "1 for each node on which an instance of a pool belongs."),
-    "instances_least": Metric("gauge", "How many instances of a pool run at least."),
+    "hierarchy_owner": Metric("gauge", "1 for the node that owns the hierarchy, 0 for the other nodes."),
+    "hierarchy_in_service": Metric("gauge", "1 while all resources of the hierarchy run on its owner."),
+    "hierarchy_held": Metric("gauge", "1 while an operator keeps the hierarchy out of service."),
+    "hierarchy_maintenance": Metric("gauge", "1 while the hierarchy is in maintenance."),
+    "node_maintenance": Metric("gauge", "1 while the node is in maintenance."),
+    "hierarchy_term": Metric(
+        "gauge", "Election term of the hierarchy. It increases with each change of owner."
+    ),
+    "hierarchy_eligible": Metric("gauge", "1 if the node is currently eligible to run the hierarchy."),
+    "resource_state": Metric(
+        "gauge", "1 for the resource's state on the node: ISP, ISU, OSU, OSF or unknown."
+    ),
+    "pool_waiting": Metric("gauge", "Requests queued for a backend in the load balancer's pool."),
+    "pool_member_state": Metric(
+        "gauge", "1 for the backend's state: up, down, closing, draining or drained."
+    ),
+    "pool_member_requests": Metric("gauge", "Requests that the backend is currently processing."),
+    "pool_member_requests_total": Metric(
+        "counter", "Requests sent to the backend since the load balancer started."
+    ),
+    "pool_member_answer_seconds": Metric("gauge", "Average response time of the backend."),
+    "class_requests_total": Metric(
+        "counter", "Requests in the request class since the load balancer was reloaded."
+    ),
+    "class_refused_total": Metric(
+        "counter", "Requests in the request class that were rejected because the queue was full."
+    ),
+    "class_in_time_total": Metric(
+        "counter", "Requests in the request class that met its response time goal."
+    ),
+    "instance_state": Metric(
+        "gauge", "1 for the state of the pool's instance on the node. Exported by the coordinating node."
+    ),
+    "instance_wanted": Metric("gauge", "1 if an instance of the pool should run on the node."),
+    "instances_least": Metric("gauge", "Configured minimum number of instances in the pool."),
     "instances_load_ratio": Metric(
-        "gauge", "Load of a pool as a share of its capacity; above 1 when overloaded."
+        "gauge", "Load of the pool as a fraction of its capacity. Above 1 when overloaded."
     ),
-    "roll_left": Metric("gauge", "Nodes that a rolling change of a pool has yet to go through."),
-    "roll_halted": Metric("gauge", "1 while a rolling change of a pool is halted."),
-    "worker_cpu_ratio": Metric("gauge", "How busy a worker's processors are, 0 to 1."),
-    "worker_memory_free_bytes": Metric("gauge", "Free memory of a worker."),
-    "health_breached": Metric("gauge", "1 while something breaches a health policy."),
-    "health_restarts_total": Metric("counter", "How often a health policy restarted something."),
-    "mirror_in_sync": Metric("gauge", "1 for each node whose copy holds every acknowledged write."),
-    "mirror_size_bytes": Metric("gauge", "Size of a mirror; on the source."),
-    "mirror_leg_state": Metric("gauge", "1 for the state of a target's copy; on the source."),
+    "roll_left": Metric("gauge", "Nodes that the pool's rolling change has not processed yet."),
+    "roll_halted": Metric("gauge", "1 while the pool's rolling change is halted."),
+    "worker_cpu_ratio": Metric("gauge", "CPU utilization of the worker node, 0 to 1."),
+    "worker_memory_free_bytes": Metric("gauge", "Free memory on the worker node."),
+    "health_breached": Metric("gauge", "1 while a pool instance or hierarchy violates the health policy."),
+    "health_restarts_total": Metric("counter", "Restarts triggered by the health policy."),
+    "mirror_in_sync": Metric("gauge", "1 if the node's replica holds every acknowledged write."),
+    "mirror_size_bytes": Metric("gauge", "Size of the mirror. Exported by the source node."),
+    "mirror_leg_state": Metric(
+        "gauge", "1 for the state of the target replica. Exported by the source node."
+    ),
     "mirror_leg_copied_ratio": Metric(
-        "gauge", "How much of the copy under way is done, 0 to 1; on the source."
+        "gauge", "Progress of the running resync, 0 to 1. Exported by the source node."
     ),
-    "mirror_leg_left_bytes": Metric("gauge", "What is left of the copy under way; on the source."),
-    "mirror_leg_rate_bytes_per_second": Metric("gauge", "How fast the copy under way is; on the source."),
-    "mirror_leg_lag_bytes": Metric("gauge", "What a target's copy lacks; on the source."),
+    "mirror_leg_left_bytes": Metric(
+        "gauge", "Data that the running resync has yet to copy. Exported by the source node."
+    ),
+    "mirror_leg_rate_bytes_per_second": Metric(
+        "gauge", "Throughput of the running resync. Exported by the source node."
+    ),
+    "mirror_leg_lag_bytes": Metric(
+        "gauge", "Data missing from the target replica. Exported by the source node."
+    ),
     "mirror_leg_lag_seconds": Metric(
-        "gauge", "For how long a target's copy has been incomplete, or how far it is behind; on the source."
+        "gauge",
+        "Replication lag of the target replica, or the time for which it has been incomplete. "
+        "Exported by the source node.",
     ),
     "mirror_leg_stalled_seconds": Metric(
-        "gauge", "For how long writes have waited for a target; on the source."
+        "gauge", "Time for which writes have been waiting for the target. Exported by the source node."
     ),
     "mirror_leg_answer_seconds": Metric(
-        "gauge", "How long a target takes for an answer, on average of the last seconds; on the source."
+        "gauge", "Average response time of the target over the last few seconds. Exported by the source node."
     ),
 }
 
 
 class Sample(NamedTuple):
-    """One value of one family, told from others of it by its labels."""
+    """One value of a Prometheus metric family, identified within the family by its labels."""
 
-    name: str  # a key of METRICS
+    name: str  # A key of `METRICS`.
     labels: dict[str, str]
     value: float
 
@@ -106,22 +134,24 @@ def metrics(
     pools: Iterable[PoolReport] = (),
     watched: Watched = WATCHES_NOTHING,
 ) -> str:
-    """All there is to tell; families without a sample are left out."""
-    found = dict[str, list[Sample]]()
+    """Render all metrics in the Prometheus text format, omitting families that have no samples."""
+    by_family = dict[str, list[Sample]]()
     for sample in (*samples(status, mirrors), *chain.from_iterable(map(_pool, pools)), *_watched(watched)):
-        found.setdefault(sample.name, []).append(sample)
+        by_family.setdefault(sample.name, []).append(sample)
     lines = []
     for name, metric in METRICS.items():
-        if name in found:
+        if name in by_family:
             lines += [f"# HELP {PREFIX}{name} {metric.help}", f"# TYPE {PREFIX}{name} {metric.type}"]
-            lines += [_line(sample) for sample in found[name]]
+            lines += [_line(sample) for sample in by_family[name]]
     return "\n".join(lines) + "\n"
 
 
 def samples(status: StatusReport, mirrors: Iterable[MirrorReport]) -> Iterator[Sample]:
-    """Every value, family by family or not."""
-    about = {"cluster": status.cluster, "node": status.node, "quorum": status.quorum}
-    yield Sample("agent_info", {**about, "version": status.version, "config_digest": status.config_digest}, 1)
+    """Yield the samples for the agent, its peers, the hierarchies and the mirrors, not grouped by family."""
+    identity = {"cluster": status.cluster, "node": status.node, "quorum": status.quorum}
+    yield Sample(
+        "agent_info", {**identity, "version": status.version, "config_digest": status.config_digest}, 1
+    )
     yield Sample("warnings", {}, len(status.warnings))
     yield Sample("heartbeats_sent_total", {}, status.counters.heartbeats_sent)
     yield Sample("heartbeats_heard_total", {}, status.counters.heartbeats_heard)
@@ -154,86 +184,91 @@ def _peer(peer: NodeView, digest: str) -> Iterator[Sample]:
 
 
 def _hierarchy(view: HierarchyView) -> Iterator[Sample]:
-    of = {"hierarchy": view.name}
-    yield Sample("hierarchy_in_service", of, is_in_service(view))
-    yield Sample("hierarchy_held", of, view.held)
-    yield Sample("hierarchy_maintenance", of, view.maintenance is not None)
-    yield Sample("hierarchy_term", of, view.term)
-    for node, on in view.nodes.items():
-        yield Sample("hierarchy_owner", {**of, "node": node}, node == view.owner)
-        yield Sample("hierarchy_eligible", {**of, "node": node}, on.eligible)
+    base = {"hierarchy": view.name}
+    yield Sample("hierarchy_in_service", base, is_in_service(view))
+    yield Sample("hierarchy_held", base, view.held)
+    yield Sample("hierarchy_maintenance", base, view.maintenance is not None)
+    yield Sample("hierarchy_term", base, view.term)
+    for node, node_status in view.nodes.items():
+        yield Sample("hierarchy_owner", {**base, "node": node}, node == view.owner)
+        yield Sample("hierarchy_eligible", {**base, "node": node}, node_status.eligible)
     for resource in view.resources:
-        for node, there in resource.nodes.items():
-            labels = {**of, "resource": resource.tag, "node": node}
+        for node, resource_status in resource.nodes.items():
+            labels = {**base, "resource": resource.tag, "node": node}
             for state in RESOURCE_STATES:
-                yield Sample("resource_state", {**labels, "state": state}, state == there.state)
+                yield Sample("resource_state", {**labels, "state": state}, state == resource_status.state)
 
 
 def _pool(report: PoolReport) -> Iterator[Sample]:
-    for seen in report.nodes.values():  # this node's alone
-        of = {"hierarchy": report.hierarchy, "resource": report.tag, "pool": seen.pool}
-        yield Sample("pool_waiting", of, seen.waiting)
-        for each in seen.members:
-            labels = {**of, "member": each.name}
+    for details in report.nodes.values():  # The report contains only the local node.
+        base = {"hierarchy": report.hierarchy, "resource": report.tag, "pool": details.pool}
+        yield Sample("pool_waiting", base, details.waiting)
+        for member in details.members:
+            labels = {**base, "member": member.name}
             for state in MEMBER_STATES:
-                yield Sample("pool_member_state", {**labels, "state": state}, state == each.state)
-            yield Sample("pool_member_requests_total", labels, each.total)
-            yield Sample("pool_member_requests", labels, each.under_way)
-            yield Sample("pool_member_answer_seconds", labels, each.answer_ms / 1_000)
-        for fared in seen.classes:
-            labels = {**of, "class": fared.name}
-            yield Sample("class_requests_total", labels, fared.requests)
-            yield Sample("class_refused_total", labels, fared.refused)
-            yield Sample("class_in_time_total", labels, fared.in_time)
+                yield Sample("pool_member_state", {**labels, "state": state}, state == member.state)
+            yield Sample("pool_member_requests_total", labels, member.total)
+            yield Sample("pool_member_requests", labels, member.under_way)
+            yield Sample("pool_member_answer_seconds", labels, member.answer_ms / 1_000)
+        for request_class in details.classes:
+            labels = {**base, "class": request_class.name}
+            yield Sample("class_requests_total", labels, request_class.requests)
+            yield Sample("class_refused_total", labels, request_class.refused)
+            yield Sample("class_in_time_total", labels, request_class.in_time)
 
 
 def _watched(watched: Watched) -> Iterator[Sample]:
     for pool in watched.pools:
         yield from _instances(pool)
-    workers = {each.node: each for pool in watched.pools for each in pool.instances if each.state != "lost"}
+    workers = {
+        instance.node: instance
+        for pool in watched.pools
+        for instance in pool.instances
+        if instance.state != "lost"
+    }
     for node, worker in workers.items():
         if worker.cpu is not None:
             yield Sample("worker_cpu_ratio", {"node": node}, worker.cpu)
         if worker.memory_free_mib is not None:
             yield Sample("worker_memory_free_bytes", {"node": node}, worker.memory_free_mib << 20)
-    for each in watched.policies:
-        labels = {"policy": each.policy, "name": each.name, "node": each.node}
-        yield Sample("health_breached", labels, each.breached)
-        yield Sample("health_restarts_total", labels, each.restarts)
+    for policy in watched.policies:
+        labels = {"policy": policy.policy, "name": policy.name, "node": policy.node}
+        yield Sample("health_breached", labels, policy.breached)
+        yield Sample("health_restarts_total", labels, policy.restarts)
 
 
 def _instances(pool: PoolShown) -> Iterator[Sample]:
-    of = {"pool": pool.name}
-    for each in pool.instances:
-        labels = {**of, "node": each.node}
-        yield Sample("instance_wanted", labels, each.belongs)
+    base = {"pool": pool.name}
+    for instance in pool.instances:
+        labels = {**base, "node": instance.node}
+        yield Sample("instance_wanted", labels, instance.belongs)
         for state in INSTANCE_STATES:
-            yield Sample("instance_state", {**labels, "state": state}, state == each.state)
-    yield Sample("instances_least", of, pool.least)
+            yield Sample("instance_state", {**labels, "state": state}, state == instance.state)
+    yield Sample("instances_least", base, pool.least)
     if pool.load is not None:
-        yield Sample("instances_load_ratio", of, pool.load)
-    yield Sample("roll_left", of, pool.left)
-    yield Sample("roll_halted", of, pool.halted)
+        yield Sample("instances_load_ratio", base, pool.load)
+    yield Sample("roll_left", base, pool.left)
+    yield Sample("roll_halted", base, pool.halted)
 
 
 def _mirror(mirror: MirrorReport, me: str) -> Iterator[Sample]:
-    of = {"hierarchy": mirror.hierarchy, "resource": mirror.tag}
+    base = {"hierarchy": mirror.hierarchy, "resource": mirror.tag}
     for copy in copies(mirror).each:
-        yield Sample("mirror_in_sync", {**of, "node": copy.node}, copy.counts and not copy.useless)
+        yield Sample("mirror_in_sync", {**base, "node": copy.node}, copy.counts and not copy.useless)
     details = mirror.nodes[me].details if me in mirror.nodes else None
     if details is None or details.role != "source":
         return
     if details.size_bytes is not None:
-        yield Sample("mirror_size_bytes", of, details.size_bytes)
+        yield Sample("mirror_size_bytes", base, details.size_bytes)
     for leg in details.legs:
-        yield from _leg(leg, {**of, "target": leg.node})
+        yield from _leg(leg, {**base, "target": leg.node})
 
 
 def _leg(leg: LegDetails, labels: dict[str, str]) -> Iterator[Sample]:
     for state in LEG_STATES:
         yield Sample("mirror_leg_state", {**labels, "state": state}, state == leg.state)
     yield Sample("mirror_leg_stalled_seconds", labels, leg.stalled_ms / 1_000)
-    known = {
+    values = {
         "mirror_leg_answer_seconds": None if leg.answer_ms is None else leg.answer_ms / 1_000,
         "mirror_leg_copied_ratio": None if leg.percent is None else leg.percent / 100,
         "mirror_leg_left_bytes": leg.bytes_left,
@@ -241,7 +276,7 @@ def _leg(leg: LegDetails, labels: dict[str, str]) -> Iterator[Sample]:
         "mirror_leg_lag_bytes": leg.lacks_bytes,
         "mirror_leg_lag_seconds": (leg.lag_s or 0) if leg.state == "in-sync" else leg.lag_s,
     }
-    for name, value in known.items():
+    for name, value in values.items():
         if value is not None:
             yield Sample(name, labels, value)
 

@@ -1,4 +1,4 @@
-"""A mirror's copies, as `agent.core.policy.replica_rules` judges them, from what is shown of them."""
+"""Derives mirror reports from the cluster status, and converts them for `agent.core.policy.replica_rules`."""
 
 from __future__ import annotations
 
@@ -18,43 +18,53 @@ PRESENT = frozenset({"self", "alive"})
 
 
 def copy_views(report: HierarchyReport | None) -> dict[str, CopyView]:
-    """What a node's kits have found, by resource."""
-    told = report.copies if report is not None else ()
-    return {each.tag: CopyView(holds=each.holds.value, as_of_time=each.as_of_s or None) for each in told}
+    """Return the replica states in one node's hierarchy report, by resource tag."""
+    replicas = report.copies if report is not None else ()
+    return {
+        replica.tag: CopyView(holds=replica.holds.value, as_of_time=replica.as_of_s or None)
+        for replica in replicas
+    }
 
 
 def mirrors_known(status: StatusReport, tag: str | None = None) -> list[MirrorReport]:
-    """Every replicated resource, or the one of that tag, as far as one node knows without asking kits."""
+    """Return a report for every mirror, or only for the mirror `tag`, from the status report alone.
+
+    No recovery kit is queried, so the reports contain no kit details.
+    """
     standings = {node.name: node.standing for node in status.nodes}
     return [
         MirrorReport(
-            tag=each.tag,
-            kit=each.kit,
+            tag=resource.tag,
+            kit=resource.kit,
             hierarchy=hierarchy.name,
             owner=hierarchy.owner,
             in_service=is_in_service(hierarchy),
             in_sync=hierarchy.in_sync,
-            nodes={node: _on_node(hierarchy, each.tag, node, standings) for node in hierarchy.nodes},
+            nodes={node: _on_node(hierarchy, resource.tag, node, standings) for node in hierarchy.nodes},
         )
         for hierarchy in status.hierarchies
-        for each in hierarchy.resources
-        if each.replicated and tag in {None, each.tag}
+        for resource in hierarchy.resources
+        if resource.replicated and tag in {None, resource.tag}
     ]
 
 
 def _on_node(hierarchy: HierarchyView, tag: str, node: str, standings: Mapping[str, str]) -> MirrorOnNode:
     copy, standing = hierarchy.nodes[node].copies.get(tag), standings.get(node, "never-heard")
     in_sync = node in hierarchy.in_sync
-    on = MirrorOnNode(
+    node_status = MirrorOnNode(
         standing=standing,
         in_sync=in_sync,
         may_lack_writes_of=_alone_perhaps(hierarchy, node, standings) if in_sync else [],
     )
-    return on if copy is None else replace(on, holds=copy.holds, as_of_time=copy.as_of_time)
+    return node_status if copy is None else replace(node_status, holds=copy.holds, as_of_time=copy.as_of_time)
 
 
 def _alone_perhaps(hierarchy: HierarchyView, without: str, standings: Mapping[str, str]) -> list[str]:
-    """Nodes that may have agreed with others to go on without that copy, which only they could tell."""
+    """Return the unreachable in-sync nodes that may have continued writing without the replica on `without`.
+
+    Such a node may have had a majority remove that replica from the in-sync set without the reporting node
+    learning of it.
+    """
     if is_in_service(hierarchy) and standings.get(hierarchy.owner or "") in PRESENT:
         return []
     return [
@@ -65,7 +75,7 @@ def _alone_perhaps(hierarchy: HierarchyView, without: str, standings: Mapping[st
 
 
 def copies(mirror: MirrorReport) -> Copies:
-    """What may be done to them is asked of this."""
+    """Convert a mirror report to the core's replica model, which decides which commands are allowed."""
     owner = mirror.nodes.get(mirror.owner or "")
     return Copies(
         hierarchy=mirror.hierarchy,
@@ -74,15 +84,17 @@ def copies(mirror: MirrorReport) -> Copies:
         each=tuple(
             Copy(
                 node=node,
-                counts=on.in_sync,
-                holds=_holds(on.holds),
-                present=on.standing in PRESENT,
-                as_of_s=round(on.as_of_time or 0),
+                counts=status.in_sync,
+                holds=_holds(status.holds),
+                present=status.standing in PRESENT,
+                as_of_s=round(status.as_of_time or 0),
             )
-            for node, on in mirror.nodes.items()
+            for node, status in mirror.nodes.items()
         ),
         filesystem_on=tuple(
-            node for node, on in mirror.nodes.items() if on.details is not None and on.details.disk.filesystem
+            node
+            for node, status in mirror.nodes.items()
+            if status.details is not None and status.details.disk.filesystem
         ),
     )
 
@@ -90,12 +102,12 @@ def copies(mirror: MirrorReport) -> Copies:
 def _holds(word: str) -> Holds:
     try:
         return Holds(word)
-    except ValueError:  # a newer agent's
+    except ValueError:  # The value comes from a newer agent.
         return Holds.UNKNOWN
 
 
 def as_of(copy: Copy) -> str:
-    """The date that a copy goes back to, by this machine's clock, such as "as of 2026-11-22 03:12"."""
+    """Describe the age of a replica's data in local time, such as "as of 2026-11-22 03:12"."""
     if not copy.as_of_s:
         return "of unknown age"
     return f"as of {time.strftime('%Y-%m-%d %H:%M', time.localtime(copy.as_of_s))}"

@@ -1,4 +1,4 @@
-"""How a failover, a switchover or a start went: bars made from the notices of the node that took over."""
+"""Builds the timeline of a failover, switchover or start from the event log of the node that took over."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from agent.api.reports import EventView, TimelineReport, TimelineStep
 from agent.core.enums import REASONS
 
-_CAUSES = {"owner-lost": "failover", "handed-over": "switchover"}  # by the reason for taking it
+_CAUSES = {"owner-lost": "failover", "handed-over": "switchover"}  # By takeover reason.
 _WHY = {reason.word: text for reason, text in REASONS.items()}
 _LOST, _SOUGHT, _TAKEN, _DENIED = "peer-lost", "ownership-sought", "ownership-taken", "ownership-denied"
 _CONFIRMATION = "confirmation"
@@ -19,7 +19,7 @@ _FENCING, _FENCED, _NOT_FENCED = "fencing-peer", "peer-fenced", "fencing-failed"
 
 
 class TimedStep(NamedTuple):
-    """One bar, by the clock of the node that tells of it."""
+    """One step of a takeover timeline, timed by the boot-time clock of the node that recorded it."""
 
     name: str
     began_ms: int
@@ -28,73 +28,88 @@ class TimedStep(NamedTuple):
 
 
 def timelines(events: Sequence[EventView], limit: int) -> list[TimelineReport]:
-    """The newest `limit`, newest first, from events oldest first."""
+    """Return the newest `limit` timelines, newest first, from one node's events in chronological order."""
     return list(islice(_newest_first(events), limit))
 
 
 def every_timeline(of_nodes: Iterable[Sequence[EventView]]) -> Generator[None, None, list[TimelineReport]]:
-    """Those of several nodes, newest first; there may be thousands."""
-    found = list[TimelineReport]()
+    """Build all timelines from the event logs of several nodes, and return them newest first.
+
+    There can be thousands, so this generator yields after each timeline to let `in_slices` pause the work.
+    """
+    result = list[TimelineReport]()
     for events in of_nodes:
-        for each in _newest_first(events):
-            found.append(each)
+        for timeline in _newest_first(events):
+            result.append(timeline)
             yield
-    return sorted(found, key=lambda each: each.start_time, reverse=True)
+    return sorted(result, key=lambda timeline: timeline.start_time, reverse=True)
 
 
 def _newest_first(events: Sequence[EventView]) -> Iterator[TimelineReport]:
-    """Without starts that never began."""
-    starts = [index for index, each in enumerate(events) if each.kind == _SOUGHT]
-    found = (_timeline(events, index) for index in reversed(starts))
-    return (each for each in found if each.steps or each.cause != "start")
+    """Return the timelines in one node's events, newest first, omitting starts that have no steps."""
+    starts = [index for index, event in enumerate(events) if event.kind == _SOUGHT]
+    candidates = (_timeline(events, index) for index in reversed(starts))
+    return (timeline for timeline in candidates if timeline.steps or timeline.cause != "start")
 
 
 def until_owned(events: Sequence[EventView], sought: int) -> list[TimedStep]:
-    """What led to a takeover, and ownership itself."""
+    """Return the steps of a takeover up to and including the acquisition of ownership.
+
+    `sought` is the index of the takeover's `ownership-sought` event in `events`.
+    """
     return _until_owned(*_story(events, sought))
 
 
 def actions(events: Sequence[EventView]) -> Iterator[TimedStep]:
-    """Every action of a kit."""
-    for each in events:
-        if each.kind == "action-finished":
-            began_ms = each.at_ms - (each.took_ms or 0)
-            yield TimedStep(f"{each.action} {each.tag}", began_ms, each.at_ms, each.outcome or "unknown")
+    """Yield a timeline step for each recovery kit action that finished in `events`."""
+    for event in events:
+        if event.kind == "action-finished":
+            start_ms = event.at_ms - (event.took_ms or 0)
+            yield TimedStep(f"{event.action} {event.tag}", start_ms, event.at_ms, event.outcome or "unknown")
 
 
 def with_removal(timeline: TimelineReport, events: Sequence[EventView], since: float) -> TimelineReport:
-    """The same from when another node began to stop the hierarchy, by the clocks on their walls."""
+    """Return a copy of `timeline` that also includes the other nodes' actions to stop the hierarchy.
+
+    Only actions that finished at or after `since` are included. The nodes' steps are aligned by wall-clock
+    time.
+    """
     removal = [
-        (each.time - (each.took_ms or 0) / 1_000, each)
-        for each in events
-        if (each.kind, each.hierarchy) == ("action-finished", timeline.hierarchy)
-        and each.node != timeline.node
-        and since <= each.time <= timeline.start_time + timeline.total_ms / 1_000
+        (event.time - (event.took_ms or 0) / 1_000, event)
+        for event in events
+        if (event.kind, event.hierarchy) == ("action-finished", timeline.hierarchy)
+        and event.node != timeline.node
+        and since <= event.time <= timeline.start_time + timeline.total_ms / 1_000
     ]
-    start = min([timeline.start_time, *(began for began, _ in removal)])
-    later_ms = round((timeline.start_time - start) * 1_000)
+    start = min([timeline.start_time, *(action_start for action_start, _ in removal)])
+    shift_ms = round((timeline.start_time - start) * 1_000)
     steps = [
         TimelineStep(
-            name=f"{each.action} {each.tag}",
-            start_ms=round((began - start) * 1_000),
-            length_ms=each.took_ms or 0,
-            outcome=each.outcome or "unknown",
+            name=f"{event.action} {event.tag}",
+            start_ms=round((action_start - start) * 1_000),
+            length_ms=event.took_ms or 0,
+            outcome=event.outcome or "unknown",
         )
-        for began, each in removal
+        for action_start, event in removal
     ]
     return replace(
         timeline,
         start_time=start,
-        total_ms=later_ms + timeline.total_ms,
-        steps=steps + [replace(each, start_ms=later_ms + each.start_ms) for each in timeline.steps],
+        total_ms=shift_ms + timeline.total_ms,
+        steps=steps + [replace(step, start_ms=shift_ms + step.start_ms) for step in timeline.steps],
     )
 
 
 def _story(events: Sequence[EventView], sought: int) -> tuple[Sequence[EventView], Sequence[EventView]]:
-    """What came before a node sought ownership, and from then on."""
+    """Return the events of one takeover as two lists, split at its `ownership-sought` event.
+
+    `sought` is the index of that event. The first list starts with the loss of the previous owner, and is
+    empty if that was not the cause.
+    """
     lost = _lost_before(events, sought)
     before = events[lost:sought] if lost is not None else ()
-    later = (events[index] for index in range(sought + 1, len(events)))  # few are read: no copy of all
+    # A generator avoids copying the whole log, of which only a few events are read.
+    later = (events[index] for index in range(sought + 1, len(events)))
     return before, [events[sought], *_until_the_end(later, events[sought])]
 
 
@@ -102,8 +117,8 @@ def _timeline(events: Sequence[EventView], sought: int) -> TimelineReport:
     first = events[sought]
     before, after = _story(events, sought)
     steps = [*_until_owned(before, after), *actions(after)]
-    steps.sort(key=lambda each: each.began_ms)
-    start_ms, end_ms = min([first.at_ms, *(each.began_ms for each in steps)]), after[-1].at_ms
+    steps.sort(key=lambda step: step.began_ms)
+    start_ms, end_ms = min([first.at_ms, *(step.began_ms for step in steps)]), after[-1].at_ms
     return TimelineReport(
         hierarchy=first.hierarchy or "",
         node=first.node,
@@ -115,12 +130,12 @@ def _timeline(events: Sequence[EventView], sought: int) -> TimelineReport:
         complete=after[-1].kind == "in-service",
         steps=[
             TimelineStep(
-                name=each.name,
-                start_ms=each.began_ms - start_ms,
-                length_ms=each.ended_ms - each.began_ms,
-                outcome=each.outcome,
+                name=step.name,
+                start_ms=step.began_ms - start_ms,
+                length_ms=step.ended_ms - step.began_ms,
+                outcome=step.outcome,
             )
-            for each in steps
+            for step in steps
         ],
     )
 
@@ -136,30 +151,34 @@ def _until_owned(before: Sequence[EventView], after: Sequence[EventView]) -> lis
 
 
 def _lost_before(events: Sequence[EventView], sought: int) -> int | None:
-    """Where the loss of the owner is told that led to this, if that is what did."""
+    """Return the index of the `peer-lost` event that caused a takeover, or None if there is none."""
     first = events[sought]
     if first.reason != "owner-lost":
         return None
     for index in range(sought - 1, -1, -1):
-        each = events[index]
-        if each.peer == first.peer and each.kind in {_LOST, "peer-alive"}:
-            same_boot = each.at_ms <= first.at_ms  # time begins anew with each boot
-            return index if each.kind == _LOST and same_boot else None
+        event = events[index]
+        if event.peer == first.peer and event.kind in {_LOST, "peer-alive"}:
+            same_boot = event.at_ms <= first.at_ms  # The boot-time clock restarts at every boot.
+            return index if event.kind == _LOST and same_boot else None
     return None
 
 
 def _until_the_end(events: Iterable[EventView], first: EventView) -> Iterator[EventView]:
-    """What happened to the hierarchy, and to the lost owner, until it was in service or gone again."""
+    """Yield the events of the takeover that starts with `first`, until it completes or is abandoned.
+
+    These are the events about the hierarchy and the results of fencing its lost owner.
+    """
     at_ms = first.at_ms
-    for each in events:
-        fence = each.kind in {_FENCED, _NOT_FENCED} and each.peer == first.peer  # told of no hierarchy
-        if each.hierarchy != first.hierarchy and not fence:
+    for event in events:
+        # Fencing events name no hierarchy.
+        fence = event.kind in {_FENCED, _NOT_FENCED} and event.peer == first.peer
+        if event.hierarchy != first.hierarchy and not fence:
             continue
-        if each.at_ms < at_ms or each.kind in {_SOUGHT, "out-of-service"}:
+        if event.at_ms < at_ms or event.kind in {_SOUGHT, "out-of-service"}:
             return
-        yield each
-        at_ms = each.at_ms
-        if each.kind == "in-service":
+        yield event
+        at_ms = event.at_ms
+        if event.kind == "in-service":
             return
 
 
@@ -170,27 +189,33 @@ def _silence(before: Sequence[EventView]) -> Iterator[TimedStep]:
 
 
 def _confirmation(before: Sequence[EventView], first: EventView) -> Iterator[TimedStep]:
-    """From the question, an alarm, to its last answer."""
-    told = [each for each in before if (each.kind, each.hierarchy) == (_CONFIRMATION, first.hierarchy)]
-    if told:
-        yield TimedStep("confirmation", told[0].at_ms, told[-1].at_ms)
+    """Yield the timeline step from a failover confirmation request to its last response, if any."""
+    confirmations = [
+        event for event in before if (event.kind, event.hierarchy) == (_CONFIRMATION, first.hierarchy)
+    ]
+    if confirmations:
+        yield TimedStep("confirmation", confirmations[0].at_ms, confirmations[-1].at_ms)
 
 
 def _fencing(story: Sequence[EventView], first: EventView) -> Iterator[TimedStep]:
-    """From the first try to the evidence. Only a failure that reads otherwise than the last is told."""
-    about = [each for each in story if each.peer is not None and each.peer == first.peer]
-    began = next((each for each in about if each.kind == _FENCING), None)
-    if began is None:
+    """Yield the step from the first attempt to fence the lost owner until fencing was confirmed.
+
+    A repeated failure is logged only if its text differs from the previous one, so individual attempts cannot
+    be shown.
+    """
+    peer_events = [event for event in story if event.peer is not None and event.peer == first.peer]
+    attempt = next((event for event in peer_events if event.kind == _FENCING), None)
+    if attempt is None:
         return
-    evidence = next((each for each in about if each.kind == _FENCED), None)
-    failed = any(each.kind == _NOT_FENCED for each in about)
+    evidence = next((event for event in peer_events if event.kind == _FENCED), None)
+    failed = any(event.kind == _NOT_FENCED for event in peer_events)
     outcome = "ok" if evidence is not None else "failed" if failed else "under way"
-    yield TimedStep(f"fencing {first.peer}", began.at_ms, (evidence or story[-1]).at_ms, outcome)
+    yield TimedStep(f"fencing {first.peer}", attempt.at_ms, (evidence or story[-1]).at_ms, outcome)
 
 
 def _ownership(after: Sequence[EventView]) -> Iterator[TimedStep]:
-    for each in after:
-        if each.kind in {_TAKEN, _DENIED}:
+    for event in after:
+        if event.kind in {_TAKEN, _DENIED}:
             yield TimedStep(
-                "ownership", after[0].at_ms, each.at_ms, "ok" if each.kind == _TAKEN else "denied"
+                "ownership", after[0].at_ms, event.at_ms, "ok" if event.kind == _TAKEN else "denied"
             )

@@ -1,4 +1,4 @@
-"""Steps as bars over time, as SVG: solid where they have happened, hollow where they were planned."""
+"""Renders timed steps as an SVG Gantt chart. Measured bars are solid, and planned bars are hollow."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from html import escape
 
 from agent.system.text import one_line
 
-WIDTH, LEFT, RIGHT, TOP, ROW = 860, 190, 70, 112, 30  # pixels
-LONGEST = 24  # characters of a name at its left
-MARKS = 6  # of the axis, at most
+WIDTH, LEFT, RIGHT, TOP, ROW = 860, 190, 70, 112, 30  # In pixels.
+LONGEST = 24  # Maximum number of characters in a row label.
+MARKS = 6  # Maximum number of intervals between the ticks of the time axis.
 COLOURS = {
     "silence": "#c9770a",
     "promise": "#d8a657",
@@ -26,7 +26,7 @@ STYLE = (
 
 @dataclass(frozen=True)
 class Bar:
-    """From when, for how long (milliseconds)."""
+    """One bar of the Gantt chart: its start offset and its duration, in milliseconds."""
 
     start_ms: int
     length_ms: int
@@ -35,15 +35,15 @@ class Bar:
 
 @dataclass(frozen=True)
 class PictureRow:
-    """One step, as it was planned and as it went; without bars it is a heading."""
+    """One Gantt chart row: a step with its planned and measured bars, or a heading without bars."""
 
     name: str
     bars: Sequence[Bar] = ()
 
 
 def draw(title: str, story: Sequence[str], rows: Sequence[PictureRow], under: str) -> str:
-    """The whole picture: two lines of `story` above the rows, one line under them."""
-    total_ms = max([1, *(each.start_ms + each.length_ms for row in rows for each in row.bars)])
+    """Return a Gantt chart as SVG, with two `subtitles` above the rows and a `caption` below them."""
+    total_ms = max([1, *(bar.start_ms + bar.length_ms for row in rows for bar in row.bars)])
     scale = (WIDTH - LEFT - RIGHT) / total_ms
     bottom = TOP + ROW * len(rows)
     lines = [
@@ -60,12 +60,12 @@ def draw(title: str, story: Sequence[str], rows: Sequence[PictureRow], under: st
 
 
 def _axis(total_ms: int, scale: float, bottom: int) -> list[str]:
-    step_ms = next(each for each in _steps() if total_ms <= MARKS * each)
-    marks = [(at_ms, LEFT + at_ms * scale) for at_ms in range(0, total_ms + 1, step_ms)]
+    step_ms = next(step for step in _steps() if total_ms <= MARKS * step)
+    ticks = [(at_ms, LEFT + at_ms * scale) for at_ms in range(0, total_ms + 1, step_ms)]
     return [
         f'<path d="M{x:.1f} {TOP - 8}V{bottom + 4}" stroke="#eaeef2"/>'
         + written(x, bottom + 22, f"{at_ms / 1000:g} s", "small", anchor="middle")
-        for at_ms, x in marks
+        for at_ms, x in ticks
     ]
 
 
@@ -93,6 +93,6 @@ def _row(row: PictureRow, y: int, scale: float) -> Iterator[str]:
 
 
 def written(x: float, y: float, words: str, kind: str = "", *, anchor: str = "start") -> str:
-    """Words at a place, as SVG."""
+    """Return an SVG `<text>` element that shows the escaped text at the given position."""
     style = f' class="{kind}"' if kind else ""
     return f'<text x="{x:.1f}" y="{y:g}" text-anchor="{anchor}"{style}>{escape(one_line(words))}</text>'

@@ -1,7 +1,8 @@
-"""Is it up, where, why, and what is left to do: one answer for each hierarchy, from the reports alone.
+"""Computes each hierarchy's health verdict: whether and where it runs, why, and what the operator should do.
 
-An answer is an id with its values; agent/i18n has the texts, and the tests a table of cases. `kage` and the
-console say the same by it.
+A verdict is derived only from the status report. It consists of message IDs and values, which `kage` and the
+web console both render from the `agent/i18n` catalogues, so they always agree. The tests contain a table of
+cases.
 """
 
 from __future__ import annotations
@@ -25,57 +26,61 @@ from agent.api.reports import (
 )
 from agent.i18n import texts
 
-PHASES = {"probing", "stopped", "starting", "stopping"}  # of an owner: it is on its way
+PHASES = {"probing", "stopped", "starting", "stopping"}  # Transitional phases of a hierarchy on its owner.
 HEARD = {"self", "alive"}
-LACKS = {"unreached", "arbiter_bound"}  # why a majority's votes can't be had
+LACKS = {"unreached", "arbiter_bound"}  # Specific reasons why a node cannot get a majority.
 
 
 def judged(status: StatusReport) -> StatusReport:
-    """The same report with a verdict on each hierarchy: this version's, for which it has the words."""
-    hierarchies = [replace(each, verdict=judge(status, each)) for each in status.hierarchies]
+    """Return a copy of the status report with a health verdict for each hierarchy.
+
+    Existing verdicts are replaced, because this version may have no texts for the message IDs of another
+    version.
+    """
+    hierarchies = [replace(hierarchy, verdict=judge(status, hierarchy)) for hierarchy in status.hierarchies]
     return replace(status, hierarchies=hierarchies)
 
 
 def judge(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
-    """The answer for one hierarchy of that report."""
+    """Return the health verdict for one hierarchy of a status report, taking maintenance into account."""
     verdict = _judge(status, hierarchy)
     if hierarchy.maintenance is not None:
         return _in_maintenance(hierarchy, hierarchy.maintenance, verdict)
-    node = next((each for each in status.nodes if each.name == hierarchy.owner), None)
+    node = next((view for view in status.nodes if view.name == hierarchy.owner), None)
     if verdict.id == "in-service" and node is not None and node.maintenance is not None:
         return _on_node_in_maintenance(node.name, node.maintenance, verdict)
     return verdict
 
 
 def _in_maintenance(hierarchy: HierarchyView, known: MaintenanceView, verdict: Verdict) -> Verdict:
-    """The same, but nothing follows from it until that is over."""
-    why = [Saying(id="maintenance", values={"until": f"{known.until_time:.0f}"})]
-    why += [Saying(id="told", values={"why": known.why})] if known.why else []
+    """Adjust a verdict for a hierarchy in maintenance, during which the cluster takes no automatic action."""
+    reasons = [Saying(id="maintenance", values={"until": f"{known.until_time:.0f}"})]
+    reasons += [Saying(id="told", values={"why": known.why})] if known.why else []
     end = _end_maintenance(hierarchy.name)
     if known.stops and hierarchy.owner is None:
-        return Verdict(id="not-in-service", tone="off", why=why, advice=[end])
+        return Verdict(id="not-in-service", tone="off", why=reasons, advice=[end])
     return replace(
         verdict,
         tone="warning" if verdict.tone in {"ok", "moving"} else verdict.tone,
-        why=[*why, *(each for each in verdict.why if each.id != "standby")],
-        advice=[*(each for each in verdict.advice if each != WAIT), end],
+        why=[*reasons, *(saying for saying in verdict.why if saying.id != "standby")],
+        advice=[*(advice for advice in verdict.advice if advice != WAIT), end],
     )
 
 
 def _on_node_in_maintenance(node: str, known: MaintenanceView, verdict: Verdict) -> Verdict:
-    """The same, with what is known of its node; and that it waits, where it is to go to another one."""
-    why = [Saying(id="node-maintenance", values={"node": node, "until": f"{known.until_time:.0f}"})]
-    why += [Saying(id="told", values={"why": known.why})] if known.why else []
-    why += [Saying(id="to-move", values={"node": node})] if known.moves else []
+    """Extend an in-service verdict with the owner node's maintenance and any pending move."""
+    reasons = [Saying(id="node-maintenance", values={"node": node, "until": f"{known.until_time:.0f}"})]
+    reasons += [Saying(id="told", values={"why": known.why})] if known.why else []
+    reasons += [Saying(id="to-move", values={"node": node})] if known.moves else []
     advice = [*verdict.advice, _end_maintenance(node)]
-    return replace(verdict, tone="warning", why=[*verdict.why, *why], advice=advice)
+    return replace(verdict, tone="warning", why=[*verdict.why, *reasons], advice=advice)
 
 
 def _judge(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     owner = hierarchy.nodes.get(hierarchy.owner or "")
-    for node, on in hierarchy.nodes.items():
-        if on.waits is not None:
-            return _waiting(hierarchy, node, on.waits)
+    for node, node_status in hierarchy.nodes.items():
+        if node_status.waits is not None:
+            return _waiting(hierarchy, node, node_status.waits)
     if hierarchy.owner is None:
         return _without_owner(status, hierarchy)
     if owner is not None and owner.phase == "stuck":
@@ -90,35 +95,44 @@ def _judge(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
 
 
 def whereabouts(hierarchy: HierarchyView, language: str = "en") -> str:
-    """Of a judged one, after "it is": "in service on db-01"."""
+    """Return the headline of a hierarchy's verdict, such as "in service on db-01".
+
+    The text completes the sentence "NAME is ...". The hierarchy must already have a verdict.
+    """
     assert hierarchy.verdict is not None
-    words = texts(language)
-    return words.fill(words.headline[hierarchy.verdict.id], hierarchy.verdict.values)
+    catalogue = texts(language)
+    return catalogue.fill(catalogue.headline[hierarchy.verdict.id], hierarchy.verdict.values)
 
 
 def sentence(hierarchy: HierarchyView, language: str = "en") -> str:
-    """Of a judged one: where it is, and why."""
+    """Return a sentence that gives a hierarchy's state, its location and the reasons, from its verdict."""
     assert hierarchy.verdict is not None
-    words = texts(language)
-    where = words.fill(words.page["is"], {"name": hierarchy.name, "what": whereabouts(hierarchy, language)})
-    whys = (words.fill(words.why[each.id], each.values) for each in hierarchy.verdict.why)
-    return words.page["semicolon"].join([where, *whys])
+    catalogue = texts(language)
+    headline = catalogue.fill(
+        catalogue.page["is"], {"name": hierarchy.name, "what": whereabouts(hierarchy, language)}
+    )
+    reasons = (catalogue.fill(catalogue.why[saying.id], saying.values) for saying in hierarchy.verdict.why)
+    return catalogue.page["semicolon"].join([headline, *reasons])
 
 
 def reason(id_: str, **values: str | Sequence[str]) -> str:
-    """One of the texts that say why."""
+    """Render the English text of the verdict reason with the message ID `id_`."""
     return texts().fill(texts().why[id_], values)
 
 
 def steps(hierarchy: HierarchyView, seen_from: str, language: str = "en") -> Iterator[str]:
-    """Of a judged one: what is left to do, with its command; after the node where it isn't the one asked."""
+    """Yield the actions that a hierarchy's verdict recommends to the operator, each with its command.
+
+    A command that must run on a node other than `seen_from` is prefixed with that node's name, like a shell
+    prompt.
+    """
     assert hierarchy.verdict is not None
-    words = texts(language)
-    for each in hierarchy.verdict.advice:
-        if each != WAIT:
-            there = f" {each.node}$" if each.node not in {"", seen_from} else ""
-            command = f"{there} {each.command}" if each.command else ""
-            yield words.fill(words.advice[each.id], each.values) + command
+    catalogue = texts(language)
+    for advice in hierarchy.verdict.advice:
+        if advice != WAIT:
+            prompt = f" {advice.node}$" if advice.node not in {"", seen_from} else ""
+            command = f"{prompt} {advice.command}" if advice.command else ""
+            yield catalogue.fill(catalogue.advice[advice.id], advice.values) + command
 
 
 WAIT = Advice(id="wait")
@@ -127,42 +141,46 @@ FIRST_COPY = Advice(id="first-copy", command="kage mirror status")
 
 
 class _Obstacle(NamedTuple):
-    """Why a node can't take over, and what removes that."""
+    """A reason why a node cannot take over a hierarchy, together with the recommended fix."""
 
     why: Saying
     remedy: Advice
 
 
 def _obstacles(status: StatusReport, hierarchy: HierarchyView) -> list[_Obstacle]:
-    """Of every node but the owner that can't run it."""
+    """Return an obstacle for each standby node that is not eligible to run the hierarchy."""
     return [
         _obstacle(status, hierarchy, node)
-        for node, on in hierarchy.nodes.items()
-        if node != hierarchy.owner and not on.eligible
+        for node, node_status in hierarchy.nodes.items()
+        if node != hierarchy.owner and not node_status.eligible
     ]
 
 
 def _obstacle(status: StatusReport, hierarchy: HierarchyView, node: str) -> _Obstacle:
     values: Values = {"node": node}
-    seen = next((each for each in status.nodes if each.name == node), None)
-    standing = seen.standing if seen is not None else "never-heard"
+    node_view = next((view for view in status.nodes if view.name == node), None)
+    standing = node_view.standing if node_view is not None else "never-heard"
     if standing == "left":
         return _Obstacle(Saying(id="left", values=values), _start_agent(node))
     if standing in {"lost", "never-heard"}:
         return _Obstacle(Saying(id=standing, values=values), _start_node(node))
-    if seen is not None and seen.maintenance is not None:
-        values["until"] = f"{seen.maintenance.until_time:.0f}"
+    if node_view is not None and node_view.maintenance is not None:
+        values["until"] = f"{node_view.maintenance.until_time:.0f}"
         return _Obstacle(Saying(id="node-maintenance", values=values), _end_maintenance(node))
     if tags := _failed_on(hierarchy, node):
         return _Obstacle(Saying(id="failed-there", values={**values, "tags": tags}), _recover(node, tags))
     if hierarchy.in_sync and node not in hierarchy.in_sync:
         values["in_sync"] = hierarchy.in_sync
-        there = any(each.name in hierarchy.in_sync and each.standing in HEARD for each in status.nodes)
-        what = "keep-running" if there else "copy-lost"
-        remedy = Advice(id=what, values=values, command="kage mirror status")
+        in_sync_reachable = any(
+            view.name in hierarchy.in_sync and view.standing in HEARD for view in status.nodes
+        )
+        advice_id = "keep-running" if in_sync_reachable else "copy-lost"
+        remedy = Advice(id=advice_id, values=values, command="kage mirror status")
         return _Obstacle(Saying(id="lacks-writes", values=values), remedy)
-    on = hierarchy.nodes.get(node)
-    values["why"] = on.why_not if on is not None else "it isn't one of its nodes"
+    node_status = hierarchy.nodes.get(node)
+    values["why"] = (
+        node_status.why_not if node_status is not None else "the node is not configured for this hierarchy"
+    )
     remedy = Advice(id="unfit", values=values, command="kage events --limit 100", node=node)
     if _is_unmade(status, hierarchy):
         remedy = FIRST_COPY
@@ -170,60 +188,83 @@ def _obstacle(status: StatusReport, hierarchy: HierarchyView, node: str) -> _Obs
 
 
 def _is_unmade(status: StatusReport, hierarchy: HierarchyView) -> bool:
-    """Has it a mirror of which no copy is in sync? A node that isn't heard may know better."""
-    heard = {each.name for each in status.nodes if each.standing in HEARD}
-    mirrored = any(each.replicated for each in hierarchy.resources)
-    return mirrored and not hierarchy.in_sync and heard.issuperset(hierarchy.nodes)
+    """Return whether the hierarchy has a mirror that has no in-sync replica yet.
+
+    Return False if any node of the hierarchy is unreachable, because that node may know of an in-sync
+    replica.
+    """
+    reachable = {node.name for node in status.nodes if node.standing in HEARD}
+    mirrored = any(resource.replicated for resource in hierarchy.resources)
+    return mirrored and not hierarchy.in_sync and reachable.issuperset(hierarchy.nodes)
 
 
 def _failed_on(hierarchy: HierarchyView, node: str) -> list[str]:
-    """What failed on a node, what others depend on first."""
-    states = ((each.tag, each.nodes.get(node)) for each in reversed(hierarchy.resources))
-    return [tag for tag, on in states if on is not None and on.state == "OSF"]
+    """Return the tags of the hierarchy's resources that have failed on `node`, dependencies first."""
+    states = ((resource.tag, resource.nodes.get(node)) for resource in reversed(hierarchy.resources))
+    return [tag for tag, status in states if status is not None and status.state == "OSF"]
 
 
 def _running(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verdict:
-    """In service; a warning where nothing could take over, or nobody knows whether all of it works."""
-    there = {each.tag: each.nodes.get(owner) for each in hierarchy.resources}
-    if _is_growing([on for on in there.values() if on is not None]):
+    """Return the verdict for a hierarchy that is running on its owner.
+
+    The verdict is a warning if no standby can take over, if a resource is not confirmed to be healthy, or if
+    a node reaches fewer network targets than another.
+    """
+    on_owner = {resource.tag: resource.nodes.get(owner) for resource in hierarchy.resources}
+    if _is_growing([resource for resource in on_owner.values() if resource is not None]):
         return Verdict(id="starting", tone="moving", values={"node": owner}, advice=[WAIT])
-    stopped = [tag for tag, on in there.items() if on is not None and on.state == "OSU" and on.why]
+    stopped = [
+        tag
+        for tag, resource in on_owner.items()
+        if resource is not None and resource.state == "OSU" and resource.why
+    ]
     states = {
-        tag: on.state if on is not None else "unknown" for tag, on in there.items() if tag not in stopped
+        tag: resource.state if resource is not None else "unknown"
+        for tag, resource in on_owner.items()
+        if tag not in stopped
     }
     repairing = [tag for tag, state in states.items() if state == "OSF"]
-    fine = {*RUNNING, "OSF", "OSU"} if repairing else RUNNING  # what depends on it is stopped meanwhile
-    doubts = {
+    # The dependents of a failed resource are stopped while it is being recovered.
+    fine = {*RUNNING, "OSF", "OSU"} if repairing else RUNNING
+    problems = {
         "stopped": stopped,
         "repairing": repairing,
         "unwatched": [tag for tag, state in states.items() if state == "ISU"],
         "unsure": [tag for tag, state in states.items() if state not in fine],
     }
-    why = [Saying(id=id_, values={"tags": tags}) for id_, tags in doubts.items() if tags]
+    reasons = [Saying(id=id_, values={"tags": tags}) for id_, tags in problems.items() if tags]
     start = Advice(id="start-alone", values={"tags": stopped}, command=f"kage start {' '.join(stopped[:1])}")
-    looks = [
-        {"stopped": start, "unwatched": Advice(id="unwatched", values=each.values)}.get(each.id, LOOK)
-        for each in why
+    resource_advice = [
+        {"stopped": start, "unwatched": Advice(id="unwatched", values=saying.values)}.get(saying.id, LOOK)
+        for saying in reasons
     ]
-    if hierarchy.name in status.pools:  # a worker's instance: whoever plans knows what could replace it
-        tone = "warning" if why else "ok"
-        return Verdict(id="in-service", tone=tone, values={"node": owner}, why=why, advice=looks)
+    # This is a pool instance on a worker. Only the coordinating node knows what could replace it.
+    if hierarchy.name in status.pools:
+        tone = "warning" if reasons else "ok"
+        return Verdict(
+            id="in-service", tone=tone, values={"node": owner}, why=reasons, advice=resource_advice
+        )
     obstacles, cut_off = _obstacles(status, hierarchy), list(_cut_off(hierarchy))
-    fit = [name for name, on in hierarchy.nodes.items() if name != owner and on.eligible]
+    eligible = [
+        name for name, node_status in hierarchy.nodes.items() if name != owner and node_status.eligible
+    ]
     if status.arbiter is not None and status.arbiter.needed:
-        lacking = {each.name for each in status.nodes if each.lacks_arbiter}
-        lacking |= {status.node} if status.arbiter.trouble else set()  # all that an older agent tells
-        obstacles += [_no_arbiter(name) for name in fit if name in lacking]
-        fit = [name for name in fit if name not in lacking]
-    succession = (
-        Saying(id="standby", values={"nodes": fit}) if fit else _last_resort(status, owner, obstacles)
+        without_arbiter = {node.name for node in status.nodes if node.lacks_arbiter}
+        # An older agent reports only its own access to the arbiter.
+        without_arbiter |= {status.node} if status.arbiter.trouble else set()
+        obstacles += [_no_arbiter(name) for name in eligible if name in without_arbiter]
+        eligible = [name for name in eligible if name not in without_arbiter]
+    takeover = (
+        Saying(id="standby", values={"nodes": eligible})
+        if eligible
+        else _last_resort(status, owner, obstacles)
     )
     return Verdict(
         id="in-service",
-        tone="warning" if why or cut_off or not fit else "ok",
+        tone="warning" if reasons or cut_off or not eligible else "ok",
         values={"node": owner},
-        why=[*why, succession, *(each.why for each in (*obstacles, *cut_off))],
-        advice=[*looks, *(each.remedy for each in (*obstacles, *cut_off))],
+        why=[*reasons, takeover, *(obstacle.why for obstacle in (*obstacles, *cut_off))],
+        advice=[*resource_advice, *(obstacle.remedy for obstacle in (*obstacles, *cut_off))],
     )
 
 
@@ -234,50 +275,69 @@ def _no_arbiter(node: str) -> _Obstacle:
 
 
 def _is_growing(resources: Sequence[ResourceOnNode]) -> bool:
-    """Is one being restored beside those that run, as after a new configuration, and none in doubt?"""
-    lacking = [each for each in resources if each.state not in RUNNING]
-    in_doubt = any(each.state == "unknown" and each.why for each in lacking)
-    return not in_doubt and any(each.action == "restore" for each in lacking)
+    """Return whether a resource is being started in a running hierarchy, as after a configuration change.
+
+    Return False if the state of any resource could not be determined.
+    """
+    not_running = [resource for resource in resources if resource.state not in RUNNING]
+    in_doubt = any(resource.state == "unknown" and resource.why for resource in not_running)
+    return not in_doubt and any(resource.action == "restore" for resource in not_running)
 
 
 def _cut_off(hierarchy: HierarchyView) -> Iterator[_Obstacle]:
-    """Of nodes that reach less of what it needs than another one does."""
-    known = {node: on.reach for node, on in hierarchy.nodes.items() if on.reach is not None}
-    most = max((each.reached for each in known.values()), default=0)
-    for node, reach in known.items():
-        if reach.reached < most:
+    """Yield an obstacle for each node that reaches fewer required network targets than another node."""
+    reach_by_node = {
+        node: node_status.reach
+        for node, node_status in hierarchy.nodes.items()
+        if node_status.reach is not None
+    }
+    best = max((view.reached for view in reach_by_node.values()), default=0)
+    for node, reach in reach_by_node.items():
+        if reach.reached < best:
             values: Values = {"node": node, "reached": str(reach.reached), "asked": str(reach.asked)}
-            mend = Advice(id="let-through", values=values, command=f"kage explain {hierarchy.name}")
-            yield _Obstacle(Saying(id="reaches-less", values=values), mend)
+            remedy = Advice(id="let-through", values=values, command=f"kage explain {hierarchy.name}")
+            yield _Obstacle(Saying(id="reaches-less", values=values), remedy)
 
 
 def _last_resort(status: StatusReport, owner: str, obstacles: Sequence[_Obstacle]) -> Saying:
-    """Where only one other node is there, it tries again once the owner is lost, whatever failed there."""
-    heard = {each.name for each in status.nodes if each.standing in HEARD}
-    there = [each.why for each in obstacles if each.why.values.get("node") in heard]
-    if [each.id for each in there] != ["failed-there"]:
+    """Return the message that says whether any node would take over although no standby is eligible.
+
+    If there is only one other reachable node and its obstacle is a failed resource, that node still tries to
+    take over when the owner is lost.
+    """
+    reachable = {node.name for node in status.nodes if node.standing in HEARD}
+    reasons = [obstacle.why for obstacle in obstacles if obstacle.why.values.get("node") in reachable]
+    if [saying.id for saying in reasons] != ["failed-there"]:
         return Saying(id="no-standby")
-    return Saying(id="last-resort", values={"node": there[0].values["node"], "owner": owner})
+    return Saying(id="last-resort", values={"node": reasons[0].values["node"], "owner": owner})
 
 
 def _failed(status: StatusReport, hierarchy: HierarchyView, owner: str, tags: list[str]) -> Verdict:
-    """Down; or damaged, where all the rest is in service and rests on none of what failed."""
-    states = {each.tag: each.nodes[owner].state for each in hierarchy.resources if owner in each.nodes}
-    needed = {child for each in hierarchy.resources for child in each.depends_on}
-    alone = needed.isdisjoint(tags) and all(state in {"OSF", *RUNNING} for state in states.values())
-    damaged = alone and len(tags) < len(states)
+    """Return the verdict for a hierarchy with failed resources on its owner.
+
+    The verdict is "damaged" if other resources exist, all of them are in service and none depends on a failed
+    resource. Otherwise it is "failed".
+    """
+    states = {
+        resource.tag: resource.nodes[owner].state
+        for resource in hierarchy.resources
+        if owner in resource.nodes
+    }
+    dependencies = {child for resource in hierarchy.resources for child in resource.depends_on}
+    contained = dependencies.isdisjoint(tags) and all(state in {"OSF", *RUNNING} for state in states.values())
+    damaged = contained and len(tags) < len(states)
     obstacles = _obstacles(status, hierarchy)
     return Verdict(
         id="damaged" if damaged else "failed",
         tone="warning" if damaged else "down",
         values={"node": owner, "tags": tags},
-        why=[each.why for each in obstacles],
-        advice=[_recover(owner, tags), *(each.remedy for each in obstacles)],
+        why=[obstacle.why for obstacle in obstacles],
+        advice=[_recover(owner, tags), *(obstacle.remedy for obstacle in obstacles)],
     )
 
 
 def _stuck(hierarchy: HierarchyView, owner: str) -> Verdict:
-    tags = _failed_on(hierarchy, owner) or [each.tag for each in hierarchy.resources[:1]]
+    tags = _failed_on(hierarchy, owner) or [resource.tag for resource in hierarchy.resources[:1]]
     values: Values = {"node": owner, "tags": tags}
     stop = Advice(id="stop-it", values=values, command=f"kage recover {tags[0]}")
     return Verdict(id="stuck", tone="down", values=values, advice=[stop])
@@ -289,41 +349,44 @@ def _without_owner(status: StatusReport, hierarchy: HierarchyView) -> Verdict:
     if hierarchy.held:
         start = Advice(id="start", command=f"kage in-service {hierarchy.name}")
         return Verdict(id="held", tone="off", advice=[start])
-    if any(on.eligible for on in hierarchy.nodes.values()):
+    if any(node_status.eligible for node_status in hierarchy.nodes.values()):
         return Verdict(id="not-in-service", tone="moving", advice=[WAIT])
     return _nowhere("not-in-service", "down", {}, _obstacles(status, hierarchy))
 
 
 def _silent(status: StatusReport, hierarchy: HierarchyView, owner: str) -> Verdict:
-    """Its owner doesn't answer. Whether it still serves can't be seen from here."""
+    """Return the verdict for a hierarchy whose owner is unreachable and may or may not still be serving."""
     values: Values = {"node": owner}
-    off = _owner_off(hierarchy, owner, status.node)
-    if all(each.name != owner for each in status.nodes):
-        return Verdict(id="owner-removed", tone="down", values=values, advice=[off])
+    confirm_off = _owner_off(hierarchy, owner, status.node)
+    if all(node.name != owner for node in status.nodes):
+        return Verdict(id="owner-removed", tone="down", values=values, advice=[confirm_off])
     if left_running(hierarchy):
-        return Verdict(id="left-running", tone="warning", values=values, advice=[_start_agent(owner), off])
-    lost = any(each.name == owner and each.standing == "lost" for each in status.nodes)
-    if lost and any(on.eligible for on in hierarchy.nodes.values()):
+        return Verdict(
+            id="left-running", tone="warning", values=values, advice=[_start_agent(owner), confirm_off]
+        )
+    lost = any(node.name == owner and node.standing == "lost" for node in status.nodes)
+    if lost and any(node_status.eligible for node_status in hierarchy.nodes.values()):
         return Verdict(id="owner-lost", tone="moving", values=values, advice=[WAIT])
     obstacles = [_obstacle(status, hierarchy, owner), *_obstacles(status, hierarchy)]
     return _nowhere("silent", "down" if lost else "unknown", values, obstacles)
 
 
 def _nowhere(headline: str, tone: str, values: Values, obstacles: list[_Obstacle]) -> Verdict:
-    """It runs nowhere, as far as is known, and nobody can take it."""
-    remedies = [each.remedy for each in obstacles if each.remedy != FIRST_COPY]
-    first = FIRST_COPY if len(remedies) < len(obstacles) else LOOK  # without data no client is served
+    """Return the verdict for a hierarchy that is not known to run anywhere and that no node can take over."""
+    remedies = [obstacle.remedy for obstacle in obstacles if obstacle.remedy != FIRST_COPY]
+    # A mirror without any replica cannot serve clients, so there is no point in checking the service.
+    first = FIRST_COPY if len(remedies) < len(obstacles) else LOOK
     return Verdict(
         id=headline,
         tone=tone,
         values=values,
-        why=[each.why for each in obstacles],
+        why=[obstacle.why for obstacle in obstacles],
         advice=[first, *remedies],
     )
 
 
 def _waiting(hierarchy: HierarchyView, node: str, waits: WaitView) -> Verdict:
-    """A node's turn has come, and something must happen before it takes over."""
+    """Return the verdict for a hierarchy whose next owner, `node`, is waiting for a takeover precondition."""
     owner, lost = hierarchy.owner, waits.lost or [hierarchy.owner or hierarchy.name]
     values: Values = {"node": node, "lost": lost}
     confirm = f"kage confirm {hierarchy.name} yes"
@@ -335,34 +398,37 @@ def _waiting(hierarchy: HierarchyView, node: str, waits: WaitView) -> Verdict:
             )
         case "fencing":
             failing = [Saying(id="told", values={"why": waits.why})] if waits.why else []
-            off = [_owner_off(hierarchy, each, node) for each in lost]
+            confirm_off = [_owner_off(hierarchy, peer, node) for peer in lost]
             tone = "down" if failing else "moving"
-            return Verdict(id="fencing", tone=tone, values=values, why=failing, advice=off)
+            return Verdict(id="fencing", tone=tone, values=values, why=failing, advice=confirm_off)
         case "confirming" if waits.answered is False:
-            why, advice = "declined", Advice(id="take", values=values, command=confirm)
+            reason_id, advice = "declined", Advice(id="take", values=values, command=confirm)
         case "maintenance":
             start = Advice(id="start", command=f"kage in-service {hierarchy.name}")
             return Verdict(id="not-in-service", tone="down", values={}, advice=[start])
         case "isolated":
-            why, advice = "isolated", Advice(id="network", values=values, command="kage check", node=node)
+            reason_id, advice = (
+                "isolated",
+                Advice(id="network", values=values, command="kage check", node=node),
+            )
         case "votes":
-            why = waits.lack if waits.lack in LACKS else "votes"
+            reason_id = waits.lack if waits.lack in LACKS else "votes"
             advice = Advice(id="voters", command=f"kage explain {hierarchy.name}")
-        case _:  # it goes on by itself, or is a newer agent's reason
+        case _:  # The wait ends automatically, or the reason comes from a newer agent.
             return Verdict(id="waiting", tone="moving", values=values, advice=[WAIT])
-    said = [Saying(id=why, values=values)]
+    reasons = [Saying(id=reason_id, values=values)]
     if owner is None:
-        return Verdict(id="not-in-service", tone="down", why=said, advice=[advice])
+        return Verdict(id="not-in-service", tone="down", why=reasons, advice=[advice])
     todo = [LOOK, *([_start_node(owner)] if waits.reason == "votes" else []), advice]
-    return Verdict(id="silent", tone="unknown", values={"node": owner}, why=said, advice=todo)
+    return Verdict(id="silent", tone="unknown", values={"node": owner}, why=reasons, advice=todo)
 
 
 def _unanswered(waits: WaitView, values: Values) -> list[Saying]:
-    """What becomes of a question that nobody answers, where that is known."""
+    """Return a message with a failover confirmation's default decision and deadline, if known."""
     if waits.default_time is None:
         return []
-    at = {**values, "at": f"{waits.default_time:.0f}"}
-    return [Saying(id="answer-yes" if waits.default else "answer-no", values=at)]
+    with_deadline = {**values, "at": f"{waits.default_time:.0f}"}
+    return [Saying(id="answer-yes" if waits.default else "answer-no", values=with_deadline)]
 
 
 def _recover(node: str, tags: list[str]) -> Advice:
@@ -383,7 +449,7 @@ def _start_agent(node: str) -> Advice:
 
 
 def _owner_off(hierarchy: HierarchyView, lost: str, node: str) -> Advice:
-    """An operator's word for one machine."""
+    """Return the advice to confirm, on `node`, that the host of the node `lost` is powered off."""
     return Advice(
         id="owner-off",
         values={"lost": lost},

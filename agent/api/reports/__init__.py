@@ -1,7 +1,8 @@
-"""The reports that the API returns as JSON and the CLI and the console show. They tell; they never decide.
+"""Report types that the API returns as JSON and that the CLI and the web console display.
 
-Structs, for `kage` is begun anew for each command, and dataclasses would take it 25 ms. Times are seconds
-since the epoch (`*_time`) or milliseconds (`*_ms`).
+Reports are informational; the agent bases no ownership decision on them. They are msgspec structs because
+`kage` starts a new process for every command, and defining them as dataclasses would add 25 ms to each start.
+Fields named `*_time` are seconds since the epoch, and fields named `*_ms` are milliseconds.
 """
 
 from agent.api.reports.commands import *  # noqa: F403

@@ -1,59 +1,60 @@
-"""What people see of a load balancer's pool.
+"""Report types for the backend pools of load balancers.
 
-A kit tells a JSON object in the shape of `PoolDetails`; unknown keys are ignored, and any may be missing.
-Pools to which rules send requests stand in its list `others`, in the same shape.
+A load balancer's kit reports a JSON object in the format of `PoolDetails`. Every top-level key is optional,
+and unknown keys are ignored. The additional key `others` lists, in the same format, the pools to which rules
+route requests.
 """
 
 from __future__ import annotations
 
 import msgspec
 
-BALANCERS = ("haproxy",)  # kits that have a pool
+BALANCERS = ("haproxy",)  # Recovery kits that have a backend pool.
 MEMBER_STATES = ("up", "down", "closing", "draining", "drained")
 
 
 class PoolMemberView(msgspec.Struct, frozen=True, kw_only=True):
-    """One server, as a node's balancer sees it."""
+    """The status of one backend server, as seen by the load balancer on one node."""
 
-    name: str  # its address and port
-    state: str = ""  # one of MEMBER_STATES; "closing": it said so itself
+    name: str  # The backend's address and port.
+    state: str = ""  # One of `MEMBER_STATES`. "closing" means that the backend announced its shutdown.
     weight: int = 1
-    weight_percent: int = 100  # of that, with `weights = "dynamic"`
-    under_way: int = 0  # requests
-    at_once: int = 0  # the most of them that it gets; 0: as many as come
-    total: int = 0  # of them, since the balancer began
-    answer_ms: int = 0  # on average, lately
-    why: str = ""  # it is down
+    weight_percent: int = 100  # Effective percentage of `weight`, with `weights = "dynamic"`.
+    under_way: int = 0  # Requests in progress.
+    at_once: int = 0  # Maximum number of concurrent requests. 0 means unlimited.
+    total: int = 0  # Requests since the load balancer started.
+    answer_ms: int = 0  # Recent average response time.
+    why: str = ""  # The reason why the backend is down.
 
 
 class ClassView(msgspec.Struct, frozen=True, kw_only=True):
-    """One class of requests, as a node's balancer counts it since it was loaded anew."""
+    """Statistics of one request class on one node's load balancer, since its last reload."""
 
-    name: str = ""  # "": requests of no class
-    importance: int | None = None  # 1 comes first
+    name: str = ""  # Empty for requests that belong to no class.
+    importance: int | None = None  # 1 is the highest priority.
     goal_ms: int | None = None
-    goal_percentile: int = 95  # the goal is met while this percentage is in time
+    goal_percentile: int = 95  # The goal is met while this percentage of the requests completes in time.
     requests: int = 0
-    refused: int = 0  # for a full queue
-    in_time: int = 0  # answered within the goal, or `queue_within` where there is none
-    lately_percent: int | None = None  # of the last 5 minutes' requests, those answered in time
+    refused: int = 0  # Requests rejected because the queue was full.
+    in_time: int = 0  # Requests answered within the goal, or within `queue_timeout` if there is no goal.
+    lately_percent: int | None = None  # Percentage of the last 5 minutes' requests answered in time.
 
 
 class PoolDetails(msgspec.Struct, frozen=True, kw_only=True):
-    """A pool, as a node's balancer sees it."""
+    """The status of one backend pool, as seen by the load balancer on one node."""
 
     pool: str = ""
     members: list[PoolMemberView] = []
-    waiting: int = 0  # requests that no member has yet
-    rules: dict[str, bool] = {}  # which hold
-    classes: list[ClassView] = []  # in the order of the file, then those of no class
+    waiting: int = 0  # Queued requests that have not been assigned to a backend yet.
+    rules: dict[str, bool] = {}  # Whether each rule is enabled, by rule name.
+    classes: list[ClassView] = []  # In configuration order, followed by the requests without a class.
 
 
 class PoolReport(msgspec.Struct, frozen=True, kw_only=True):
-    """One pool of one balancer, as all its nodes see it."""
+    """The status of one backend pool of a load balancer, as seen by each node that runs the load balancer."""
 
-    tag: str  # of the balancer
+    tag: str  # The load balancer's resource tag.
     hierarchy: str
-    owner: str | None  # where clients are let in
-    nodes: dict[str, PoolDetails]  # by priority
-    troubles: dict[str, str] = {}  # of nodes that told nothing: why
+    owner: str | None  # The node that currently receives client traffic.
+    nodes: dict[str, PoolDetails]  # In priority order.
+    troubles: dict[str, str] = {}  # Nodes that reported no details, each with the reason.

@@ -1,4 +1,4 @@
-"""What became of what somebody asked for."""
+"""Report types for the results of operator commands."""
 
 from __future__ import annotations
 
@@ -6,63 +6,63 @@ import msgspec
 
 
 class AnswerReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of a request."""
+    """The agent's response to a command: whether it was accepted, and a message for the operator."""
 
     accepted: bool
     text: str
 
 
 class MoveReport(msgspec.Struct, frozen=True, kw_only=True):
-    """`kage in-service`, `out-of-service`, `recover`, `confirm`: what was answered, and what became of it."""
+    """The response to, and the outcome of, `kage in-service`, `out-of-service`, `recover` or `confirm`."""
 
     accepted: bool
-    reached: bool | None  # None: not waited for
+    reached: bool | None  # Whether the requested state was reached. None if the command did not wait.
     text: str
     took_ms: int
 
 
 class TaskView(msgspec.Struct, frozen=True, kw_only=True):
-    """A question that waits for an operator's word."""
+    """A task that is waiting for an operator to accept or deny it."""
 
-    number: int  # for `kage accept` and `kage deny`
-    node: str  # which asks
+    number: int  # The argument for `kage accept` and `kage deny`.
+    node: str  # The node that requests the approval.
     question: str
-    default: bool | None = None  # the answer when nobody gives one until …
+    default: bool | None = None  # The decision that applies if no operator responds by `default_time`.
     default_time: float | None = None
-    confirms: str | None = None  # the hierarchy, where it is `confirm_failover` that asks
+    confirms: str | None = None  # The name of the hierarchy, if the task comes from `confirm_failover`.
 
 
 class TasksReport(msgspec.Struct, frozen=True, kw_only=True):
-    """`kage tasks`."""
+    """The pending approval tasks of all nodes, which `kage tasks` displays."""
 
     tasks: list[TaskView]
-    silent: dict[str, str]  # nodes that may ask more, and why they can't be asked
+    silent: dict[str, str]  # Nodes whose tasks could not be fetched, each with the reason.
 
 
 class NotifyTestView(msgspec.Struct, frozen=True, kw_only=True):
-    """`kage notify test`: what became of one destination's test notice."""
+    """The result of sending a test notice to one notification destination with `kage notify test`."""
 
     name: str
     kind: str  # "sns" | "ses" | "smtp" | "webhook" | "script" | "cloudwatch"
     sent: bool
-    why: str  # not
+    why: str  # The reason why the notice was not sent.
     took_ms: int
 
 
 class SupportReport(msgspec.Struct, frozen=True, kw_only=True):
-    """`kage support`: the file that was made."""
+    """A description of the support bundle that `kage support` created."""
 
     file: str
     bytes: int
     parts: list[str]
-    lacks: dict[str, str]  # by part: why it couldn't be had
+    lacks: dict[str, str]  # Parts that could not be collected, each with the reason.
 
 
 class UpgradeStep(msgspec.Struct, frozen=True, kw_only=True):
-    """`kage upgrade --plan`: one node, in its turn."""
+    """One node's step in the rolling upgrade that `kage upgrade --plan` describes."""
 
     node: str
-    version: str  # that it runs
-    runs: list[str]  # hierarchies
-    commands: list[str]  # to give there
-    why_not: str = ""  # there are none
+    version: str  # The version that the node currently runs.
+    runs: list[str]  # The hierarchies that the node owns.
+    commands: list[str]  # The commands to run on the node.
+    why_not: str = ""  # The reason why the node is skipped and has no commands.

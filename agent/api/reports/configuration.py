@@ -1,4 +1,4 @@
-"""What is configured and what can be, and whether it can work."""
+"""Report types for the configuration, the available recovery kits, and configuration and host checks."""
 
 from __future__ import annotations
 
@@ -6,48 +6,50 @@ from typing import Literal
 
 import msgspec
 
-APPLIED_WITHIN_S = 65.0  # a configuration, by every node; what takes longer goes on
+# Request timeout for a cluster-wide change. A slower change continues in the background.
+APPLIED_WITHIN_S = 65.0
 
 
 class ConfigReport(msgspec.Struct, frozen=True, kw_only=True):
-    """`kage config show`."""
+    """A node's active configuration, which `kage config show` displays."""
 
     source: str
     digest: str
     loaded_time: float
     text: str
     notes: list[str]
-    text_digest: str = ""  # of the text as it stands there: a request to replace it names it
+    # Digest of the exact text. An apply request passes it as `instead_of` to detect concurrent changes.
+    text_digest: str = ""
 
 
 class VersionView(msgspec.Struct, frozen=True, kw_only=True):
-    """A configuration that was in force on the answering node, or is."""
+    """One current or past version in the reporting node's configuration history."""
 
     number: int
     digest: str
     text: str
     time: float
-    node: str  # where it was made
-    applied: bool  # to all nodes; False: that node's own file was changed
+    node: str  # The node on which the change was made.
+    applied: bool  # True if the version was applied cluster-wide; False if that node's own file was edited.
 
 
 class ConfigText(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node has in force."""
+    """The text of one node's active configuration."""
 
     node: str
     text: str
 
 
 class ConsoleUser(msgspec.Struct, frozen=True, kw_only=True):
-    """Who may sign in by a password."""
+    """A user who can sign in to the web console with a password."""
 
     name: str
     role: Literal["guest", "operator", "administrator"]
-    password: str  # as the configuration has it
+    password: str  # The password hash from the configuration.
 
 
 class ConsoleWeb(msgspec.Struct, frozen=True, kw_only=True):
-    """How browsers reach consoles over the network."""
+    """The settings for serving the web console over the network: TLS certificate, domain, port and users."""
 
     certificate: str
     certificate_key: str
@@ -57,86 +59,89 @@ class ConsoleWeb(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ConsoleReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What the console must know to let people in. Whoever has the secrets can let in anybody."""
+    """The settings and signing secrets that the web console needs to authenticate users.
+
+    This report is sensitive: the secrets are sufficient to create a session for any user.
+    """
 
     cluster: str
     node: str
-    nodes: list[str]  # each has a console, on a port of its own
-    secrets: list[str]  # in hex; the first signs, each is accepted; the same on every node
-    web: ConsoleWeb | None = None  # None: on 127.0.0.1 alone
-    rights: list[str] = []  # in hex, what administrators' rights are signed with; root alone is told
+    nodes: list[str]  # Each node has a console on its own port.
+    secrets: list[str]  # Hex-encoded and identical on all nodes. The first signs tokens; all are accepted.
+    web: ConsoleWeb | None = None  # None if the console listens only on 127.0.0.1.
+    rights: list[str] = []  # Hex-encoded secrets that sign admin tokens. They are sent only to root.
 
 
 class ProblemView(msgspec.Struct, frozen=True, kw_only=True):
-    """One thing wrong with a configuration file."""
+    """One validation error in a configuration file."""
 
-    line: int  # 1 is the first; 0: the whole file
+    line: int  # 1-based line number, or 0 if the error concerns the whole file.
     key: str
     message: str
 
 
 class FindingView(msgspec.Struct, frozen=True, kw_only=True):
-    """Something on this node that would make an action fail, and what fixes it."""
+    """A problem on the checked node that would make a resource action fail, with a suggested fix."""
 
-    tag: str  # of the resource, or the key of the file that it is about
+    tag: str  # The resource tag or configuration key that the finding concerns.
     problem: str
     remedy: str
-    certain: bool = True  # False: nobody could tell
+    certain: bool = True  # False if the check was inconclusive.
 
 
 class CheckReport(msgspec.Struct, frozen=True, kw_only=True):
-    """`kage check`."""
+    """The result of `kage check`: errors in a configuration file and problems found on the node."""
 
     source: str
     valid: bool
     digest: str = ""
-    node: str | None = None  # whose side was looked at; None: the file alone
+    node: str | None = None  # The node that was checked. None if only the file was validated.
     problems: list[ProblemView] = msgspec.field(default_factory=list)
     notes: list[str] = msgspec.field(default_factory=list)
     findings: list[FindingView] = msgspec.field(default_factory=list)
 
 
 class KitView(msgspec.Struct, frozen=True, kw_only=True):
-    """One kit, or one OCF agent, that this node has."""
+    """A recovery kit or an OCF resource agent that is installed on the node."""
 
-    name: str  # "ip"; of an agent "heartbeat:nginx"
-    summary: str = ""  # "" for agents: each would have to be asked
+    name: str  # For example "ip", or "heartbeat:nginx" for an OCF agent.
+    summary: str = ""  # Empty for OCF agents, because each would have to be run to get its summary.
 
 
 class ParameterView(msgspec.Struct, frozen=True, kw_only=True):
-    """What can be set of a resource."""
+    """The description of one configuration parameter of a recovery kit or an OCF resource agent."""
 
     key: str
-    write: str  # "a whole number from 1 to 9"; of an agent's parameter ""
+    write: str  # The accepted values, such as "a whole number from 1 to 9". Empty for an OCF agent.
     required: bool
     default: str
     text: str
 
 
 class KitReport(msgspec.Struct, frozen=True, kw_only=True):
-    """`kage kit show`."""
+    """The description, parameters and example configuration of a recovery kit, for `kage kit show`."""
 
     name: str
     summary: str
     parameters: list[ParameterView]
-    example: str  # TOML
+    example: str  # In TOML.
 
 
 class DoctorView(msgspec.Struct, frozen=True, kw_only=True):
-    """What one check of `kage doctor` says of one thing."""
+    """The result of one `kage doctor` check for one checked item."""
 
     group: str  # "configuration" | "host" | "time limits" | "account"
-    check: str  # its name in docs/cli.md
+    check: str  # The name of the check in docs/cli.md.
     outcome: str  # "ok" | "problem" | "unknown"
     text: str
     remedy: str = ""
 
 
 class DoctorReport(msgspec.Struct, frozen=True, kw_only=True):
-    """`kage doctor`."""
+    """The results of `kage doctor`, which diagnoses the configuration, the host and the AWS account."""
 
     source: str
     digest: str
-    node: str  # where it was looked from
+    node: str  # The node on which the checks ran.
     notes: list[str] = msgspec.field(default_factory=list)
     rows: list[DoctorView] = msgspec.field(default_factory=list)

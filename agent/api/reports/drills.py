@@ -1,4 +1,4 @@
-"""What `kage drill` tells."""
+"""Report types for `kage drill`, which tests a failure or a switchover in the live cluster."""
 
 from __future__ import annotations
 
@@ -9,31 +9,33 @@ from agent.api.reports.plans import PlannedHierarchy
 
 
 class DrilledHierarchy(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of one hierarchy, beside what was planned."""
+    """The measured result of a drill for one hierarchy, together with the predicted result."""
 
     planned: PlannedHierarchy
-    reached: bool  # in service where it was planned
-    text: str  # where it is, or why not
-    out_ms: int  # how long it wasn't in service, by the events of all nodes
-    timeline: TimelineReport | None = None  # of the node that took it
-    returned: str | None = None  # with --back: "" if it is where it was before, else why not
+    reached: bool  # The hierarchy came into service on the predicted node.
+    text: str  # The hierarchy's location, or the reason why it is not in service.
+    out_ms: int  # Downtime, computed from the events of all nodes.
+    timeline: TimelineReport | None = None  # The timeline of the node that took over.
+    # With --back: "" if the hierarchy returned to its original node, otherwise the reason why it did not.
+    returned: str | None = None
 
 
 class DrillReport(msgspec.Struct, frozen=True, kw_only=True):
-    """A drill and what it measured."""
+    """The results of one drill (a failure or switchover test in the live cluster)."""
 
     event: str
     name: str
     start_time: float
     hierarchies: list[DrilledHierarchy]
-    client_out_ms: int | None = None  # the longest time without an answer; None: nothing was asked
-    node: str = ""  # that keeps this report, …
-    picture: str = ""  # … where this file is; the report itself lies beside it
-    user: str = ""  # who asked for it
+    # Longest gap in the responses to a test client. None if no client was run.
+    client_out_ms: int | None = None
+    node: str = ""  # The node that stores this report.
+    picture: str = ""  # Path of the SVG chart on that node. The report is stored in the same directory.
+    user: str = ""  # The user who requested the drill.
 
 
 class DrillsReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The newest drills of all nodes, the newest first."""
+    """The most recent drill reports of all nodes, newest first."""
 
     drills: list[DrillReport]
-    silent: dict[str, str] = {}  # nodes that may have more, and why they don't say
+    silent: dict[str, str] = {}  # Nodes whose reports could not be fetched, each with the reason.

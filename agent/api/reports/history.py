@@ -1,4 +1,4 @@
-"""What was: events, the steps of failovers and moves, times in service."""
+"""Report types for the cluster's history: events, takeover timelines and availability."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import msgspec
 
 
 class EventView(msgspec.Struct, frozen=True, kw_only=True):
-    """One line of `kage events`."""
+    """One entry of a node's event log, as listed by `kage events`."""
 
     id: int
     time: float
-    at_ms: int  # CLOCK_BOOTTIME on the node that noticed it
+    at_ms: int  # CLOCK_BOOTTIME on the node that recorded the event.
     node: str
     kind: str
     severity: str  # "info" | "warning" | "alarm"
@@ -22,22 +22,23 @@ class EventView(msgspec.Struct, frozen=True, kw_only=True):
     peer: str | None = None
     action: str | None = None
     took_ms: int | None = None
-    outcome: str | None = None  # of an action, e.g. "timed-out"
-    reason: str | None = None  # of a decision about who runs a hierarchy, e.g. "owner-lost"
-    phrase: dict[str, Any] | None = None  # the facts that `text` was made from; see agent/core/phrases.py
+    outcome: str | None = None  # The result of an action, such as "timed-out".
+    reason: str | None = None  # The reason code of an ownership decision, such as "owner-lost".
+    # The message ID and values that `text` was rendered from; see agent/core/phrases.py.
+    phrase: dict[str, Any] | None = None
 
 
 class TimelineStep(msgspec.Struct, frozen=True, kw_only=True):
-    """One bar of a timeline's picture."""
+    """One timed step of a failover, switchover or start, drawn as a bar in the timeline chart."""
 
     name: str  # "silence", "ownership", "restore fs-dir1", …
-    start_ms: int  # from the timeline's start
+    start_ms: int  # Offset from the start of the timeline.
     length_ms: int
     outcome: str = "ok"
 
 
 class TimelineReport(msgspec.Struct, frozen=True, kw_only=True):
-    """How one failover, switchover or start went, seen from the node that took over."""
+    """The timed steps of one failover, switchover or start, as recorded by the node that took over."""
 
     hierarchy: str
     node: str
@@ -45,65 +46,64 @@ class TimelineReport(msgspec.Struct, frozen=True, kw_only=True):
     why: str
     start_time: float
     total_ms: int
-    complete: bool  # reached in service
+    complete: bool  # The hierarchy came into service.
     steps: list[TimelineStep]
-    reason: str | None = None  # `why` for programs, e.g. "owner-lost"
+    reason: str | None = None  # Machine-readable form of `why`, such as "owner-lost".
 
 
 class SourceView(msgspec.Struct, frozen=True, kw_only=True):
-    """How much is known of what one node told."""
+    """The period for which one node's events are available, and whether they are up to date."""
 
     node: str
-    trouble: str = ""  # why there may be newer events than those shown; empty: there are none
-    since_time: float | None = None  # of the oldest event known; None: none is
-    until_time: float | None = None  # of the newest
-    clock_ahead_ms: int | None = None  # of the answering node's; None: it wasn't asked
+    trouble: str = ""  # The reason why newer events may be missing. Empty if the events are up to date.
+    since_time: float | None = None  # Time of the oldest known event. None if no event is known.
+    until_time: float | None = None  # Time of the newest known event.
+    # Offset of the node's clock from the reporting node's clock. None if the node was not queried.
+    clock_ahead_ms: int | None = None
 
 
 class HistoryReport(msgspec.Struct, frozen=True, kw_only=True):
-    """Events of the whole cluster, by time."""
+    """One page of the events of all nodes, ordered by time."""
 
     events: list[EventView]
-    left_out: int  # that are wanted too: older ones, or with `after` later ones
+    left_out: int  # Matching events beyond the limit: older ones, or newer ones if the query had a cursor.
     nodes: list[SourceView]
-    after: str  # to ask for what comes next
+    after: str  # The cursor to pass as `after` to fetch the following events.
 
 
 class TimelinesReport(msgspec.Struct, frozen=True, kw_only=True):
-    """Timelines of the whole cluster, newest first."""
+    """The failover, switchover and start timelines of all nodes, newest first."""
 
     timelines: list[TimelineReport]
     nodes: list[SourceView]
 
 
 class SpanView(msgspec.Struct, frozen=True, kw_only=True):
-    """A time in which a hierarchy wasn't in service, or in which nobody knows."""
+    """A period during which a hierarchy was out of service or its state is unknown."""
 
     since_time: float
-    until_time: float | None  # None: it goes on
-    length_s: float  # within the report's time
-    kind: (
-        str  # "failure" | "planned": an operator, a switchback or a shutdown stopped or moved it | "unknown"
-    )
+    until_time: float | None  # None if the period has not ended.
+    length_s: float  # Length of the part that lies within the reporting period.
+    # "failure" | "planned" (stopped or moved by an operator, a switchback or a shutdown) | "unknown"
+    kind: str
     why: str
 
 
 class AvailabilityView(msgspec.Struct, frozen=True, kw_only=True):
-    """One hierarchy."""
+    """The uptime, downtime and outages of one hierarchy during the reporting period."""
 
     hierarchy: str
-    percent: (
-        float | None
-    )  # of the time that is known in which all of it was in service; None: nothing is known
+    # Share of the observed time during which all resources were in service. None if no time was observed.
+    percent: float | None
     in_service_s: float
     failure_s: float
     planned_s: float
     unknown_s: float
-    spans: list[SpanView]  # all but those in service, oldest first
+    spans: list[SpanView]  # All periods other than uptime, oldest first.
 
 
 class AvailabilityReport(msgspec.Struct, frozen=True, kw_only=True):
-    """`kage report`."""
+    """The availability of all hierarchies during a period, which `kage report` displays."""
 
     cluster: str
     since_time: float

@@ -1,7 +1,8 @@
-"""What people see of replicated data: what each node's kit tells (`Kit.details`), and that put together.
+"""Report types for mirrors (replicated resources): the details from each node's kit, and the combined view.
 
-A kit tells a JSON object in the shape of `MirrorDetails`. Every key may be missing, and unknown ones are
-ignored: kits of other versions and other makers are shown as far as they are understood.
+`Kit.details` returns a JSON object in the format of `MirrorDetails`. Every top-level key is optional and
+unknown keys are ignored, so that details from other versions and from third-party kits are shown as far as
+they are understood.
 """
 
 from __future__ import annotations
@@ -10,126 +11,133 @@ import msgspec
 
 
 class ResyncDetails(msgspec.Struct, frozen=True, kw_only=True):
-    """The last copy that was completed."""
+    """Statistics of the last completed resync of a replica."""
 
-    kind: str  # "union" (of what either side noted as changed) | "full"
+    kind: str  # "union" (of the blocks that either side marked as changed) | "full"
     bytes: int = 0
     seconds: float = 0.0
-    resumed: bool = False  # it had started earlier: `bytes` and `seconds` cover only the last part
+    # The resync continued an earlier one; `bytes` and `seconds` cover only the last part.
+    resumed: bool = False
 
 
-LEG_STATES = (  # of a target, as the source sees it
+LEG_STATES = (  # States of a target replica, as seen by the source.
     *("in-sync", "copying", "queued", "waiting"),
     *("dropped", "paused", "slow", "unreachable", "refused"),
 )
 
 
 class LegDetails(msgspec.Struct, frozen=True, kw_only=True):
-    """One target, as the source sees it."""
+    """The replication state of one mirror leg (a target node's replica), as seen by the source."""
 
     node: str
-    state: str  # one of LEG_STATES
-    percent: float | None = None  # of the copy under way
+    state: str  # One of `LEG_STATES`.
+    percent: float | None = None  # Progress of the running resync.
     bytes_left: int | None = None
     rate_bytes_per_s: float | None = None
     seconds_left: float | None = None
-    lag_bytes: int | None = None  # what the target lacks; None: as much as is left to copy, if anything is
-    lag_s: float | None = None  # for how long its copy hasn't been whole; of one that counts: mode async
-    address: str = ""  # in use
-    preferred_address: str = ""  # on the comm path for replication; "": the kit does not report it
-    stalled_ms: int = 0  # for how long writes have waited for it
-    answer_ms: int | None = None  # how long it takes for an answer, on average; None: nothing was asked
-    slow_ms: int = 0  # the same if it is too long
-    why: str = ""  # of a state that isn't fine
+    lag_bytes: int | None = None  # Data missing on the target. If None, `bytes_left` applies.
+    # Time for which the replica has been incomplete. For an in-sync replica in async mode, the replication
+    # lag.
+    lag_s: float | None = None
+    address: str = ""  # The address that replication currently uses.
+    # The address on the comm path configured for replication. Empty if the kit does not report it.
+    preferred_address: str = ""
+    stalled_ms: int = 0  # Time for which writes have been waiting for this target.
+    answer_ms: int | None = None  # Average response time of the target. None if no request was sent.
+    slow_ms: int = 0  # The average response time if the target is considered slow, otherwise 0.
+    why: str = ""  # The reason for an unhealthy state.
     last_resync: ResyncDetails | None = None
 
     @property
     def lacks_bytes(self) -> int | None:
-        """How much of the source's data isn't there; None: unknown."""
+        """Return the number of bytes of the source's data that the target is missing, or None if unknown."""
         if self.state == "in-sync":
             return self.lag_bytes or 0
         return self.bytes_left if self.lag_bytes is None else self.lag_bytes
 
 
 class DiskDetails(msgspec.Struct, frozen=True, kw_only=True):
-    """The node's own disk."""
+    """The state of the local disk that backs a mirror on one node."""
 
     path: str = ""
-    size_bytes: int | None = None  # available for a copy and its header; None: unknown
-    state: str = ""  # "ok", or what it is: "partial", "blank", "foreign", "failed", …
-    percent: float | None = None  # of a partial copy, as far as the disk itself tells
+    size_bytes: int | None = None  # Space available for a replica and its header. None if unknown.
+    state: str = ""  # "ok", "partial", "blank", "foreign", "failed", …
+    percent: float | None = None  # Completeness of a partial replica, as recorded on the disk itself.
     why: str = ""
-    converted: bool = False  # it holds a copy that `convert` made from a filesystem
-    filesystem: str = ""  # "ext4" or "xfs" if it holds such a filesystem instead of a copy
+    converted: bool = False  # The disk holds a replica that `convert` created from a filesystem.
+    filesystem: str = ""  # "ext4" or "xfs" if the disk holds such a filesystem instead of a replica.
 
 
 class BitmapDetails(msgspec.Struct, frozen=True, kw_only=True):
     """The write-intent bitmap of a running mirror."""
 
-    chunk_bytes: int = 0  # 0: the mirror has no bitmap at this moment
-    preferred_chunk_bytes: int = 0  # the chunk size that `rebuild-bitmap` would set
+    chunk_bytes: int = 0  # 0 if the mirror currently has no bitmap.
+    preferred_chunk_bytes: int = 0  # The chunk size that `rebuild-bitmap` would set.
 
 
 class JobDetails(msgspec.Struct, frozen=True, kw_only=True):
-    """The newest thing that the kit does, or did, for an operator beside its duties."""
+    """The state of the most recent background job that an operator started on a mirror."""
 
     verb: str  # "create", "verify", …
     state: str  # "running" | "done" | "failed"
     percent: float | None = None
-    text: str = ""  # what came of it
+    text: str = ""  # The job's result or error message.
 
 
 class MirrorDetails(msgspec.Struct, frozen=True, kw_only=True):
-    """One mirror on one node, as its kit tells it."""
+    """The details that the recovery kit on one node reports about a mirror."""
 
     role: str = "none"  # "source" | "target" | "none"
     mode: str = ""  # "sync" | "async"
-    encrypted: bool | None = None  # it says nothing in the clear; None: its kit is older, and can't tell
+    # All replication traffic is encrypted. None if the kit is too old to report this.
+    encrypted: bool | None = None
     size_bytes: int | None = None
-    resync_limit_bytes_per_s: int | None = None  # 0: none
-    legs: list[LegDetails] = msgspec.field(default_factory=list)  # the source knows them
+    resync_limit_bytes_per_s: int | None = None  # 0 means unlimited.
+    legs: list[LegDetails] = msgspec.field(default_factory=list)  # Reported by the source.
     disk: DiskDetails = DiskDetails()
     job: JobDetails | None = None
-    bitmap: BitmapDetails | None = None  # reported by the source
-    outdated_server: bool = False  # a target still runs the disk server of an earlier release
+    bitmap: BitmapDetails | None = None  # Reported by the source.
+    outdated_server: bool = False  # This target still runs the disk server of an earlier release.
 
 
 class MirrorOnNode(msgspec.Struct, frozen=True, kw_only=True):
-    """One mirror on one node."""
+    """The status of one mirror on one node, from the cluster's state and the node's recovery kit."""
 
-    standing: str  # of the node: "self" | "alive" | "lost" | "left" | "never-heard"
-    in_sync: bool  # the register lists its copy: it holds every acknowledged write
-    may_lack_writes_of: list[str] = []  # silent nodes that may have gone on without it, and nobody here knows
-    holds: str = "unknown"  # what its disk holds: see agent.api.reports.CopyView
+    standing: str  # The node's status: "self" | "alive" | "lost" | "left" | "never-heard"
+    in_sync: bool  # The register lists this replica as holding every acknowledged write.
+    # Unreachable nodes that may have continued writing without this replica, unknown to the reporting node.
+    may_lack_writes_of: list[str] = []
+    holds: str = "unknown"  # The contents of the node's disk; see `agent.api.reports.CopyView`.
     as_of_time: float | None = None
     details: MirrorDetails | None = None
-    trouble: str = ""  # why there are no details
+    trouble: str = ""  # The reason why `details` is unavailable.
 
 
 class MirrorReport(msgspec.Struct, frozen=True, kw_only=True):
-    """One replicated resource in the whole cluster."""
+    """The cluster-wide status of one mirror (replicated resource)."""
 
     tag: str
     kit: str
     hierarchy: str
     owner: str | None
     in_service: bool
-    in_sync: list[str]  # nodes whose copies hold every acknowledged write; empty: no copy counts yet
-    nodes: dict[str, MirrorOnNode]  # by priority
-    remarks: list[str] = msgspec.field(default_factory=list)  # what isn't fine, and what an operator can do
+    # Nodes whose replicas hold every acknowledged write. Empty until the first is in sync.
+    in_sync: list[str]
+    nodes: dict[str, MirrorOnNode]  # In priority order.
+    remarks: list[str] = msgspec.field(default_factory=list)  # Warnings, with suggested fixes.
 
     def leg(self, node: str) -> LegDetails | None:
-        """That node's copy as the source sees it."""
+        """Return the state of the replica on `node` as the mirror's source reports it, or None."""
         source = self.nodes.get(self.owner or "")
         legs = source.details.legs if source is not None and source.details is not None else []
-        return next((each for each in legs if each.node == node), None)
+        return next((leg for leg in legs if leg.node == node), None)
 
 
 def read_details(text: str) -> MirrorDetails:
-    """What a kit told; raises ValueError where it can't be understood."""
+    """Parse the JSON details that a mirror's kit reported. Raise `ValueError` if they are malformed."""
     try:
         return msgspec.json.decode(text, type=MirrorDetails)
     except msgspec.DecodeError as error:
         raise ValueError(
-            f"its kit answered in a form that this version doesn't understand: {error}"
+            f"the recovery kit returned details that this version cannot parse: {error}"
         ) from error

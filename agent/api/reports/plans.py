@@ -1,4 +1,4 @@
-"""What `kage plan` tells."""
+"""Request and report types for `kage plan`, which simulates an event and predicts its effect."""
 
 from __future__ import annotations
 
@@ -12,36 +12,37 @@ EventName = Literal["node-lost", "path-lost", "resource-failed", "in-service", "
 
 
 class PlanWanted(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of a question: what would happen if."""
+    """The request body that specifies the event to simulate, or to cause in a drill."""
 
     event: EventName
-    name: str  # the node, comm path, resource or hierarchy that it happens to; upgrade: the package's file
-    node: str | None = None  # in-service: where to
+    name: str  # The affected node, comm path, resource or hierarchy. For "upgrade", the package file.
+    node: str | None = None  # For "in-service", the destination node.
 
 
 class PlanStep(TimelineStep, frozen=True, kw_only=True):
-    """One bar."""
+    """One predicted step of a simulated event, drawn as a bar in the timeline chart."""
 
     node: str
-    measured: int | None = None  # how often an action was measured; 0: its length is a guess
+    # Number of measurements behind the duration. 0 means that the duration is an estimate.
+    measured: int | None = None
 
 
 class PlannedHierarchy(msgspec.Struct, frozen=True, kw_only=True):
-    """What becomes of one hierarchy."""
+    """The predicted effect of a simulated event on one hierarchy."""
 
     hierarchy: str
-    before: str | None  # the node on which it is in service; None: nowhere
+    before: str | None  # The node on which the hierarchy is in service, or None if there is none.
     after: str | None
-    out_ms: int  # how long it isn't in service; where `after` is null, without end
-    why_not: str = ""  # why it is in service nowhere afterwards
+    out_ms: int  # Predicted downtime. If `after` is None, the downtime does not end.
+    why_not: str = ""  # The reason why the hierarchy would not be in service on any node afterwards.
     steps: list[PlanStep] = []
 
 
 class PlanReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What would happen."""
+    """The predicted effect of a simulated event or configuration change on the hierarchies."""
 
     event: str
     name: str
-    refused: str = ""  # why a command would be
+    refused: str = ""  # The reason why the simulated command would be rejected.
     hierarchies: list[PlannedHierarchy]
-    remarks: list[str] = []  # what else is in the way, or becomes of something
+    remarks: list[str] = []  # Other obstacles and side effects.

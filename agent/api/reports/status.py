@@ -1,4 +1,4 @@
-"""What is so: nodes, hierarchies and resources, who may run them, and who could."""
+"""Report types for the current cluster state: nodes, hierarchies, resources, quorum and standby readiness."""
 
 from __future__ import annotations
 
@@ -7,172 +7,187 @@ import msgspec
 from agent.api.reports.commands import TaskView
 from agent.pools.reports import PoolShown
 
-Values = dict[str, str | list[str]]  # of a text, by their names in it
+Values = dict[str, str | list[str]]  # Placeholder values of a message, by placeholder name.
 
 
 class PathView(msgspec.Struct, frozen=True, kw_only=True):
-    """One comm path from this node to one peer."""
+    """The state of one comm path (heartbeat link) from the reporting node to one peer."""
 
     name: str
     priority: int
     state: str  # "up" | "down"
-    local: str  # address
+    local: str  # Local address.
     remote: str
-    rtt_ms: float | None  # of the newest answered heartbeat
-    loss_percent: float | None  # of the last hundred heartbeats
+    rtt_ms: float | None  # Round-trip time of the most recently acknowledged heartbeat.
+    loss_percent: float | None  # Loss rate over the last 100 heartbeats.
 
 
 class MaintenanceView(msgspec.Struct, frozen=True, kw_only=True):
-    """An operator's word that nothing is done by itself about a hierarchy, or with a node."""
+    """An active maintenance window, during which automatic actions on a hierarchy or a node are suspended."""
 
     until_time: float
     since_time: float
     why: str = ""
-    stops: bool = False  # the hierarchy is out of service meanwhile
-    moves: bool = False  # what the node runs goes to others
-    unheard: list[str] = msgspec.field(default_factory=list)  # nodes that are alive and don't know of it yet
+    stops: bool = False  # The hierarchy is kept out of service during the maintenance.
+    moves: bool = False  # The node's hierarchies are moved to other nodes.
+    # Live nodes that have not yet learned of this maintenance window.
+    unheard: list[str] = msgspec.field(default_factory=list)
 
 
 class NodeView(msgspec.Struct, frozen=True, kw_only=True):
-    """One node as the answering node sees it."""
+    """The status of one cluster node, as seen by the reporting node."""
 
     name: str
     standing: str  # "self" | "alive" | "lost" | "left" | "never-heard"
-    comm: str  # the two icons' worth: "up" | "warning" (some paths, or only one configured) | "dead"
-    witness: bool = False  # votes and runs nothing
+    # Summary of the comm paths: "up" | "warning" (some are down, or only one is configured) | "dead"
+    comm: str
+    witness: bool = False  # The node votes but runs no resources.
     paths: list[PathView] = msgspec.field(default_factory=list)
     config_digest: str = ""
     version: str = ""
-    keys: list[str] = msgspec.field(default_factory=list)  # ids of the cluster keys it holds; the first seals
-    maintenance: MaintenanceView | None = None  # None: it isn't in any
-    heard_time: float | None = None  # of one that is lost or has left: when it was heard last
-    lacks_arbiter: bool = False  # it has said that it can't have the arbiter's vote
+    # IDs of the cluster keys that the node holds. The first is the active key.
+    keys: list[str] = msgspec.field(default_factory=list)
+    maintenance: MaintenanceView | None = None  # None if the node is not in maintenance.
+    heard_time: float | None = None  # Time of the last heartbeat from a node that is lost or has left.
+    lacks_arbiter: bool = False  # The node reports that the arbiter is unavailable to it.
 
 
 class ResourceOnNode(msgspec.Struct, frozen=True, kw_only=True):
-    """One resource on one node."""
+    """The state of one resource on one node."""
 
     state: str  # "ISP" | "ISU" | "OSU" | "OSF" | "unknown"
-    action: str | None = None  # in progress: "restore", "remove", …
+    action: str | None = None  # The running action: "restore", "remove", …
     why: str = ""
-    progress: str = ""  # how far the action is; known on its node alone
+    progress: str = ""  # Progress of the running action. Only the node that runs the action reports it.
 
 
 class ResourceView(msgspec.Struct, frozen=True, kw_only=True):
-    """One resource of a hierarchy."""
+    """One resource of a hierarchy, with its dependencies and its state on each node."""
 
     tag: str
     kit: str
     depends_on: list[str]
     nodes: dict[str, ResourceOnNode]
-    replicated: bool = False  # each node has a copy of its data: see agent.api.reports.mirrors
+    # Each node has a replica of the resource's data; see `agent.api.reports.mirrors`.
+    replicated: bool = False
 
 
 class WaitView(msgspec.Struct, frozen=True, kw_only=True):
-    """What keeps a node, whose turn it is, from taking a hierarchy over or from starting it."""
+    """The condition that the next node in line is waiting for before it starts or takes over a hierarchy."""
 
     reason: str  # "isolated" | "confirming" | "fencing" | "votes" | "promised" | "maintenance"
-    lost: list[str] = msgspec.field(default_factory=list)  # whom is asked about, or who is to be fenced
-    why: str = ""  # fencing: why the last try failed. This and what follows: known on the waiting node alone
-    answered: bool | None = None  # confirming: what an operator said; None: nothing yet
-    default: bool | None = None  # confirming: the answer when nobody gives one until …
+    # The nodes that the failover confirmation is about, or that must be fenced.
+    lost: list[str] = msgspec.field(default_factory=list)
+    # Only the waiting node itself reports the next four fields.
+    why: str = ""  # For "fencing": the error of the last attempt.
+    answered: bool | None = None  # For "confirming": the operator's decision, or None if there is none yet.
+    default: bool | None = None  # For "confirming": the decision that applies at `default_time`.
     default_time: float | None = None
-    lack: str = ""  # votes: "unreached", too few voters answer; "arbiter_bound", the arbiter's is the former
-    # owner's until its time is over; "": no majority votes for it
+    # For "votes": "unreached" if too few voters are reachable, "arbiter_bound" if the former owner holds the
+    # arbiter's vote until it expires, or "" if no majority votes for the node.
+    lack: str = ""
 
 
 class CopyView(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node's disk holds of replicated data."""
+    """The state of a mirror's replica on one node's disk."""
 
     holds: str  # "whole" | "partial" | "blank" | "foreign" | "unreadable" | "unknown"
-    as_of_time: float | None = None  # of a whole copy that isn't in sync: it got every write until then
+    # For a complete but stale replica: the time up to which it received every write.
+    as_of_time: float | None = None
 
 
 class ReachView(msgspec.Struct, frozen=True, kw_only=True):
-    """How many of the targets that a hierarchy needs a node reaches."""
+    """The number of a hierarchy's required network targets that a node can reach, out of those it probed."""
 
     reached: int
     asked: int
 
 
 class HierarchyOnNode(msgspec.Struct, frozen=True, kw_only=True):
-    """A hierarchy on one node."""
+    """The state of a hierarchy on one node, including whether the node is eligible to run it."""
 
-    priority: int  # 1 is the highest
+    priority: int  # 1 is the highest priority.
     phase: str  # "probing" | "stopped" | "starting" | "running" | "stopping" | "stuck" | "unknown"
     eligible: bool
     why_not: str = ""
     waits: WaitView | None = None
-    copies: dict[str, CopyView] = msgspec.field(default_factory=dict)  # by tag, as far as kits have told
-    reach: ReachView | None = None  # None: it isn't known, or nothing of it has targets
+    # Replica states by resource tag, as far as the kits have reported them.
+    copies: dict[str, CopyView] = msgspec.field(default_factory=dict)
+    reach: ReachView | None = None  # None if unknown, or if no resource of the hierarchy has network targets.
 
 
 class Saying(msgspec.Struct, frozen=True, kw_only=True):
-    """Something to tell people: an id, for which agent/i18n has a text in each language, and its values."""
+    """A translatable message: the ID of a text in the `agent/i18n` catalogues, and its placeholder values."""
 
     id: str
     values: Values = msgspec.field(default_factory=dict)
 
 
 class Advice(Saying, frozen=True, kw_only=True):
-    """What is left for people to do."""
+    """A translatable recommendation for the operator, optionally with a command to run."""
 
     command: str = ""
-    node: str = ""  # where to run the command; empty: on any
+    node: str = ""  # The node on which to run the command. Empty means any node.
 
 
 class Verdict(Saying, frozen=True, kw_only=True):
-    """Is a hierarchy up, where, why, and what to do. See `agent.api.analysis.verdict`."""
+    """The health summary of a hierarchy: whether and where it runs, the reasons, and the recommended actions.
+
+    It is computed by `agent.api.analysis.verdict`.
+    """
 
     tone: str  # "ok" | "warning" | "moving" | "asks" | "down" | "unknown" | "off"
     why: list[Saying] = msgspec.field(default_factory=list)
-    advice: list[Advice] = msgspec.field(default_factory=list)  # empty: nothing
+    advice: list[Advice] = msgspec.field(default_factory=list)  # Empty if no action is needed.
 
 
 class VoteView(msgspec.Struct, frozen=True, kw_only=True):
-    """The newest vote of one voter, as far as the answering node knows it."""
+    """The most recent vote of one voter that the reporting node knows of."""
 
     candidate: str | None
     term: int
-    left_ms: int | None = None  # until this grant to the answering node ends, unless it is renewed
+    # Time until this voter's grant to the reporting node expires, unless it is renewed.
+    left_ms: int | None = None
 
 
 class AuthorityView(msgspec.Struct, frozen=True, kw_only=True):
-    """The answering node's own claim to a hierarchy, as it counts it, with quorum "majority"."""
+    """The reporting node's own lease on a hierarchy, and the votes behind it. Used with quorum "majority"."""
 
     standing: str  # "none" | "seeking" | "held" | "expired"
-    left_ms: int | None  # until a majority's grants end unless they are renewed; None: it needs or has none
-    votes: dict[str, VoteView]  # by node, and "(arbiter)"; without those it hasn't heard
+    # Time until the lease expires unless it is renewed. None if the node holds no lease or needs none.
+    left_ms: int | None
+    votes: dict[str, VoteView]  # By node name, plus "(arbiter)". Voters whose vote is unknown are omitted.
 
 
 class HierarchyView(msgspec.Struct, frozen=True, kw_only=True):
-    """One hierarchy in the whole cluster."""
+    """The cluster-wide status of one hierarchy (a group of resources that fail over together)."""
 
     name: str
     owner: str | None
     term: int
-    held: bool  # out of service because an operator said so
+    held: bool  # An operator has taken the hierarchy out of service.
     switchback: str
     nodes: dict[str, HierarchyOnNode]
-    resources: list[ResourceView]  # parents first: the order of the tree
-    unattended: bool = False  # the owner's agent was stopped cleanly, and left it running
-    authority: AuthorityView | None = None  # None with quorum "none"
-    in_sync: list[str] = msgspec.field(default_factory=list)  # whose copies hold every acknowledged write
-    verdict: Verdict | None = None  # None: an older agent's
-    maintenance: MaintenanceView | None = None  # None: it isn't in any
+    resources: list[ResourceView]  # In tree order: each resource precedes its dependencies.
+    unattended: bool = False  # The owner's agent was stopped cleanly and left the resources running.
+    authority: AuthorityView | None = None  # None with quorum "none".
+    # Nodes whose replicas hold every acknowledged write.
+    in_sync: list[str] = msgspec.field(default_factory=list)
+    verdict: Verdict | None = None  # None in a report from an older agent.
+    maintenance: MaintenanceView | None = None  # None if the hierarchy is not in maintenance.
 
 
 class ArbiterView(msgspec.Struct, frozen=True, kw_only=True):
-    """The outside vote as the answering node finds it."""
+    """The status of the arbiter (the external tie-breaking voter), as seen by the reporting node."""
 
     kind: str  # "dynamodb" | "s3"
-    trouble: str = ""  # why it doesn't answer; empty: nothing is known against it
-    since_time: float | None = None  # of the trouble, as far as the events kept tell
-    needed: bool = False  # for a majority, once a node is lost
+    trouble: str = ""  # The reason why the arbiter is unavailable. Empty if no error is known.
+    since_time: float | None = None  # Start of the outage, according to the retained events.
+    needed: bool = False  # The arbiter's vote is required for a majority after a node is lost.
 
 
 class Counters(msgspec.Struct, frozen=True, kw_only=True):
-    """Datagrams and frames dropped by the comm layer since the agent started, by reason."""
+    """Comm layer counters since the agent started: heartbeats sent and received, and drops by reason."""
 
     heartbeats_sent: int = 0
     heartbeats_heard: int = 0
@@ -180,7 +195,7 @@ class Counters(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RefusedView(msgspec.Struct, frozen=True, kw_only=True):
-    """The configuration file or the key file, as long as it isn't what is in force."""
+    """A configuration file or key file that the agent rejected, and that therefore is not active."""
 
     source: str
     since_time: float
@@ -188,55 +203,55 @@ class RefusedView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StatusReport(msgspec.Struct, frozen=True, kw_only=True):
-    """`kage status`."""
+    """The cluster status as seen by one node, which `kage status` displays."""
 
     cluster: str
-    node: str  # who answers
+    node: str  # The reporting node.
     version: str
     config_digest: str
-    quorum: str  # "none" | "majority": of the nodes' votes, and the arbiter's
+    quorum: str  # "none" | "majority" (of the votes of the nodes and the arbiter)
     time: float
     warnings: list[str]
     nodes: list[NodeView]
     hierarchies: list[HierarchyView]
-    arbiter: ArbiterView | None = None  # None: none is configured
+    arbiter: ArbiterView | None = None  # None if no arbiter is configured.
     counters: Counters = Counters()
-    config_refused: RefusedView | None = None  # None: the file says what is in force, as far as is known
-    keys_refused: RefusedView | None = None  # the same of the key file
-    pools: list[str] = []  # that the cluster runs; on a worker their instances are its hierarchies
-    workers: list[str] = []  # as the nodes that vote know them
+    config_refused: RefusedView | None = None  # None unless the configuration file is known to be rejected.
+    keys_refused: RefusedView | None = None  # None unless the key file is known to be rejected.
+    pools: list[str] = []  # Managed pools. On a worker, their instances are listed as its hierarchies.
+    workers: list[str] = []  # Names of the workers (non-voting nodes). Only voting nodes report them.
 
 
 class WholeStatus(StatusReport, frozen=True, kw_only=True):
-    """`kage status --json`: with what the answering node has to ask others for."""
+    """The output of `kage status --json`: the status report, plus data collected from other nodes."""
 
-    instances: list[PoolShown] = []  # the pools, as whoever plans them sees their instances
-    tasks: list[TaskView] = []  # what waits for an operator's word
+    instances: list[PoolShown] = []  # Managed pools and their instances, as seen by the coordinating node.
+    tasks: list[TaskView] = []  # Tasks that are waiting for an operator's approval.
 
 
 class ExplanationView(msgspec.Struct, frozen=True, kw_only=True):
-    """Why one node runs a hierarchy or doesn't, by its own answer."""
+    """One node's own explanation of why it runs or does not run a hierarchy."""
 
     node: str
     owns: bool = False
-    reason: str = ""  # a word for programs, such as "owner-runs-it"; "" where the node didn't answer
+    reason: str = ""  # Machine-readable code, such as "owner-runs-it". Empty if the node did not respond.
     why: str = ""
-    left_ms: int | None = None  # that is over then, if nothing else happens
+    left_ms: int | None = None  # Time until this reason ceases to apply, if nothing else changes.
 
 
 class ShortfallView(msgspec.Struct, frozen=True, kw_only=True):
-    """What would make a standby a worse owner."""
+    """A problem that makes a standby less able than the owner to run a hierarchy, with a suggested fix."""
 
-    about: str  # a resource's tag, or what it is
+    about: str  # A resource tag, or the name of another affected component.
     problem: str
     remedy: str
 
 
 class StandbyView(msgspec.Struct, frozen=True, kw_only=True):
-    """One node that may have to take a hierarchy over."""
+    """The readiness of one standby node to take over a hierarchy."""
 
     node: str
-    ready: bool | None  # None: nobody can tell
+    ready: bool | None  # None if readiness cannot be determined.
     why_unknown: str = ""
     compared_with: str | None = None
     looked_time: float | None = None
@@ -244,7 +259,7 @@ class StandbyView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ReadyView(msgspec.Struct, frozen=True, kw_only=True):
-    """One hierarchy and the nodes that may have to take it over."""
+    """The takeover readiness of all standby nodes of one hierarchy."""
 
     hierarchy: str
     owner: str | None

@@ -1,1 +1,1 @@
-"""The API's operations and their handlers."""
+"""The routes of the agent's HTTP API and their request handlers."""

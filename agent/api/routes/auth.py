@@ -1,7 +1,10 @@
-"""What an administrator does through the console: allowed by a token that the console itself can't make.
+"""Authorization of administrator requests from the web console, by tokens that the console cannot sign.
 
-Keeps: a console that somebody has taken over loses no data and changes no configuration, unless an
-administrator is signed in there; nobody finds a password here by trying, nor keeps the heartbeats waiting.
+Invariants:
+- A compromised console cannot destroy data or change the configuration, unless an administrator is signed in
+  to it.
+- Password checks are serialized and delayed after a failure, so that passwords cannot be brute-forced.
+- Password hashing runs in a worker thread, so that it does not delay heartbeats.
 """
 
 from __future__ import annotations
@@ -19,54 +22,63 @@ from agent.api.transport import passwords, tokens
 from agent.api.transport.responses import HttpError, decode, read_body, to_json
 from agent.api.views.facade import Facade
 
-AFTER_FAILURE_S = 1.0  # until the next try; the console has looked at the password before
+# Delay after a wrong password. It rarely affects users, because the console checks the password first.
+AFTER_FAILURE_S = 1.0
 
 
 class RightWanted(msgspec.Struct, forbid_unknown_fields=True):
-    """Who asks for it."""
+    """The request body with the credentials of an administrator who requests an admin token."""
 
     user: str
     password: str
 
 
 class RightGiven(msgspec.Struct):
-    """What the console adds to an administrator's requests, as `Authorization: Bearer …`."""
+    """The response with an admin token, which the console sends as `Authorization: Bearer …`."""
 
     right: str
 
 
 class Rights:
-    """Of one agent."""
+    """Issues admin tokens to web console administrators, and verifies them on restricted endpoints."""
 
     def __init__(self, reports: Facade) -> None:
         self._reports, self._turn = reports, asyncio.Lock()
 
     def operations(self, within: Within) -> tuple[Operation, ...]:
-        """Return the operations of this module."""
+        """Return the API operation that issues admin tokens."""
         return (
             console_post(
                 "/v1/console/right",
                 within(self.give),
-                "get an administrator's right",
+                "Exchange an administrator's credentials for an admin token",
                 answer=RightGiven,
                 body=RightWanted,
             ),
         )
 
     async def give(self, request: Request) -> Response:
-        """For an administrator's password."""
-        wanted = decode(await read_body(request), RightWanted, 'send {"user": "…", "password": "…"}')
+        """Verify an administrator's user name and password, and respond with an admin token."""
+        credentials = decode(await read_body(request), RightWanted, 'send {"user": "…", "password": "…"}')
         async with self._turn:
-            known = next((each for each in self._administrators() if each.name == wanted.user), None)
-            told = known.password if known is not None else passwords.NOBODYS
-            if not await asyncio.to_thread(passwords.fits, wanted.password, told) or known is None:
+            admin = next((user for user in self._administrators() if user.name == credentials.user), None)
+            stored_hash = admin.password if admin is not None else passwords.NOBODYS
+            if (
+                not await asyncio.to_thread(passwords.fits, credentials.password, stored_hash)
+                or admin is None
+            ):
                 await asyncio.sleep(AFTER_FAILURE_S)
-                raise HttpError(403, "no administrator has this name and password")
-        right = tokens.make("right", wanted.user, "administrator", by_password=True)
-        return to_json(RightGiven(right=tokens.write(right, self._secrets()[0])))
+                raise HttpError(
+                    403, "the user name or password is wrong, or the user is not an administrator"
+                )
+        token = tokens.make("right", credentials.user, "administrator", by_password=True)
+        return to_json(RightGiven(right=tokens.write(token, self._secrets()[0])))
 
     def guard(self, endpoint: Endpoint, verbs: Collection[str] | None = None) -> Endpoint:
-        """The same for administrators alone; with `verbs` only where one of these is asked for."""
+        """Wrap an endpoint so that it requires a valid admin token.
+
+        If `subcommands` is given, only requests for those subcommands require the token.
+        """
 
         async def guarded(request: Request) -> Response:
             if verbs is None or request.path_params["verb"] in verbs:
@@ -77,15 +89,15 @@ class Rights:
 
     def _require(self, request: Request) -> None:
         scheme, _, text = request.headers.get("authorization", "").partition(" ")
-        right = tokens.read(text, self._secrets()) if scheme == "Bearer" else None
-        if right is None or right.kind != "right":
-            raise HttpError(403, "this needs an administrator's right", "sign in as administrator")
-        if right.by_password and all(each.name != right.user for each in self._administrators()):
-            raise HttpError(403, f"{right.user} is no longer an administrator", "sign in again")
+        token = tokens.read(text, self._secrets()) if scheme == "Bearer" else None
+        if token is None or token.kind != "right":
+            raise HttpError(403, "this operation requires a valid admin token", "sign in as an administrator")
+        if token.by_password and all(admin.name != token.user for admin in self._administrators()):
+            raise HttpError(403, f"{token.user} is no longer an administrator", "sign in again")
 
     def _administrators(self) -> list[ConsoleUser]:
         web = self._reports.console().web
-        return [each for each in web.users if each.role == "administrator"] if web is not None else []
+        return [user for user in web.users if user.role == "administrator"] if web is not None else []
 
     def _secrets(self) -> list[bytes]:
-        return [bytes.fromhex(each) for each in self._reports.console().rights]
+        return [bytes.fromhex(secret) for secret in self._reports.console().rights]

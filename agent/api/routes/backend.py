@@ -1,4 +1,4 @@
-"""The objects behind the API's routes."""
+"""The container for the agent components that the API's routes depend on."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from agent.api.views.services import Services
 
 @dataclass(frozen=True, kw_only=True)
 class Backend:
-    """One running agent, as the composition root presents it to the API. Used only on its event loop."""
+    """The parts of a running agent that the API uses: reports, core commands and services.
+
+    They must be used only on the agent's event loop.
+    """
 
     reports: Facade
     core: CoreCommands

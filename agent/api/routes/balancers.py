@@ -1,6 +1,8 @@
-"""What may be asked of load balancers' pools over HTTP.
+"""HTTP endpoints for load balancers: backend pool status, draining of backends, and rules.
 
-Keeps: a member is drained on every node, since each may be the next to serve; who couldn't be told is named.
+Invariants:
+- A backend is drained on every node, because any node may be the next to serve clients.
+- The response names every node on which a command failed.
 """
 
 from __future__ import annotations
@@ -26,19 +28,19 @@ LONGEST_S = 366 * 86_400.0
 
 
 class DrainBody(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of a request to drain a member."""
+    """The request body to start or end the draining of a load balancer backend."""
 
-    member: str  # its address and port, or its address alone
-    end: bool = False  # it gets requests again
-    now: bool = False  # its clients go elsewhere at once
-    for_s: float | None = None  # None: until an operator ends it
+    member: str  # The backend's address and port, or only its address.
+    end: bool = False  # End the drain, so that the backend receives requests again.
+    now: bool = False  # Move the backend's existing clients to other backends immediately.
+    for_s: float | None = None  # Duration of the drain. None means until an operator ends it.
 
 
 class RuleBody(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of a request to switch a rule."""
+    """The request body to enable or disable a load balancer rule."""
 
     on: bool
-    for_s: float | None = None  # None: until an operator switches it again
+    for_s: float | None = None  # Duration of the override. None means until the rule is switched again.
 
 
 class _Others(msgspec.Struct):
@@ -46,56 +48,86 @@ class _Others(msgspec.Struct):
 
 
 class PoolEndpoints:
-    """One method for each route."""
+    """Request handlers for the backend pools (`/v1/pools`) and the rules (`/v1/rules`) of load balancers."""
 
     def __init__(self, reports: Facade, core: CoreCommands) -> None:
         self._reports, self._core = reports, core
 
     def operations(self, within: Within) -> tuple[Operation, ...]:
-        """Return the operations of this module."""
+        """Return the API operations for load balancers."""
         return (
-            console_get("/v1/pools", within(self.all), "servers behind load balancers", list[PoolReport]),
-            console_post("/v1/pools/drain", within(self.drain), "drain a server", body=DrainBody),
-            console_post("/v1/rules/{name}", within(self.switch), "switch a rule on or off", body=RuleBody),
+            console_get(
+                "/v1/pools",
+                within(self.all),
+                "List the backend pools of all load balancers",
+                list[PoolReport],
+            ),
+            console_post(
+                "/v1/pools/drain", within(self.drain), "Drain a backend, or end its drain", body=DrainBody
+            ),
+            console_post(
+                "/v1/rules/{name}",
+                within(self.switch),
+                "Enable or disable a load balancer rule",
+                body=RuleBody,
+            ),
         )
 
     async def all(self, _request: Request) -> Response:
-        """Every pool."""
+        """Respond with the status of the backend pools of all load balancers."""
         return to_json(await pools(self._core, self._reports.status()))
 
     async def drain(self, request: Request) -> Response:
-        """On every node whose balancer has that member, since each may be the next to serve."""
-        wanted = decode(await read_body(request), DrainBody, 'send {"member": "10.0.3.21:8080"}')
-        found = await pools(self._core, self._reports.status())
-        member = _member(found, wanted.member)
-        arguments = {"name": member, "now": "yes" if wanted.now else "no"}
-        having = [pool for pool in found if member in _members(pool)]
-        answer = await self._ask(having, "end-drain" if wanted.end else "drain", arguments, wanted.for_s)
-        if answer.accepted and not wanted.end:
-            text = "\n".join([answer.text, *_left_without(having, member)])
+        """Start or end the draining of a backend on all nodes of every load balancer that uses the backend.
+
+        Standby nodes are included, because any of them may be the next to serve clients.
+        """
+        body = decode(await read_body(request), DrainBody, 'send {"member": "10.0.3.21:8080"}')
+        all_pools = await pools(self._core, self._reports.status())
+        member = _member(all_pools, body.member)
+        arguments = {"name": member, "now": "yes" if body.now else "no"}
+        affected = [pool for pool in all_pools if member in _members(pool)]
+        answer = await self._ask(affected, "end-drain" if body.end else "drain", arguments, body.for_s)
+        if answer.accepted and not body.end:
+            text = "\n".join([answer.text, *_left_without(affected, member)])
             answer = msgspec.structs.replace(answer, text=text)
         return to_answer(answer)
 
     async def switch(self, request: Request) -> Response:
-        """Have a rule hold or not, on every node."""
-        wanted = decode(await read_body(request), RuleBody, 'send {"on": true}')
-        found, name = await pools(self._core, self._reports.status()), request.path_params["name"]
-        having = [pool for pool in found if any(name in seen.rules for seen in pool.nodes.values())]
-        if not having:
-            there = sorted({rule for pool in found for seen in pool.nodes.values() for rule in seen.rules})
-            raise HttpError(404, f'no rule is called "{name[:60]}"', f"there is {', '.join(there) or 'none'}")
-        arguments = {"name": name, "on": "yes" if wanted.on else "no"}
-        return to_answer(await self._ask(having, "rule", arguments, wanted.for_s))
+        """Enable or disable a load balancer rule on all nodes."""
+        body = decode(await read_body(request), RuleBody, 'send {"on": true}')
+        all_pools, name = await pools(self._core, self._reports.status()), request.path_params["name"]
+        affected = [
+            pool for pool in all_pools if any(name in details.rules for details in pool.nodes.values())
+        ]
+        if not affected:
+            rules = sorted(
+                {rule for pool in all_pools for details in pool.nodes.values() for rule in details.rules}
+            )
+            raise HttpError(
+                404,
+                f'no load balancer rule is named "{name[:60]}"',
+                f"available rules: {', '.join(rules) or 'none'}",
+            )
+        arguments = {"name": name, "on": "yes" if body.on else "no"}
+        return to_answer(await self._ask(affected, "rule", arguments, body.for_s))
 
     async def _ask(
         self, found: Sequence[PoolReport], verb: str, arguments: dict[str, str], for_s: float | None
     ) -> AnswerReport:
-        """The kits of these pools, each once on all its nodes."""
+        """Run a kit subcommand once on every node of each load balancer that serves one of the given pools.
+
+        Return a rejection that names the failed nodes unless all nodes accepted the command.
+        """
         if for_s is not None:
             if not 0 < for_s <= LONGEST_S:
-                raise HttpError(400, "that lasts a year at most", "without for_s it lasts until you end it")
+                raise HttpError(
+                    400,
+                    "the duration (for_s) must be positive and at most one year",
+                    "omit for_s to keep the setting until you change it",
+                )
             arguments["for_s"] = str(for_s)
-        asked = [
+        commands = [
             AskKit(
                 hierarchy=HierarchyId(pool.hierarchy),
                 tag=Tag(pool.tag),
@@ -103,65 +135,71 @@ class PoolEndpoints:
                 verb=verb,
                 arguments=tuple(arguments.items()),
             )
-            for pool in {each.tag: each for each in reversed(found)}.values()
+            for pool in {report.tag: report for report in reversed(found)}.values()
             for node in (*pool.nodes, *pool.troubles)
         ]
-        answers = await asyncio.gather(*map(self._core.command, asked))
-        told = zip(asked, answers, strict=True)
-        if refused := [f"{each.node}: {answer.text}" for each, answer in told if not answer.accepted]:
-            text = f"not done on every node; repeat the command later: {'; '.join(refused)}"
+        answers = await asyncio.gather(*map(self._core.command, commands))
+        results = zip(commands, answers, strict=True)
+        if refused := [
+            f"{command.node}: {answer.text}" for command, answer in results if not answer.accepted
+        ]:
+            text = f"the command failed on some nodes ({'; '.join(refused)}). Repeat it later."
             return AnswerReport(accepted=False, text=text)
         return answers[0]
 
 
 def _left_without(found: Sequence[PoolReport], member: str) -> list[str]:
-    """A warning for each pool in service in which no other member is up."""
+    """Return a warning for each active pool in which no backend other than `member` is up."""
     served = [pool.nodes[pool.owner] for pool in found if pool.owner in pool.nodes]
     empty = {
-        seen.pool
-        for seen in served
-        if all(each.state != "up" or each.name == member for each in seen.members)
+        details.pool
+        for details in served
+        if all(backend.state != "up" or backend.name == member for backend in details.members)
     }
     return [
-        f"no other member of {name} is up, so new clients get an error: `kage drain {member} --end` ends that"
+        f"no other backend of {name} is up, so new clients receive an error. To undo the drain, run: "
+        f"kage drain {member} --end"
         for name in sorted(empty)
     ]
 
 
 def _members(pool: PoolReport) -> set[str]:
-    return {each.name for seen in pool.nodes.values() for each in seen.members}
+    return {member.name for details in pool.nodes.values() for member in details.members}
 
 
 def _member(found: Sequence[PoolReport], named: str) -> str:
-    """The name of the member that has this address; raises HttpError."""
+    """Return the full name (address and port) of the backend with the given address.
+
+    Raise `HttpError` unless exactly one backend matches.
+    """
     names = {name for pool in found for name in _members(pool)}
     plain = named.replace("[", "").replace("]", "")
-    fit = sorted(name for name in names if plain in {name, name.rpartition(":")[0]})
-    if len(fit) == 1:
-        return fit[0]
-    what = "several members have" if fit else "no member has"
-    there = ", ".join(fit or sorted(names)) or "none that any node sees"
-    raise HttpError(404, f'{what} the address "{named[:60]}"', f"there is {there}")
+    matches = sorted(name for name in names if plain in {name, name.rpartition(":")[0]})
+    if len(matches) == 1:
+        return matches[0]
+    subject = "several backends have" if matches else "no backend has"
+    candidates = ", ".join(matches or sorted(names)) or "none reported by any node"
+    raise HttpError(404, f'{subject} the address "{named[:60]}"', f"backends to choose from: {candidates}")
 
 
 async def pools(core: CoreCommands, status: StatusReport, only_node: str | None = None) -> list[PoolReport]:
-    """Every pool, as all its nodes see it, or one of them alone."""
-    asking = KitAsking(core)
-    places = {
-        (each.name, resource.tag): [node for node in each.nodes if only_node in {None, node}]
-        for each in status.hierarchies
-        for resource in each.resources
+    """Query the load balancers on all nodes, or only on `only_node`, and return a report per backend pool."""
+    queries = KitAsking(core)
+    balancers = {
+        (view.name, resource.tag): [node for node in view.nodes if only_node in {None, node}]
+        for view in status.hierarchies
+        for resource in view.resources
         if resource.kit in BALANCERS
     }
-    asked = [(hierarchy, tag, node) for (hierarchy, tag), nodes in places.items() for node in nodes]
-    answers = await asyncio.gather(*(asking.details(*each) for each in asked))
-    told = {(tag, node): _read(answer) for (_, tag, node), answer in zip(asked, answers, strict=True)}
-    owners: Mapping[str, str | None] = {each.name: each.owner for each in status.hierarchies}
+    targets = [(hierarchy, tag, node) for (hierarchy, tag), nodes in balancers.items() for node in nodes]
+    answers = await asyncio.gather(*(queries.details(*target) for target in targets))
+    results = {(tag, node): _read(answer) for (_, tag, node), answer in zip(targets, answers, strict=True)}
+    owners: Mapping[str, str | None] = {view.name: view.owner for view in status.hierarchies}
     reports = list[PoolReport]()
-    for (hierarchy, tag), nodes in places.items():
-        seen = {node: each for node in nodes if not isinstance(each := told[tag, node], str)}
-        troubles = {node: why for node in nodes if isinstance(why := told[tag, node], str)}
-        for by_node in _by_pool(seen):
+    for (hierarchy, tag), nodes in balancers.items():
+        reported = {node: details for node in nodes if not isinstance(details := results[tag, node], str)}
+        troubles = {node: error for node in nodes if isinstance(error := results[tag, node], str)}
+        for by_node in _by_pool(reported):
             owner = owners[hierarchy]
             reports.append(
                 PoolReport(tag=tag, hierarchy=hierarchy, owner=owner, nodes=by_node, troubles=troubles)
@@ -170,12 +208,15 @@ async def pools(core: CoreCommands, status: StatusReport, only_node: str | None 
 
 
 def _by_pool(seen: Mapping[str, list[PoolDetails]]) -> list[dict[str, PoolDetails]]:
-    """What each node sees of the balancer's own pool, then of each other one."""
+    """Regroup the pool details that each node reported into one mapping from node to details per pool.
+
+    The load balancer's default pool comes first, followed by the pools to which rules route requests.
+    """
     others = dict[str, dict[str, PoolDetails]]()
-    for node, its in seen.items():
-        for each in its[1:]:
-            others.setdefault(each.pool, {})[node] = each
-    return [{node: its[0] for node, its in seen.items()}, *others.values()]
+    for node, node_pools in seen.items():
+        for details in node_pools[1:]:
+            others.setdefault(details.pool, {})[node] = details
+    return [{node: node_pools[0] for node, node_pools in seen.items()}, *others.values()]
 
 
 def _read(answer: AnswerReport) -> list[PoolDetails] | str:
@@ -185,4 +226,4 @@ def _read(answer: AnswerReport) -> list[PoolDetails] | str:
         others = msgspec.json.decode(answer.text, type=_Others).others
         return [msgspec.json.decode(answer.text, type=PoolDetails), *others]
     except msgspec.DecodeError as error:
-        return f"its kit answered in a form that this version doesn't understand: {error}"
+        return f"the recovery kit returned details that this version cannot parse: {error}"

@@ -1,4 +1,7 @@
-"""What the cluster is asked over HTTP, and told to do. Every wait has an end."""
+"""HTTP endpoints for the cluster status and for commands on hierarchies and resources.
+
+This module also implements the API's default request timeout.
+"""
 
 from __future__ import annotations
 
@@ -50,27 +53,31 @@ from agent.pools.reports import Order
 T = TypeVar("T")
 
 ANSWER_WITHIN_S = 10.0
-_WHOLE = {STOP: "out-of-service", START: "in-service"}  # what does the same to all of a hierarchy
+_WHOLE = {STOP: "out-of-service", START: "in-service"}  # The equivalent subcommand for a whole hierarchy.
 
 _log = logging.getLogger(__name__)
 
 
 class InServiceBody(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of an in-service request; node None: the one that fits best."""
+    """The request body to start or move a hierarchy. If `node` is null, the cluster chooses the best node."""
 
     node: str | None = None
     owner_is_off: str | None = None
-    term: int | None = None  # as whoever asks saw it: refused if another one has begun
+    # The term that the caller last saw. The request is rejected if the term has changed.
+    term: int | None = None
 
 
 class StoppedBody(msgspec.Struct):
-    """The body of a request to stop a hierarchy."""
+    """The request body to take a hierarchy out of service."""
 
-    with_all: bool = False  # it stops as everything does, and starts again with everything
+    with_all: bool = False  # The stop is part of a cluster-wide stop, which a cluster-wide start reverses.
 
 
 def _stops_with_all(body: bytes) -> bool:
-    """Anything that isn't such a body says no: the first release read none."""
+    """Return the `with_all` flag of an out-of-service request body.
+
+    An invalid body counts as False rather than as an error, because the first release ignored the body.
+    """
     try:
         return msgspec.json.decode(body, type=StoppedBody).with_all
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -78,63 +85,94 @@ def _stops_with_all(body: bytes) -> bool:
 
 
 class AloneBody(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of a request to stop one resource."""
+    """The request body to stop a single resource while the rest of its hierarchy keeps running."""
 
-    above: bool = False  # what depends on it, too
+    above: bool = False  # Also stop the resources that depend on this resource.
 
 
 class ConfirmationBody(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of an answer to whether a lost owner's hierarchy shall be taken over."""
+    """The request body to confirm or decline the failover of a hierarchy whose owner is lost."""
 
     take: bool
 
 
 class Endpoints:
-    """One method for each route."""
+    """Request handlers for the cluster status and for commands on hierarchies and resources.
+
+    One instance serves one socket. It also applies the default request timeout for the other groups of
+    endpoints.
+    """
 
     def __init__(self, backend: Backend, *, believed: bool = True) -> None:
         self._reports, self._core = backend.reports, backend.core
         self._pools, self._explaining = backend.services.pools, backend.services.explaining
-        self.believed = believed  # whoever asks, where he says that a machine is off
+        self.believed = believed  # The callers are root, so they may confirm that a host is powered off.
         self._waits: set[asyncio.Timeout] = set()
         self._ending = asyncio.Event()
 
     def operations(self) -> tuple[Operation, ...]:
-        """Return the operations of this module."""
-        within, get = self.within_limit, console_get
+        """Return the API operations for the cluster status, hierarchies and resources."""
+        with_timeout, get = self.within_limit, console_get
         hierarchy, resource = "/v1/hierarchies/{name:path}", "/v1/resources/{tag:path}"
         return (
-            get("/v1/status", self.status, "the cluster as this node sees it", StatusReport),
-            get("/v1/stream", self.stream, "server-sent events: status, event, beat", "text/event-stream"),
-            get("/v1/ready", within(self.ready), "are the standbys ready to take over", list[ReadyView]),
-            get("/v1/console", self.console, "how people sign in to the console", ConsoleReport),
-            Operation("/v1/metrics", within(self.metrics), "figures for Prometheus", "text/plain"),
-            get("/v1/events", self.events, "this node's events", list[EventView], query=("limit", "after")),
-            get("/v1/timelines", self.timelines, "this node's moves", list[TimelineReport], query=("limit",)),
+            get("/v1/status", self.status, "Get the cluster status as this node sees it", StatusReport),
+            get(
+                "/v1/stream",
+                self.stream,
+                "Subscribe to the server-sent events status, event and beat",
+                "text/event-stream",
+            ),
+            get(
+                "/v1/ready",
+                with_timeout(self.ready),
+                "Check whether the standbys are ready to take over",
+                list[ReadyView],
+            ),
+            get("/v1/console", self.console, "Get the web console's sign-in settings", ConsoleReport),
+            Operation("/v1/metrics", with_timeout(self.metrics), "Get Prometheus metrics", "text/plain"),
+            get(
+                "/v1/events",
+                self.events,
+                "List this node's events",
+                list[EventView],
+                query=("limit", "after"),
+            ),
+            get(
+                "/v1/timelines",
+                self.timelines,
+                "List this node's failover, switchover and start timelines",
+                list[TimelineReport],
+                query=("limit",),
+            ),
             get(
                 f"{hierarchy}/explain",
-                within(self.explain),
-                "why each node runs it or doesn't",
+                with_timeout(self.explain),
+                "Explain why each node runs or does not run a hierarchy",
                 list[ExplanationView],
             ),
-            console_post(f"{hierarchy}/in-service", self.in_service, "start or move it", body=InServiceBody),
             console_post(
-                f"{hierarchy}/out-of-service", self.out_of_service, "stop it everywhere", body=StoppedBody
+                f"{hierarchy}/in-service", self.in_service, "Start or move a hierarchy", body=InServiceBody
             ),
             console_post(
-                f"{hierarchy}/confirm", self.confirm, "answer whether to take over", body=ConfirmationBody
+                f"{hierarchy}/out-of-service",
+                self.out_of_service,
+                "Stop a hierarchy on all nodes",
+                body=StoppedBody,
             ),
-            console_post(f"{resource}/recover", self.recover, "repair a resource"),
-            post(f"{resource}/stop", within(self.stop), "stop one resource", body=AloneBody),
-            post(f"{resource}/start", within(self.start), "start a stopped resource"),
-            post("/v1/depart", self.depart, "hand over everything that runs here"),
+            console_post(
+                f"{hierarchy}/confirm", self.confirm, "Confirm or decline a failover", body=ConfirmationBody
+            ),
+            console_post(f"{resource}/recover", self.recover, "Recover a resource"),
+            post(f"{resource}/stop", with_timeout(self.stop), "Stop a single resource", body=AloneBody),
+            post(f"{resource}/start", with_timeout(self.start), "Start a stopped resource"),
+            post("/v1/depart", self.depart, "Hand over or stop all services on this node"),
         )
 
     def end(self) -> None:
-        """Answer at once what still waits: the agent ends."""
+        """End all event streams and time out all pending requests, because the agent is stopping."""
         self._ending.set()
-        for wait in [wait for wait in self._waits if not wait.expired()]:
-            wait.reschedule(asyncio.get_running_loop().time())
+        for timeout in [timeout for timeout in self._waits if not timeout.expired()]:
+            timeout.reschedule(asyncio.get_running_loop().time())
 
     async def status(self, _request: Request) -> Response:
         return to_json(judged(self._reports.status()))
@@ -155,52 +193,60 @@ class Endpoints:
         return to_json(await self._reports.ready())
 
     async def console(self, _request: Request) -> Response:
-        known = self._reports.console()
-        return to_json(known if self.believed else replace(known, rights=[]))
+        report = self._reports.console()
+        return to_json(report if self.believed else replace(report, rights=[]))
 
     async def depart(self, _request: Request) -> Response:
         return to_answer(self._core.depart())
 
     async def in_service(self, request: Request) -> Response:
-        wanted = decode(
+        body = decode(
             await self._bounded(read_body(request)), InServiceBody, 'send {"node": "NAME"} or {"node": null}'
         )
         hierarchy = self._movable(request.path_params["name"])
-        if wanted.node is not None and wanted.node not in hierarchy.nodes:
+        if body.node is not None and body.node not in hierarchy.nodes:
             raise HttpError(
                 400,
-                f'{hierarchy.name} can\'t run on a node called "{wanted.node}"',
-                f"it runs on {' or '.join(hierarchy.nodes)}",
+                f'{hierarchy.name} is not configured to run on a node named "{body.node}"',
+                f"it can run on {' or '.join(hierarchy.nodes)}",
             )
-        if wanted.owner_is_off is not None and not self.believed:
-            raise HttpError(403, "the console can't confirm that a machine is off", "use kage on a node")
-        if wanted.term not in {None, hierarchy.term}:
-            text = f"{hierarchy.name} has moved since you looked: term {hierarchy.term}, not {wanted.term}"
+        if body.owner_is_off is not None and not self.believed:
+            raise HttpError(
+                403,
+                "the web console is not allowed to confirm that a host is powered off",
+                "use `kage in-service --owner-is-off` on a node",
+            )
+        if body.term not in {None, hierarchy.term}:
+            text = (
+                f"the ownership of {hierarchy.name} has changed since you read its status: the term is now "
+                f"{hierarchy.term}, not {body.term}. Check the status and retry."
+            )
             return to_answer(AnswerReport(accepted=False, text=text))
-        node = None if wanted.node is None else NodeId(wanted.node)
-        off = None if wanted.owner_is_off is None else NodeId(wanted.owner_is_off)
-        command = BringInService(hierarchy=HierarchyId(hierarchy.name), node=node, owner_is_off=off)
+        node = None if body.node is None else NodeId(body.node)
+        powered_off = None if body.owner_is_off is None else NodeId(body.owner_is_off)
+        command = BringInService(hierarchy=HierarchyId(hierarchy.name), node=node, owner_is_off=powered_off)
         return to_answer(await self._bounded(self._core.command(command)))
 
     async def out_of_service(self, request: Request) -> Response:
         body = await self._bounded(read_body(request))
         hierarchy = self._movable(request.path_params["name"])
         if _stops_with_all(body) and not hierarchy.held:
-            is_new_term = hierarchy.owner is None and hierarchy.authority is None  # nobody votes on it
-            term = hierarchy.term + is_new_term  # what it is once it has stopped
+            # Without quorum there is no election, so the stop itself starts a new term.
+            is_new_term = hierarchy.owner is None and hierarchy.authority is None
+            term = hierarchy.term + is_new_term  # The term that the hierarchy will have once it has stopped.
             order = Order(pool=hierarchy.name, do="hierarchy-out", term=term, user=asker())
-            noted = answer_report(await self._bounded(self._pools.order(order)))
-            if not noted.accepted:
-                alone = f"stop it alone: kage out-of-service {hierarchy.name}"
-                return to_answer(replace(noted, text=f"{noted.text}; {alone}"))
+            recorded = answer_report(await self._bounded(self._pools.order(order)))
+            if not recorded.accepted:
+                hint = f"to stop only this hierarchy, run: kage out-of-service {hierarchy.name}"
+                return to_answer(replace(recorded, text=f"{recorded.text}; {hint}"))
         command = TakeOutOfService(hierarchy=HierarchyId(hierarchy.name))
         return to_answer(await self._bounded(self._core.command(command)))
 
     async def confirm(self, request: Request) -> Response:
         body = await self._bounded(read_body(request))
-        said = decode(body, ConfirmationBody, 'send {"take": true} or {"take": false}')
+        decision = decode(body, ConfirmationBody, 'send {"take": true} or {"take": false}')
         hierarchy = self._hierarchy(request.path_params["name"])
-        command = Confirm(hierarchy=HierarchyId(hierarchy.name), take=said.take)
+        command = Confirm(hierarchy=HierarchyId(hierarchy.name), take=decision.take)
         return to_answer(await self._bounded(self._core.command(command)))
 
     async def recover(self, request: Request) -> Response:
@@ -217,14 +263,18 @@ class Endpoints:
     async def _alone(
         self, request: Request, verb: str, arguments: tuple[tuple[str, str], ...] = ()
     ) -> Response:
-        hierarchy, tag = self._resource(request, f"to {verb} a whole hierarchy: kage {_WHOLE[verb]} NAME")
+        hierarchy, tag = self._resource(
+            request, f"to {verb} a whole hierarchy, run: kage {_WHOLE[verb]} NAME"
+        )
         command = AskKit(hierarchy=hierarchy, tag=tag, node=None, verb=verb, arguments=arguments)
         return to_answer(await self._core.command(command))
 
     async def explain(self, request: Request) -> Response:
         name = HierarchyId(self._hierarchy(request.path_params["name"]).name)
         explanations = await self._explaining.all(name)
-        return to_json([ExplanationView(**msgspec.structs.asdict(found)) for found in explanations])
+        return to_json(
+            [ExplanationView(**msgspec.structs.asdict(explanation)) for explanation in explanations]
+        )
 
     async def metrics(self, _request: Request) -> Response:
         status = self._reports.status()
@@ -234,7 +284,7 @@ class Endpoints:
         return Response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 
     def within_limit(self, endpoint: Endpoint) -> Endpoint:
-        """An endpoint that takes no longer than an answer may."""
+        """Wrap an endpoint so that it times out after `REQUEST_TIMEOUT_S`, or when the agent stops."""
 
         async def answer(request: Request) -> Response:
             return await self._bounded(endpoint(request))
@@ -242,15 +292,15 @@ class Endpoints:
         return answer
 
     async def _bounded(self, answer: Awaitable[T]) -> T:
-        async with asyncio.timeout(ANSWER_WITHIN_S) as wait:
-            self._waits.add(wait)
+        async with asyncio.timeout(ANSWER_WITHIN_S) as timeout:
+            self._waits.add(timeout)
             try:
                 return await answer
             finally:
-                self._waits.discard(wait)
+                self._waits.discard(timeout)
 
     def _resource(
-        self, request: Request, hint: str = "`kage status` shows the tags"
+        self, request: Request, hint: str = "run `kage status` to list the resource tags"
     ) -> tuple[HierarchyId, Tag]:
         tag = request.path_params["tag"]
         hierarchy = hierarchy_of_resource(self._reports.status(), tag)
@@ -259,17 +309,24 @@ class Endpoints:
         return HierarchyId(hierarchy.name), Tag(tag)
 
     def _movable(self, name: str) -> HierarchyView:
-        """One that isn't a pool's instance: whoever plans would soon undo what is done to that."""
+        """Return the hierarchy with the given name or tag, and raise `HttpError` if it is a pool instance.
+
+        The pool coordinator would soon undo a direct start or stop of an instance.
+        """
         hierarchy, status = self._hierarchy(name), self._reports.status()
         if hierarchy.name in status.pools:
-            text = f"{hierarchy.name} is a pool, and the node that plans it starts and stops its instances"
-            order = f"kage pool start {hierarchy.name} --node {status.node}"
-            raise HttpError(400, text, f"{order}, or stop in place of start")
+            text = (
+                f"{hierarchy.name} is a pool, so only the coordinating node can start and stop its instances"
+            )
+            command = f"kage pool start {hierarchy.name} --node {status.node}"
+            raise HttpError(400, text, f"run `{command}`, or the same command with stop instead of start")
         return hierarchy
 
     def _hierarchy(self, name: str) -> HierarchyView:
         status = self._reports.status()
         hierarchy = find_hierarchy(status, name)
         if hierarchy is None:
-            raise HttpError(404, unknown(status, name), "`kage status` shows hierarchies and tags")
+            raise HttpError(
+                404, unknown(status, name), "run `kage status` to list the hierarchies and resource tags"
+            )
         return hierarchy

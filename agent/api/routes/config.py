@@ -1,4 +1,4 @@
-"""The configuration over HTTP: what is in force here and elsewhere, and another in its place."""
+"""HTTP endpoints to read, reload, preview and apply the cluster configuration."""
 
 from __future__ import annotations
 
@@ -22,95 +22,104 @@ from agent.runtime.result import Rejection
 
 
 class Applied(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of a request to put a configuration in force everywhere."""
+    """The request body to apply a configuration to all nodes."""
 
     text: str
     dry_run: bool = False
-    instead_of: str = ""  # a text's digest: refused if another one is in force
-    name: str = ""  # of the file that it is from
+    # If set, the request is rejected unless the active configuration's text has this digest.
+    instead_of: str = ""
+    name: str = ""  # The name of the file that the text came from.
 
 
 class PlannedText(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of a question: what would it do."""
+    """The request body to predict how applying a configuration would affect the services."""
 
     text: str
-    name: str = ""  # of the file that it is from
+    name: str = ""  # The name of the file that the text came from.
 
 
 class ConfigEndpoints:
-    """One method for each route."""
+    """Request handlers for the cluster configuration (`/v1/config`)."""
 
     def __init__(self, reports: Facade, reloader: Reloader, applying: ConfigCoordinator) -> None:
         self._reports, self._reloader, self._applying = reports, reloader, applying
 
     def operations(self, within: Within, guard: Guard) -> tuple[Operation, ...]:
-        """Return the operations of this module."""
+        """Return the API operations for the configuration."""
         return (
-            console_get("/v1/config", guard(self.show), "the configuration in force", ConfigReport),
-            post("/v1/config/reload", within(self.reload), "read this node's file again"),
-            post("/v1/config/preview", self.preview, "what reading it again would do"),
+            console_get("/v1/config", guard(self.show), "Get the active configuration", ConfigReport),
+            post("/v1/config/reload", within(self.reload), "Reload this node's configuration file"),
+            post("/v1/config/preview", self.preview, "Preview the changes that a reload would make"),
             console_post(
-                "/v1/config/apply", guard(self.apply), "apply a configuration to every node", body=Applied
+                "/v1/config/apply", guard(self.apply), "Apply a configuration to all nodes", body=Applied
             ),
             console_post(
                 "/v1/config/plan",
                 guard(self.plan),
-                "what applying it would do to the services",
+                "Predict how applying a configuration would affect the services",
                 answer=PlanReport,
                 body=PlannedText,
             ),
-            Operation("/v1/config/versions", self.versions, "what was in force here", list[VersionView]),
             Operation(
-                "/v1/config/nodes/{node}", within(self.of_node), "what a node has in force", ConfigText
+                "/v1/config/versions",
+                self.versions,
+                "List this node's configuration history",
+                list[VersionView],
+            ),
+            Operation(
+                "/v1/config/nodes/{node}",
+                within(self.of_node),
+                "Get the active configuration of a node",
+                ConfigText,
             ),
         )
 
     async def show(self, _request: Request) -> Response:
-        """What is in force here."""
+        """Respond with this node's active configuration."""
         return to_json(self._reports.config())
 
     async def reload(self, _request: Request) -> Response:
-        """This node's file, read again."""
+        """Reload this node's configuration file and respond with the result."""
         return to_answer(answer_report(await self._reloader.reload()))
 
     async def preview(self, _request: Request) -> Response:
-        """What that would do."""
+        """Respond with the changes that reloading this node's configuration file would make."""
         async with asyncio.timeout(APPLIED_WITHIN_S):
             return to_answer(answer_report(await self._reloader.preview()))
 
     async def apply(self, request: Request) -> Response:
-        """A text in force on all nodes, or on none."""
+        """Activate the configuration in the request body on all nodes or on none (two-phase commit)."""
         body = await read_body(request, LARGEST_TEXT_BYTES)
-        wanted = decode(body, Applied, 'send {"text": "…"}, and "dry_run": true to only see what it would do')
+        params = decode(body, Applied, 'send {"text": "…"}; add "dry_run": true to only preview the changes')
         async with asyncio.timeout(APPLIED_WITHIN_S):
             result = await self._applying.apply(
-                wanted.text,
-                dry_run=wanted.dry_run,
-                instead_of=wanted.instead_of,
-                name=wanted.name,
+                params.text,
+                dry_run=params.dry_run,
+                instead_of=params.instead_of,
+                name=params.name,
                 user=asker(),
             )
         return to_answer(answer_report(result))
 
     async def plan(self, request: Request) -> Response:
-        """What applying it would do to the services."""
+        """Predict how applying the configuration in the request body would affect the services."""
         body = await read_body(request, LARGEST_TEXT_BYTES)
-        wanted = decode(body, PlannedText, 'send {"text": "…"}')
+        params = decode(body, PlannedText, 'send {"text": "…"}')
         try:
             async with asyncio.timeout(APPLIED_WITHIN_S):
-                return to_json(await self._reports.plan_config(wanted.text, wanted.name))
+                return to_json(await self._reports.plan_config(params.text, params.name))
         except LookupError as error:
-            raise HttpError(504, str(error), "`kage nodes` shows the state of each node") from None
+            raise HttpError(504, str(error), "run `kage nodes` to see the state of each node") from None
 
     async def versions(self, _request: Request) -> Response:
-        """What was in force here."""
+        """Respond with this node's configuration history, oldest first."""
         versions = self._applying.versions.all()
         return to_json([VersionView(**msgspec.structs.asdict(version)) for version in versions])
 
     async def of_node(self, request: Request) -> Response:
-        """What is in force on another node."""
+        """Respond with the active configuration of the node named in the request path."""
         node = NodeId(request.path_params["node"])
-        found = await self._applying.of(node)
-        if isinstance(found, Rejection):
-            raise HttpError(404, str(found), "`kage status` shows the nodes")
-        return to_json(ConfigText(node=node, text=found))
+        result = await self._applying.of(node)
+        if isinstance(result, Rejection):
+            raise HttpError(404, str(result), "run `kage status` to list the nodes")
+        return to_json(ConfigText(node=node, text=result))

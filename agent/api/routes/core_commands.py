@@ -1,4 +1,4 @@
-"""Pass operator commands from the API to the core, on behalf of the caller of the current request."""
+"""Passes operator commands from the API to the core, on behalf of the user who sent the current request."""
 
 from __future__ import annotations
 
@@ -13,22 +13,24 @@ from agent.runtime.result import Result
 
 
 class CoreCommands:
-    """The API's only way to change the core's state."""
+    """Submits operator commands to the core. This is the API's only way to change the core's state."""
 
     def __init__(self, context: ServiceContext, depart: Callable[[Departing], None]) -> None:
         self._context, self._depart = context, depart
 
     async def command(self, command: Command) -> AnswerReport:
-        """Submit a command. An accepted command has started, but need not have finished."""
+        """Submit a command to the core. An accepted command has started, but may not have finished yet."""
         answer = await self._context.submit(command, asker())
         return AnswerReport(accepted=answer.accepted, text=answer.text)
 
     def depart(self) -> AnswerReport:
-        """Start handing over or stopping everything that runs here, because the host is about to stop."""
+        """Start handing over or stopping all services on this node, because its host is about to stop."""
         self._depart(Departing(self._context.clock.boottime_ms()))
-        return AnswerReport(accepted=True, text=f"{self._context.me} is leaving")
+        return AnswerReport(
+            accepted=True, text=f"{self._context.me} is handing over or stopping its services"
+        )
 
 
 def answer_report(result: Result) -> AnswerReport:
-    """Convert a service's result to the API's fields."""
+    """Convert a service's `Result` to the API's response format for commands."""
     return AnswerReport(accepted=result.accepted, text=result.all_text)

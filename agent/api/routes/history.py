@@ -1,4 +1,4 @@
-"""What happened in the whole cluster, over HTTP."""
+"""HTTP endpoints for the cluster-wide history: events, takeover timelines and availability."""
 
 from __future__ import annotations
 
@@ -27,77 +27,86 @@ from agent.system.timeslice import in_slices
 
 
 class HistoryEndpoints:
-    """One method for each route."""
+    """Request handlers for the cluster-wide history (`/v1/history`)."""
 
     def __init__(self, reports: Facade) -> None:
         self._reports = reports
 
     def operations(self, within: Within) -> tuple[Operation, ...]:
-        """Return the operations of this module."""
+        """Return the API operations for the cluster-wide history."""
         get = partial(console_get, query=Wanted.__struct_fields__)
         return (
-            get("/v1/history/events", within(self.events), "all nodes' events", HistoryReport),
-            get("/v1/history/timelines", within(self.timelines), "all nodes' moves", TimelinesReport),
+            get("/v1/history/events", within(self.events), "List the events of all nodes", HistoryReport),
+            get(
+                "/v1/history/timelines",
+                within(self.timelines),
+                "List the failover, switchover and start timelines of all nodes",
+                TimelinesReport,
+            ),
             get(
                 "/v1/history/availability",
                 within(self.availability),
-                "how long hierarchies were in service",
+                "Get the uptime and the outages of each hierarchy",
                 AvailabilityReport,
             ),
         )
 
     async def events(self, request: Request) -> Response:
-        """The newest events that are wanted; after an earlier answer the next ones."""
-        wanted, after = _read(request)
-        story = await self._reports.history(after, here=wanted.here)
-        tags = _tags(self._reports.status(), wanted.of)
-        found = await in_slices(_found(story.events, wanted, tags))
-        ids = after | {node: events[-1].id for node, events in story.events.items() if events}
-        chosen = found[: wanted.limit] if wanted.after else found[-wanted.limit :]
-        if wanted.after and len(chosen) < len(found):
-            ids = after | {each.node: each.id for each in chosen}
+        """Respond with the newest events that match the query or, if it has a cursor, with the next page."""
+        query, after = _read(request)
+        history = await self._reports.history(after, here=query.here)
+        tags = _tags(self._reports.status(), query.of)
+        matches = await in_slices(_found(history.events, query, tags))
+        ids = after | {node: events[-1].id for node, events in history.events.items() if events}
+        page = matches[: query.limit] if query.after else matches[-query.limit :]
+        if query.after and len(page) < len(matches):
+            ids = after | {event.node: event.id for event in page}
         return to_json(
             HistoryReport(
-                events=chosen,
-                left_out=len(found) - len(chosen),
-                nodes=story.nodes,
+                events=page,
+                left_out=len(matches) - len(page),
+                nodes=history.nodes,
                 after=write_places(ids),
             )
         )
 
     async def timelines(self, request: Request) -> Response:
-        """The newest timelines that are wanted, newest first."""
-        wanted, _ = _read(request)
-        told = await self._reports.all_timelines(here=wanted.here)
-        if wanted.of:
-            hierarchy = find_hierarchy(self._reports.status(), wanted.of)
-            wanted = msgspec.structs.replace(wanted, of=hierarchy.name if hierarchy else wanted.of)
-        found = [each for each in told.timelines if wanted.is_timeline(each)]
-        return to_json(TimelinesReport(timelines=found[: wanted.limit], nodes=told.nodes))
+        """Respond with the newest takeover timelines that match the query, newest first."""
+        query, _ = _read(request)
+        report = await self._reports.all_timelines(here=query.here)
+        if query.of:
+            hierarchy = find_hierarchy(self._reports.status(), query.of)
+            query = msgspec.structs.replace(query, of=hierarchy.name if hierarchy else query.of)
+        matches = [timeline for timeline in report.timelines if query.is_timeline(timeline)]
+        return to_json(TimelinesReport(timelines=matches[: query.limit], nodes=report.nodes))
 
     async def availability(self, request: Request) -> Response:
-        """For how much of the time each hierarchy was in service."""
-        wanted, _ = _read(request)
-        story, status = await self._reports.history({}, here=wanted.here), self._reports.status()
-        until = min(wanted.until or status.time, status.time)
-        if wanted.since >= until:
-            raise HttpError(400, "since: it must be before now, and before until")
-        silent = {each.node for each in story.nodes if each.trouble}
+        """Respond with the uptime and the outages of each hierarchy in the queried period."""
+        query, _ = _read(request)
+        history, status = await self._reports.history({}, here=query.here), self._reports.status()
+        until = min(query.until or status.time, status.time)
+        if query.since >= until:
+            raise HttpError(
+                400, "invalid query parameter since: it must be in the past and earlier than until"
+            )
+        unreachable = {source.node for source in history.nodes if source.trouble}
 
         def each_hierarchy() -> Generator[None, None, list[AvailabilityView]]:
-            found = list[AvailabilityView]()
-            for each in status.hierarchies:
-                found.append(availability(each.name, story.events, silent, since=wanted.since, until=until))
+            results = list[AvailabilityView]()
+            for hierarchy in status.hierarchies:
+                results.append(
+                    availability(hierarchy.name, history.events, unreachable, since=query.since, until=until)
+                )
                 yield
-            return found
+            return results
 
         views = await in_slices(each_hierarchy())
         report = AvailabilityReport(
             cluster=status.cluster,
-            since_time=wanted.since,
+            since_time=query.since,
             until_time=until,
             hierarchies=views,
-            nodes=story.nodes,
+            nodes=history.nodes,
         )
         return to_json(report)
 
@@ -105,28 +114,30 @@ class HistoryEndpoints:
 def _found(
     events: Mapping[str, Sequence[EventView]], wanted: Wanted, tags: list[str]
 ) -> Generator[None, None, list[EventView]]:
-    found = list[EventView]()
-    for each in merged(events):
-        if wanted.is_event(each, tags):
-            found.append(each)
+    matches = list[EventView]()
+    for event in merged(events):
+        if wanted.is_event(event, tags):
+            matches.append(event)
         yield
-    return found
+    return matches
 
 
 def _read(request: Request) -> tuple[Wanted, dict[str, int]]:
     try:
-        wanted = msgspec.convert(dict(request.query_params), Wanted, strict=False)
+        query = msgspec.convert(dict(request.query_params), Wanted, strict=False)
     except msgspec.ValidationError as error:
         raise HttpError(
-            400, f"the query can't be read: {error}", "GET /v1/openapi.json lists the API"
+            400, f"invalid query parameters: {error}", "GET /v1/openapi.json lists the API"
         ) from None
     try:
-        return wanted, read_places(wanted.after)
+        return query, read_places(query.after)
     except ValueError:
-        raise HttpError(400, "after: give what the answer before had there") from None
+        raise HttpError(
+            400, "invalid query parameter after: pass the `after` value of the previous response"
+        ) from None
 
 
 def _tags(status: StatusReport, name: str) -> list[str]:
-    """The resources of that hierarchy; what was deleted or never existed has none."""
-    named = next((each for each in status.hierarchies if each.name == name), None)
-    return [each.tag for each in named.resources] if named else []
+    """Return the resource tags of the hierarchy `name`, or an empty list if there is no such hierarchy."""
+    hierarchy = next((view for view in status.hierarchies if view.name == name), None)
+    return [resource.tag for resource in hierarchy.resources] if hierarchy else []

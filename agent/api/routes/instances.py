@@ -1,4 +1,4 @@
-"""Pools that the cluster runs, over HTTP."""
+"""HTTP endpoints for managed pools, whose instances the cluster starts and stops."""
 
 from __future__ import annotations
 
@@ -22,59 +22,84 @@ LONGEST_S = 366 * 86_400.0
 
 
 class OrderBody(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of an operator's word."""
+    """The request body of an operator command for a managed pool."""
 
     do: Literal["start", "stop", "mode", "roll", "end-roll"]
-    node: str | None = None  # one instance alone
+    node: str | None = None  # Restricts the command to the instance on this node.
     mode: Literal["automatic", "supervised", "manual"] | None = None
-    for_s: float | None = None  # None: until the next one
-    program: str = ""  # of a rolling change
+    for_s: float | None = None  # Duration of the override. None means until the next command.
+    program: str = ""  # For a rolling change: the program to run while each instance is stopped.
     settle_s: float = 60.0
-    with_all: bool = False  # it stops as everything does
+    with_all: bool = False  # The stop is part of a cluster-wide stop.
 
 
 class InstanceEndpoints:
-    """One method for each route."""
+    """Request handlers for managed pools (`/v1/instances`) and the start order (`/v1/together`)."""
 
     def __init__(self, pools: Coordinator | WorkerDuty, *, believed: bool) -> None:
-        self._pools, self._believed = pools, believed  # whoever asks, with a program to run
+        self._pools, self._believed = pools, believed  # Only a privileged caller may supply a program to run.
 
     def operations(self, within: Within) -> tuple[Operation, ...]:
-        """Return the operations of this module."""
+        """Return the API operations for managed pools."""
         return (
-            console_get("/v1/instances", within(self.all), "pools that the cluster runs", list[PoolShown]),
             console_get(
-                "/v1/together", within(self.together), "the order of starts and stops", list[Together]
+                "/v1/instances",
+                within(self.all),
+                "List the managed pools and their instances",
+                list[PoolShown],
+            ),
+            console_get(
+                "/v1/together",
+                within(self.together),
+                "Get the start and stop order of all hierarchies and pools",
+                list[Together],
             ),
             console_post(
-                "/v1/instances/{name}", within(self.order), "start or stop instances", body=OrderBody
+                "/v1/instances/{name}",
+                within(self.order),
+                "Start, stop or roll the instances of a pool, or set its mode",
+                body=OrderBody,
             ),
         )
 
     async def all(self, _request: Request) -> Response:
-        """Every pool."""
+        """Respond with the status of every managed pool."""
         return to_json(await self._pools.show())
 
     async def together(self, _request: Request) -> Response:
-        """Every hierarchy and pool."""
+        """Respond with the order in which a cluster-wide start or stop processes hierarchies and pools."""
         try:
             return to_json(await self._pools.together(BALANCERS))
         except LookupError as error:
-            raise HttpError(409, str(error), "`kage pools` works here, too") from None
+            raise HttpError(409, str(error), "`kage pools` also works on a worker node") from None
 
     async def order(self, request: Request) -> Response:
-        """Start, stop, or say who decides."""
-        said = decode(await read_body(request), OrderBody, 'send {"do": "start"} or {"do": "stop"}')
-        if said.for_s is not None and not 0 < said.for_s <= LONGEST_S:
-            raise HttpError(400, "that lasts a year at most", "without for_s it lasts until the next command")
-        if not 0 <= said.settle_s <= LONGEST_S:
-            raise HttpError(400, "settle_s is from 0 to a year", "a minute is usual")
-        if (said.do == "mode") is (said.mode is None):
+        """Validate an operator's command for a managed pool, and pass it to the pool coordinator."""
+        body = decode(await read_body(request), OrderBody, 'send {"do": "start"} or {"do": "stop"}')
+        if body.for_s is not None and not 0 < body.for_s <= LONGEST_S:
             raise HttpError(
-                400, "`mode` belongs to a change of mode", 'send {"do": "mode", "mode": "manual"}'
+                400,
+                "the duration (for_s) must be positive and at most one year",
+                "omit for_s to keep the setting until the next command",
             )
-        if said.program and not self._believed:
-            raise HttpError(403, "the console may not run a program", "kage pool roll --run, on a node")
+        if not 0 <= body.settle_s <= LONGEST_S:
+            raise HttpError(
+                400,
+                "the settling time (settle_s) must be between 0 and one year",
+                "the default is 60 seconds",
+            )
+        if (body.do == "mode") is (body.mode is None):
+            raise HttpError(
+                400,
+                'the field "mode" is required if "do" is "mode", and not allowed otherwise',
+                'send {"do": "mode", "mode": "manual"}',
+            )
+        if body.program and not self._believed:
+            raise HttpError(
+                403,
+                "the web console is not allowed to run a program in a rolling change",
+                "use `kage pool roll --run` on a node",
+            )
         name = request.path_params["name"]
-        order = Order(pool=name, user=asker(), **msgspec.structs.asdict(said))
+        order = Order(pool=name, user=asker(), **msgspec.structs.asdict(body))
         return to_answer(answer_report(await self._pools.order(order)))

@@ -1,8 +1,9 @@
-"""Fetches the details that a kit reports about its resource (`Kit.details`) from any node.
+"""Fetches the details that a recovery kit reports about its resource (`Kit.details`) from any node.
 
 Invariants:
-- Every query ends within `ASK_WITHIN_S`, with the kit's response or the reason why there is none.
-- Nodes are queried concurrently. A node that does not respond is reported, and hides no other response.
+- Every query ends within `QUERY_TIMEOUT_S`, with either the kit's response or the reason why there is none.
+- Nodes are queried concurrently. A node that does not respond is reported, and does not hide the other
+  responses.
 """
 
 from __future__ import annotations
@@ -23,84 +24,93 @@ from agent.core.admin.routing import DETAILS
 from agent.core.ids import HierarchyId, NodeId, Tag
 from agent.core.messages import AskKit
 
-ASK_WITHIN_S = 6.0  # above the limit for another node's answer, below that for an answer of the API
-MOST_AT_ONCE = 8  # questions to one node; its agent takes 16
+# Longer than the timeout for a peer's response, and shorter than the API's request timeout.
+ASK_WITHIN_S = 6.0
+MOST_AT_ONCE = 8  # Per node. The node's agent accepts 16.
 
 
 class KitAsking:
-    """The questions that one request leads to, side by side."""
+    """Runs the kit queries of one API request concurrently, with a concurrency limit per node."""
 
     def __init__(self, core: CoreCommands) -> None:
         self._core = core
         self._gates = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(MOST_AT_ONCE))
 
     async def details(self, hierarchy: str, tag: str, node: str) -> AnswerReport:
-        """Accepted: the kit's own JSON."""
+        """Query the kit of the resource `tag` on `node` for its details.
+
+        If the result is accepted, its text is the kit's JSON. Otherwise the text is the error.
+        """
         command = AskKit(hierarchy=HierarchyId(hierarchy), tag=Tag(tag), node=NodeId(node), verb=DETAILS)
         try:
             async with asyncio.timeout(ASK_WITHIN_S), self._gates[node]:
                 return await self._core.command(command)
         except TimeoutError:
-            return AnswerReport(accepted=False, text=f"no answer within {ASK_WITHIN_S:g} s")
+            return AnswerReport(accepted=False, text=f"no response within {ASK_WITHIN_S:g} s")
 
 
 async def all_mirrors(reports: Facade, core: CoreCommands, tag: str | None = None) -> list[MirrorReport]:
-    """Every replicated resource, or the one of that tag, as all its nodes see it."""
+    """Return a report for every mirror, or only for the mirror `tag`, with the kit details from all nodes."""
     return await _mirrors(reports, core, reports.status(), tag, only_node=None)
 
 
 async def own_mirrors(reports: Facade, core: CoreCommands, status: StatusReport) -> list[MirrorReport]:
-    """Every replicated resource as this node alone sees it: nobody else is asked."""
+    """Return a report for every mirror with the kit details from this node only, without querying peers."""
     return await _mirrors(reports, core, status, None, only_node=status.node)
 
 
 async def _mirrors(
     reports: Facade, core: CoreCommands, status: StatusReport, tag: str | None, *, only_node: str | None
 ) -> list[MirrorReport]:
-    asking = KitAsking(core)
+    queries = KitAsking(core)
 
     async def look(mirror: MirrorReport, node: str) -> MirrorDetails | str:
         if only_node not in {None, node}:
-            return "not asked"
-        return _read(await asking.details(mirror.hierarchy, mirror.tag, node))
+            return "not queried"
+        return _read(await queries.details(mirror.hierarchy, mirror.tag, node))
 
     async with asyncio.TaskGroup() as group:
-        asked = {
+        tasks = {
             (mirror.tag, node): group.create_task(look(mirror, node))
             for mirror in mirrors_known(status, tag)
             for node in mirror.nodes
         }
-    # Kits may have taken seconds to answer: what the register says beside it is of the same moment.
-    now = status if only_node is not None else reports.status()
-    return [_with_details(each, asked) for each in mirrors_known(now, tag)]
+    # The kits may have taken seconds to respond. Read the status again, so that the register's in-sync set is
+    # as recent as their details.
+    current = status if only_node is not None else reports.status()
+    return [_with_details(report, tasks) for report in mirrors_known(current, tag)]
 
 
 def _with_details(
     mirror: MirrorReport, asked: Mapping[tuple[str, str], asyncio.Task[MirrorDetails | str]]
 ) -> MirrorReport:
     nodes = dict[str, MirrorOnNode]()
-    for node, known in mirror.nodes.items():
+    for node, node_status in mirror.nodes.items():
         task = asked.get((mirror.tag, node))
-        told = task.result() if task is not None else "not asked"  # it has just been configured
-        if isinstance(told, str):
-            nodes[node] = replace(known, trouble=told)
+        # There is no task if the mirror or the node was configured while the queries were running.
+        result = task.result() if task is not None else "not queried"
+        if isinstance(result, str):
+            nodes[node] = replace(node_status, trouble=result)
         else:
             nodes[node] = replace(
-                known, details=replace(told, legs=[_counted(mirror, leg) for leg in told.legs])
+                node_status, details=replace(result, legs=[_counted(mirror, leg) for leg in result.legs])
             )
     report = replace(mirror, nodes=nodes)
     return replace(report, remarks=list(remarks(report)))
 
 
 def _counted(mirror: MirrorReport, leg: LegDetails) -> LegDetails:
-    """A copy that is complete is in sync once voters know it, and not a moment before; it lacks nothing."""
+    """Report a fully resynced leg as "copying", with nothing left to copy, until the register lists it.
+
+    A replica counts as in sync only after a majority has recorded it in the in-sync set.
+    """
     if leg.state != "in-sync" or leg.node in mirror.in_sync:
         return leg
     return replace(leg, state="copying", bytes_left=0, lag_bytes=leg.lag_bytes or 0, lag_s=leg.lag_s or 0)
 
 
 def _read(answer: AnswerReport) -> MirrorDetails | str:
-    """What the kit tells, or why it doesn't."""
+    """Return the mirror details in a kit's response, or an error message if they are missing or malformed."""
     if not answer.accepted:
         return answer.text
     try:

@@ -1,4 +1,4 @@
-"""Maintenance as people ask for it and see it; what it means is in `agent.core.policy.maintenance`."""
+"""HTTP endpoint for maintenance mode. `agent.core.policy.maintenance` defines the effects of that mode."""
 
 from __future__ import annotations
 
@@ -23,76 +23,105 @@ DEFAULT_MS = 4 * 3_600_000
 
 
 class MaintenanceBody(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of a request to begin or end maintenance."""
+    """The request body to start, change or end maintenance mode."""
 
-    name: str | None = None  # a hierarchy, a resource in it, or a node; None: every hierarchy, or all to end
-    for_ms: int | None = 0  # 0: it is over; None: as it is, or 4 hours
+    # A hierarchy, a resource tag or a node. None means all hierarchies and, when ending maintenance, all
+    # nodes as well.
+    name: str | None = None
+    for_ms: int | None = 0  # 0 ends maintenance. None keeps the current expiry time, or defaults to 4 hours.
     why: str = ""
-    stop: bool = False  # the hierarchy is out of service meanwhile
-    move: bool = False  # what the node runs goes to others
+    stop: bool = False  # Keep the hierarchy out of service during the maintenance.
+    move: bool = False  # Move the node's hierarchies to other nodes.
 
 
 class MaintenanceEndpoints:
-    """Its one route."""
+    """Request handler for maintenance mode (`/v1/maintenance`)."""
 
     def __init__(self, reports: Facade, core: CoreCommands) -> None:
         self._reports, self._core = reports, core
 
     def operations(self, within: Within) -> tuple[Operation, ...]:
-        """Return the operations of this module."""
-        return (post("/v1/maintenance", within(self.change), "change maintenance", body=MaintenanceBody),)
+        """Return the API operation for maintenance mode."""
+        return (
+            post(
+                "/v1/maintenance",
+                within(self.change),
+                "Start, change or end maintenance mode",
+                body=MaintenanceBody,
+            ),
+        )
 
     async def change(self, request: Request) -> Response:
-        """Begin it, change it, or end it."""
-        wanted = decode(await read_body(request), MaintenanceBody, 'send {"name": "NAME", "for_ms": 3600000}')
-        if not 0 <= (wanted.for_ms or 0) <= LONGEST_MS:
-            raise HttpError(400, "maintenance lasts a year at most", "it can be renewed at any time")
-        told = [
-            await self._core.command(Maintain(word=each)) for each in _words(self._reports.status(), wanted)
+        """Start, change or end maintenance mode for the nodes or hierarchies that the request selects."""
+        body = decode(await read_body(request), MaintenanceBody, 'send {"name": "NAME", "for_ms": 3600000}')
+        if not 0 <= (body.for_ms or 0) <= LONGEST_MS:
+            raise HttpError(
+                400,
+                "the maintenance duration must be between 0 and one year",
+                "maintenance can be extended at any time",
+            )
+        results = [
+            await self._core.command(Maintain(word=record)) for record in _words(self._reports.status(), body)
         ]
-        texts = dict.fromkeys(each.text for each in told)
-        return to_answer(AnswerReport(accepted=all(each.accepted for each in told), text="; ".join(texts)))
+        texts = dict.fromkeys(result.text for result in results)
+        return to_answer(
+            AnswerReport(accepted=all(result.accepted for result in results), text="; ".join(texts))
+        )
 
 
 def _words(status: StatusReport, wanted: MaintenanceBody) -> list[Maintenance]:
-    """One for each thing that it is about; raises HttpError."""
-    is_node = any(each.name == wanted.name for each in status.nodes)
+    """Return a maintenance record for each node or hierarchy that the request selects.
+
+    Raise `HttpError` if the name is unknown or the options do not apply to it.
+    """
+    is_node = any(view.name == wanted.name for view in status.nodes)
     if is_node and wanted.stop:
         hint = (
-            "kage maintenance on NAME --stop stops a hierarchy; on a node, "
-            "--move moves its services to other nodes"
+            "`kage maintenance on NAME --stop` stops a hierarchy; for a node, "
+            "use --move to move its services to other nodes"
         )
-        raise HttpError(400, f"{wanted.name} is a node: it can be emptied, not stopped", hint)
+        raise HttpError(
+            400, f"the stop option applies only to hierarchies, but {wanted.name} is a node", hint
+        )
     if wanted.move and not is_node:
-        hint = "kage in-service NAME --node NODE moves a hierarchy"
-        raise HttpError(400, "only what a node runs can be moved by its maintenance", hint)
+        hint = "to move a hierarchy, run: kage in-service NAME --node NODE"
+        raise HttpError(400, "the move option applies only to the maintenance of a node", hint)
     if is_node:
         return [_word(status, wanted, node=wanted.name)]
     if wanted.name is None and not status.hierarchies:
-        raise HttpError(400, "no hierarchies are configured", "kage check shows what the file says")
+        raise HttpError(
+            400, "no hierarchies are configured", "run `kage check` to inspect the configuration file"
+        )
     if wanted.name is None and wanted.for_ms == 0:
-        nodes = [each.name for each in status.nodes if each.maintenance is not None]
-        names = [each.name for each in status.hierarchies if each.maintenance is not None]
+        nodes = [view.name for view in status.nodes if view.maintenance is not None]
+        names = [view.name for view in status.hierarchies if view.maintenance is not None]
         if nodes or names:
             return [
-                *(_word(status, wanted, node=each) for each in nodes),
-                *(_word(status, wanted, hierarchy=each) for each in names),
+                *(_word(status, wanted, node=node) for node in nodes),
+                *(_word(status, wanted, hierarchy=name) for name in names),
             ]
     if wanted.name is None:
-        names = [each.name for each in status.hierarchies]
-    elif (found := find_hierarchy(status, wanted.name)) is not None:
-        names = [found.name]
+        names = [view.name for view in status.hierarchies]
+    elif (hierarchy := find_hierarchy(status, wanted.name)) is not None:
+        names = [hierarchy.name]
     else:
-        raise HttpError(404, unknown(status, wanted.name), "`kage status` shows nodes, hierarchies and tags")
+        raise HttpError(
+            404,
+            unknown(status, wanted.name),
+            "run `kage status` to list the nodes, hierarchies and resource tags",
+        )
     return [_word(status, wanted, hierarchy=name) for name in names]
 
 
 def _word(
     status: StatusReport, wanted: MaintenanceBody, *, hierarchy: str | None = None, node: str | None = None
 ) -> Maintenance:
-    """On one thing; if it is in maintenance, what isn't said stays as it is."""
+    """Build the maintenance record for one node or hierarchy.
+
+    If it is already in maintenance, options that the request omits keep their current values.
+    """
     now_ms = round(time.time() * 1_000)
-    word = Maintenance(
+    record = Maintenance(
         hierarchy=HierarchyId(hierarchy) if hierarchy is not None else None,
         node=NodeId(node) if node is not None else None,
         since_ms=now_ms,
@@ -101,14 +130,14 @@ def _word(
         stops=wanted.stop,
         moves=wanted.move,
     )
-    things = status.nodes if hierarchy is None else status.hierarchies
-    known = next((each.maintenance for each in things if each.name == (hierarchy or node)), None)
-    if known is None or wanted.for_ms == 0:
-        return word
+    views = status.nodes if hierarchy is None else status.hierarchies
+    current = next((view.maintenance for view in views if view.name == (hierarchy or node)), None)
+    if current is None or wanted.for_ms == 0:
+        return record
     return replace(
-        word,
-        until_ms=round(known.until_time * 1_000) if wanted.for_ms is None else word.until_ms,
-        why=word.why or known.why,
-        stops=word.stops or known.stops,
-        moves=word.moves or known.moves,
+        record,
+        until_ms=round(current.until_time * 1_000) if wanted.for_ms is None else record.until_ms,
+        why=record.why or current.why,
+        stops=record.stops or current.stops,
+        moves=record.moves or current.moves,
     )

@@ -1,8 +1,10 @@
-"""What may be asked of replicated data over HTTP, and the body that each request takes.
+"""HTTP endpoints for the status and the subcommands of mirrors, with the request body of each subcommand.
 
-Keeps: nothing is asked of a kit or of the core for a name that doesn't exist, nor with a body that isn't
-wholly understood; nor what `agent.core.policy.replica_rules` refuses. The node that carries it out judges it
-again.
+Invariants:
+- No command reaches a kit or the core if it names an unknown mirror or node, or if its body is invalid or has
+  unknown fields.
+- No command that `agent.core.policy.replica_rules` rejects is forwarded. The node that executes a command
+  validates it again.
 """
 
 from __future__ import annotations
@@ -39,31 +41,31 @@ class _OneNode(msgspec.Struct, forbid_unknown_fields=True):
 
 class _Wipe(msgspec.Struct, forbid_unknown_fields=True):
     node: str
-    only_unrecognised: bool = False  # refuse a disk that has a known signature or a copy
+    only_unrecognised: bool = False  # Refuse to wipe a disk that has a known signature or a replica.
 
 
 class _Throttle(msgspec.Struct, forbid_unknown_fields=True):
-    bytes_per_s: Annotated[int, Meta(ge=0, le=2**53)]  # 0: no limit
+    bytes_per_s: Annotated[int, Meta(ge=0, le=2**53)]  # 0 means unlimited.
 
 
 class _Create(msgspec.Struct, forbid_unknown_fields=True):
     node: str
     mkfs: Literal["xfs", "ext4"] | None = None
-    overwrite: bool = False  # what the disk holds is of no use
-    lose_writes_of: list[str] = []  # nodes whose copies count, can't be asked, and are lost for good
+    overwrite: bool = False  # The disk's current contents may be destroyed.
+    lose_writes_of: list[str] = []  # Unreachable nodes with in-sync replicas whose data is permanently lost.
 
 
 class _Convert(msgspec.Struct, forbid_unknown_fields=True):
     node: str
     dry_run: bool = False
-    filesystem: Literal["xfs", "ext4"] | None = None  # refuse a filesystem of another type
+    filesystem: Literal["xfs", "ext4"] | None = None  # Refuse to convert a filesystem of another type.
     lose_writes_of: list[str] = []
 
 
 class _Unconvert(msgspec.Struct, forbid_unknown_fields=True):
     node: str
     dry_run: bool = False
-    lose_writes_of: list[str] = []  # nodes that may have newer writes
+    lose_writes_of: list[str] = []  # Nodes that may have newer writes.
 
 
 class _Begin(msgspec.Struct, forbid_unknown_fields=True):
@@ -73,18 +75,18 @@ class _Begin(msgspec.Struct, forbid_unknown_fields=True):
 
 class _Force(msgspec.Struct, forbid_unknown_fields=True):
     node: str
-    lose_writes_of: list[str]  # all nodes whose copies count
+    lose_writes_of: list[str]  # Must list all nodes with in-sync replicas.
 
 
 class _Mirror(NamedTuple):
-    """One replicated resource, and where it is."""
+    """The mirror that a request refers to, with its hierarchy and the state of its replicas."""
 
     tag: str
     hierarchy: HierarchyView
     copies: Copies
 
     def kit_on(self, node: str | None, verb: str, /, **arguments: str) -> AskKit:
-        """A question to its kit; on node None: where it is in service."""
+        """Build the command that runs a subcommand in the mirror's kit on `node`, or on the owner if None."""
         return AskKit(
             hierarchy=HierarchyId(self.hierarchy.name),
             tag=Tag(self.tag),
@@ -94,7 +96,11 @@ class _Mirror(NamedTuple):
         )
 
     def trust(self, verb: str, wanted: _Begin | _Force) -> Wanted:
-        """Have that node's copy be the truth; whether it can be is known there, and here a moment later."""
+        """Build the command that makes one node's replica authoritative, for `begin` and `force`.
+
+        Return a rejection message instead if the request does not list every node whose writes may be lost.
+        The chosen node checks whether its replica is usable, because this node's information may lag behind.
+        """
         node, lose = _node(self, wanted.node), wanted.lose_writes_of
         return self.copies.unnamed(verb, node, lose) or TrustReplica(
             hierarchy=HierarchyId(self.hierarchy.name),
@@ -105,158 +111,186 @@ class _Mirror(NamedTuple):
 
 
 class MirrorEndpoints:
-    """One method for each route."""
+    """Request handlers for the status and the subcommands of mirrors (`/v1/mirrors`)."""
 
     def __init__(self, reports: Facade, core: CoreCommands, *, believed: bool) -> None:
-        """A caller that is not `believed` to be root may use only some of the subcommands."""
+        """Offer all subcommands to `privileged` (root) callers, and a subset to the web console."""
         self._reports, self._core = reports, core
         self._verbs = BODIES if believed else {verb: BODIES[verb] for verb in (*HARMLESS, *LOSING)}
 
     def operations(self, within: Within, guard: Guard) -> tuple[Operation, ...]:
-        """Return the operations of this module."""
+        """Return the API operations for mirrors."""
         return (
-            console_get("/v1/mirrors", within(self.all), "all replicated data", list[MirrorReport]),
-            console_get("/v1/mirrors/{tag}", within(self.one), "one mirror", MirrorReport),
+            console_get("/v1/mirrors", within(self.all), "List all mirrors", list[MirrorReport]),
+            console_get("/v1/mirrors/{tag}", within(self.one), "Get the status of one mirror", MirrorReport),
             console_post(
                 "/v1/mirrors/{tag}/{verb}",
                 guard(within(self.ask), LOSING),
-                "run one of its commands",
+                "Run a mirror subcommand",
                 verbs=self._verbs,
             ),
         )
 
     async def all(self, _request: Request) -> Response:
-        """Every mirror."""
+        """Respond with the status of every mirror."""
         return to_json(await all_mirrors(self._reports, self._core))
 
     async def one(self, request: Request) -> Response:
-        """The mirror of that tag."""
+        """Respond with the status of the mirror whose tag is in the request path."""
         (report,) = await all_mirrors(self._reports, self._core, self._mirror(request).tag)
         return to_json(report)
 
     async def ask(self, request: Request) -> Response:
-        """Do what an operator wants."""
+        """Validate and run the mirror subcommand named in the request path."""
         verb: str = request.path_params["verb"]
         if verb not in self._verbs:
             raise HttpError(
-                404, f'a mirror has no command "{verb[:40]}"', f"the commands are {', '.join(self._verbs)}"
+                404,
+                f'unknown mirror subcommand "{verb[:40]}"',
+                f"available subcommands: {', '.join(self._verbs)}",
             )
         body, mirror = await read_body(request), self._mirror(request)
         if verb == "encrypt":
-            decode(body, _Nothing, "send nothing")
+            decode(body, _Nothing, "send an empty body")
             return to_answer(await self._encrypt(mirror))
         if verb == "convert":
-            wanted = await self._convert(mirror, body)
+            command = await self._convert(mirror, body)
         elif verb == "wipe":
-            wanted = await self._wipe(mirror, body)
+            command = await self._wipe(mirror, body)
         else:
-            wanted = _VERBS[verb](mirror, verb, body)
-        if isinstance(wanted, str):
-            return to_answer(AnswerReport(accepted=False, text=wanted))
-        return to_answer(await self._core.command(wanted))
+            command = _VERBS[verb](mirror, verb, body)
+        if isinstance(command, str):
+            return to_answer(AnswerReport(accepted=False, text=command))
+        return to_answer(await self._core.command(command))
 
     async def _convert(self, mirror: _Mirror, body: bytes) -> Wanted:
-        """Apply the rules of `create`, and give the kit the sizes of the other nodes' disks."""
-        wanted = decode(body, _Convert, 'send {"node": "NAME", "dry_run": false}')
-        node, lose = _node(mirror, wanted.node), wanted.lose_writes_of
-        if why := mirror.copies.why_not("convert", node, lose=lose):
-            return why
+        """Build the `convert` command, or return the reason why the replica rules reject it.
+
+        The rules are those of `create`. The command passes the sizes of the other nodes' disks to the kit.
+        """
+        params = decode(body, _Convert, 'send {"node": "NAME", "dry_run": false}')
+        node, lose = _node(mirror, params.node), params.lose_writes_of
+        if rejection := mirror.copies.why_not("convert", node, lose=lose):
+            return rejection
         (report,) = await all_mirrors(self._reports, self._core, mirror.tag)
         sizes = (
-            f"{peer}={on.details.disk.size_bytes}"
-            for peer, on in report.nodes.items()
-            if peer != node and on.details is not None and on.details.disk.size_bytes is not None
+            f"{peer}={status.details.disk.size_bytes}"
+            for peer, status in report.nodes.items()
+            if peer != node and status.details is not None and status.details.disk.size_bytes is not None
         )
         arguments = {
-            "dry_run": "yes" if wanted.dry_run else "",
-            "filesystem": wanted.filesystem or "",
+            "dry_run": "yes" if params.dry_run else "",
+            "filesystem": params.filesystem or "",
             "lose_writes_of": ",".join(lose),
             "disk_bytes": ",".join(sizes),
         }
         return mirror.kit_on(node, "convert", **{name: value for name, value in arguments.items() if value})
 
     async def _wipe(self, mirror: _Mirror, body: bytes) -> Wanted:
-        """Apply the rules of `wipe`. Before refusing, ask the kits whether a copy was converted back."""
-        wanted = decode(body, _Wipe, 'send {"node": "NAME"}')
-        node, known = _node(mirror, wanted.node), mirror.copies
-        arguments = {"only_unrecognised": "yes"} if wanted.only_unrecognised else {}
-        if known.why_not("wipe", node) and known.owner is None:
+        """Build the `wipe` command, or return the reason why the replica rules reject it.
+
+        Before rejecting the command for a stopped mirror, ask the kits whether a replica was converted back
+        to a plain filesystem, in which case the data is safe.
+        """
+        params = decode(body, _Wipe, 'send {"node": "NAME"}')
+        node, replicas = _node(mirror, params.node), mirror.copies
+        arguments = {"only_unrecognised": "yes"} if params.only_unrecognised else {}
+        if replicas.why_not("wipe", node) and replicas.owner is None:
             (report,) = await all_mirrors(self._reports, self._core, mirror.tag)
-            known = copies(report)
-            arguments["filesystem_on"] = ",".join(known.filesystem_on)
-        return known.why_not("wipe", node) or mirror.kit_on(node, "wipe", **arguments)
+            replicas = copies(report)
+            arguments["filesystem_on"] = ",".join(replicas.filesystem_on)
+        return replicas.why_not("wipe", node) or mirror.kit_on(node, "wipe", **arguments)
 
     async def _encrypt(self, mirror: _Mirror) -> AnswerReport:
-        """One node after the other, the source last: it follows the others, and then holds to it.
+        """Enable encrypted replication on each of the mirror's nodes in turn.
 
-        Nobody is asked unless all can: a node of an older version would be refused by the others.
+        The source comes last: it adapts to the targets, and requires encryption once it is switched itself.
+        No node is switched unless all nodes support encryption, because the others would reject a node that
+        runs an older version.
         """
         (report,) = await all_mirrors(self._reports, self._core, mirror.tag)
-        encrypted = {node: on.details and on.details.encrypted for node, on in report.nodes.items()}
-        if unable := [node for node, how in encrypted.items() if how is None]:
-            why = f"{' and '.join(unable)} can't yet: start its agent, or install this version there"
-            return AnswerReport(accepted=False, text=why)
-        clear = [node for node, how in encrypted.items() if not how]
-        for node in sorted(clear, key=lambda node: node == report.owner):
+        encrypted = {
+            node: status.details and status.details.encrypted for node, status in report.nodes.items()
+        }
+        if unable := [node for node, enabled in encrypted.items() if enabled is None]:
+            rejection = (
+                f"cannot enable encryption: the agent on {' and '.join(unable)} is unreachable or too old. "
+                "Start the agent or install this version there, then retry."
+            )
+            return AnswerReport(accepted=False, text=rejection)
+        unencrypted = [node for node, enabled in encrypted.items() if not enabled]
+        for node in sorted(unencrypted, key=lambda node: node == report.owner):
             answer = await self._core.command(mirror.kit_on(node, "encrypt"))
             if not answer.accepted:
                 return AnswerReport(accepted=False, text=f"{node}: {answer.text}")
-        return AnswerReport(accepted=True, text="everything is copied encrypted from now on")
+        return AnswerReport(accepted=True, text="all replication traffic of this mirror is now encrypted")
 
     def _mirror(self, request: Request) -> _Mirror:
         status, tag = self._reports.status(), request.path_params["tag"]
         hierarchy = hierarchy_of_resource(status, tag)
-        if hierarchy is None or not any(each.tag == tag and each.replicated for each in hierarchy.resources):
-            there = [each.tag for view in status.hierarchies for each in view.resources if each.replicated]
-            raise HttpError(404, f'no mirror has the tag "{tag}"', f"there is {', '.join(there) or 'none'}")
-        (known,) = mirrors_known(status, tag)
-        return _Mirror(tag, hierarchy, copies(known))
+        if hierarchy is None or not any(
+            resource.tag == tag and resource.replicated for resource in hierarchy.resources
+        ):
+            tags = [
+                resource.tag
+                for view in status.hierarchies
+                for resource in view.resources
+                if resource.replicated
+            ]
+            raise HttpError(
+                404, f'no mirror has the tag "{tag}"', f"configured mirrors: {', '.join(tags) or 'none'}"
+            )
+        (report,) = mirrors_known(status, tag)
+        return _Mirror(tag, hierarchy, copies(report))
 
 
-Wanted = Command | str  # what the agent is asked, or why it isn't
+Wanted = Command | str  # A command for the core, or the reason why the request is rejected.
 
 
 def _of_a_node(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
-    """Something that the source does about one target."""
+    """Build a command that the mirror's source runs for the one target node named in the request body."""
     node = _node(mirror, decode(body, _OneNode, 'send {"node": "NAME"}').node)
     return _of_source(mirror, verb, node=node)
 
 
 def _whole_mirror(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
-    decode(body, _Nothing, "send nothing")
+    decode(body, _Nothing, "send an empty body")
     return _of_source(mirror, verb)
 
 
 def _throttle(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
-    limit = decode(body, _Throttle, 'send {"bytes_per_s": 50000000}; 0: no limit').bytes_per_s
+    limit = decode(body, _Throttle, 'send {"bytes_per_s": 50000000}; 0 means unlimited').bytes_per_s
     return _of_source(mirror, verb, bytes_per_s=str(limit))
 
 
 def _of_source(mirror: _Mirror, verb: str, /, **arguments: str) -> Wanted:
     name = mirror.hierarchy.name
     if mirror.hierarchy.owner is None:
-        return f"{name} isn't in service on any node, so nothing is mirrored; first: kage in-service {name}"
+        return (
+            f"{name} is not in service on any node, so replication is not running. "
+            f"Start it first: kage in-service {name}"
+        )
     return mirror.kit_on(None, verb, **arguments)
 
 
 def _create(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
-    wanted = decode(body, _Create, 'send {"node": "NAME", "mkfs": "xfs", "overwrite": false}')
-    node, lose = _node(mirror, wanted.node), wanted.lose_writes_of
-    if why := mirror.copies.why_not(verb, node, lose=lose):
-        return why
-    arguments: dict[str, str] = {"mkfs": wanted.mkfs} if wanted.mkfs else {}
-    arguments |= {"overwrite": "yes"} if wanted.overwrite else {}
+    params = decode(body, _Create, 'send {"node": "NAME", "mkfs": "xfs", "overwrite": false}')
+    node, lose = _node(mirror, params.node), params.lose_writes_of
+    if rejection := mirror.copies.why_not(verb, node, lose=lose):
+        return rejection
+    arguments: dict[str, str] = {"mkfs": params.mkfs} if params.mkfs else {}
+    arguments |= {"overwrite": "yes"} if params.overwrite else {}
     arguments |= {"lose_writes_of": ",".join(lose)} if lose else {}
     return mirror.kit_on(node, verb, **arguments)
 
 
 def _unconvert(mirror: _Mirror, verb: str, body: bytes) -> Wanted:
-    wanted = decode(body, _Unconvert, 'send {"node": "NAME", "dry_run": false}')
-    node, name = _node(mirror, wanted.node), mirror.hierarchy.name
+    params = decode(body, _Unconvert, 'send {"node": "NAME", "dry_run": false}')
+    node, name = _node(mirror, params.node), mirror.hierarchy.name
     if mirror.hierarchy.owner is not None:
-        return f"{name} is in service on {mirror.hierarchy.owner}; first: kage out-of-service {name}"
-    lose = wanted.lose_writes_of
-    arguments = {"dry_run": "yes"} if wanted.dry_run else {}
+        return f"{name} is in service on {mirror.hierarchy.owner}. Stop it first: kage out-of-service {name}"
+    lose = params.lose_writes_of
+    arguments = {"dry_run": "yes"} if params.dry_run else {}
     arguments |= {"lose_writes_of": ",".join(lose)} if lose else {}
     return mirror.copies.why_not(verb, node, lose=lose) or mirror.kit_on(node, verb, **arguments)
 
@@ -280,8 +314,8 @@ BODIES: dict[str, type[msgspec.Struct]] = {
     "begin": _Begin,
     "force": _Force,
 }
-HARMLESS = ("pause", "resume")  # what an operator can undo with a click
-LOSING = ("force", "wipe")  # what an administrator alone asks for in the console
+HARMLESS = ("pause", "resume")  # Subcommands that a console user with the operator role may run.
+LOSING = ("force", "wipe")  # Subcommands that can destroy data. In the console, they need an administrator.
 _VERBS: dict[str, Callable[[_Mirror, str, bytes], Wanted]] = {
     "pause": _of_a_node,
     "resume": _of_a_node,
@@ -293,7 +327,7 @@ _VERBS: dict[str, Callable[[_Mirror, str, bytes], Wanted]] = {
     "throttle": _throttle,
     "create": _create,
     "unconvert": _unconvert,
-    "begin": _begin,  # the copy of that node counts as the first, and is brought in service
+    "begin": _begin,  # Makes the node's replica the first in-sync replica, and brings it in service.
     "force": _force,
 }
 
@@ -303,5 +337,7 @@ def _node(mirror: _Mirror, name: str) -> str:
     if name in nodes:
         return name
     raise HttpError(
-        400, f'{mirror.tag} has no copy on a node called "{name}"', f"it has on {' and '.join(nodes)}"
+        400,
+        f'{mirror.tag} has no replica on a node named "{name}"',
+        f"its replicas are on {' and '.join(nodes)}",
     )

@@ -1,4 +1,4 @@
-"""What may be asked of an agent: its routes and its OpenAPI document come from one entry for each request."""
+"""Declarative definition of API operations, from which both the routes and the OpenAPI document are built."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from starlette.routing import Route
 from agent.api.reports import AnswerReport
 
 Endpoint = Callable[[Request], Awaitable[Response]]
-Within = Callable[[Endpoint], Endpoint]  # adds the API's default timeout
+Within = Callable[[Endpoint], Endpoint]  # Adds the API's default request timeout to an endpoint.
 
 
 class Guard(Protocol):
     """Restricts an endpoint to administrators when it is called through the console's socket."""
 
     def __call__(self, endpoint: Endpoint, verbs: Collection[str] | None = None, /) -> Endpoint:
-        """Wrap `endpoint`. With `verbs`, only those subcommands are restricted."""
+        """Wrap `endpoint` to require an admin token, for all requests or only for `subcommands`."""
 
 
 class ProblemBody(msgspec.Struct):
-    """What every answer but 200 and 409 says."""
+    """The body of an error response, which is any response with a status other than 200 and 409."""
 
     error: str
     hint: str = ""
@@ -35,24 +35,26 @@ class ProblemBody(msgspec.Struct):
 
 @dataclass(frozen=True)
 class Operation:
-    """One request."""
+    """The definition of one API operation: its route, its handler, and its request and response types."""
 
-    path: str  # as Starlette writes it
+    path: str  # In Starlette's path syntax.
     endpoint: Endpoint
     summary: str
-    answer: Any  # the type of a good answer; a str: text of that media type
+    answer: Any  # The type of a successful response, or a media type (str) for a text response.
     method: str = "GET"
     body: type | None = None
-    verbs: Mapping[str, type] = field(default_factory=dict)  # by the last part of the path, and their bodies
-    query: tuple[str, ...] = ()  # what may stand in it
-    console: bool = False  # the console may call it: it can be undone, or its endpoint is guarded
+    # Request body type for each subcommand, which is the last segment of the path.
+    verbs: Mapping[str, type] = field(default_factory=dict)
+    query: tuple[str, ...] = ()  # Names of the accepted query parameters.
+    # The web console may call the operation, because it is reversible or its endpoint is guarded.
+    console: bool = False
 
     def route(self) -> Route:
-        """Starlette's side of it."""
+        """Return the Starlette route for this operation."""
         return Route(self.path, self.endpoint, methods=[self.method])
 
     def paths(self) -> Iterator[tuple[str, type | None]]:
-        """Each path as OpenAPI writes it, with its body."""
+        """Yield the operation's OpenAPI paths, one per subcommand, each with its request body type."""
         path = re.sub(r"{(\w+):path}", r"{\1}", self.path)
         if not self.verbs:
             yield path, self.body
@@ -66,37 +68,46 @@ console_post = partial(post, console=True)
 
 
 def openapi(operations: Iterable[Operation], version: str) -> dict[str, Any]:
-    """The OpenAPI 3.1 document of these operations."""
-    each = [(path, body, one) for one in operations for path, body in one.paths()]
-    types = [ProblemBody, *(body for _, body, _ in each if body is not None)]
-    types += [one.answer for _, _, one in each if not isinstance(one.answer, str)]
+    """Return the OpenAPI 3.1 document that describes the given operations."""
+    entries = [(path, body, operation) for operation in operations for path, body in operation.paths()]
+    types = [ProblemBody, *(body for _, body, _ in entries if body is not None)]
+    types += [operation.answer for _, _, operation in entries if not isinstance(operation.answer, str)]
     schemas, components = msgspec.json.schema_components(types, ref_template="#/components/schemas/{name}")
     schema_of = dict(zip(map(repr, types), schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
-    for path, body, one in each:
-        described: dict[str, Any] = {"summary": one.summary, "responses": _responses(one, schema_of)}
+    for path, body, operation in entries:
+        description: dict[str, Any] = {
+            "summary": operation.summary,
+            "responses": _responses(operation, schema_of),
+        }
         names = re.findall(r"{(\w+)}", path)
         parameters = [
             {"name": name, "in": "path", "required": True, "schema": {"type": "string"}} for name in names
-        ] + [{"name": name, "in": "query", "schema": {}} for name in one.query]
+        ] + [{"name": name, "in": "query", "schema": {}} for name in operation.query]
         if parameters:
-            described["parameters"] = parameters
+            description["parameters"] = parameters
         if body is not None:
-            described["requestBody"] = {"content": _json(schema_of[repr(body)])}
-        paths.setdefault(path, {})[one.method.lower()] = described
+            description["requestBody"] = {"content": _json(schema_of[repr(body)])}
+        paths.setdefault(path, {})[operation.method.lower()] = description
     info = {"title": "Kagemusha", "version": version}
     return {"openapi": "3.1.0", "info": info, "paths": paths, "components": {"schemas": components}}
 
 
 def _responses(one: Operation, schema_of: Mapping[str, Any]) -> dict[str, Any]:
-    problem = {"description": "bad input, or no answer", "content": _json(schema_of[repr(ProblemBody)])}
+    problem = {
+        "description": "The request was invalid, failed or timed out.",
+        "content": _json(schema_of[repr(ProblemBody)]),
+    }
     if isinstance(one.answer, str):
-        good = {one.answer: {"schema": {"type": "string"}}}
-        return {"200": {"description": "text", "content": good}, "default": problem}
-    answer = _json(schema_of[repr(one.answer)])
-    responses = {"200": {"description": "the report", "content": answer}, "default": problem}
+        text = {one.answer: {"schema": {"type": "string"}}}
+        return {"200": {"description": "The response as text.", "content": text}, "default": problem}
+    content = _json(schema_of[repr(one.answer)])
+    responses = {
+        "200": {"description": "The requested report or result.", "content": content},
+        "default": problem,
+    }
     if one.method == "POST":
-        responses["409"] = {"description": "refused", "content": answer}
+        responses["409"] = {"description": "The command was rejected.", "content": content}
     return responses
 
 

@@ -1,4 +1,4 @@
-"""What would happen, over HTTP, and the same for real."""
+"""HTTP endpoints for plans, which simulate an event, and drills, which cause it in the live cluster."""
 
 from __future__ import annotations
 
@@ -23,83 +23,112 @@ LARGEST_REPORT_BYTES = 1 << 20
 
 
 class PlanEndpoints:
-    """Of one agent."""
+    """Request handlers for simulations (`/v1/plan`) and live failure tests (`/v1/drills`)."""
 
     def __init__(self, reports: Facade, drills: Drills) -> None:
         self._reports, self._drills = reports, drills
 
     def operations(self, within: Within, guard: Guard) -> tuple[Operation, ...]:
-        """Return the operations of this module."""
+        """Return the API operations for plans and drills."""
         return (
             console_post(
-                "/v1/plan", within(self.plan), "what an event would cause", answer=PlanReport, body=PlanWanted
+                "/v1/plan",
+                within(self.plan),
+                "Simulate an event and predict its effect",
+                answer=PlanReport,
+                body=PlanWanted,
             ),
-            console_post("/v1/drills", guard(within(self.drill)), "carry out a drill", body=PlanWanted),
+            console_post(
+                "/v1/drills", guard(within(self.drill)), "Start a drill in the live cluster", body=PlanWanted
+            ),
             console_post(
                 "/v1/drills/report",
                 guard(within(self.keep)),
-                "store a drill's report",
+                "Store the report of a drill",
                 answer=DrillReport,
                 body=DrillReport,
             ),
-            console_get("/v1/drills", within(self.kept), "reports of drills", DrillsReport),
+            console_get("/v1/drills", within(self.kept), "List the drill reports of all nodes", DrillsReport),
         )
 
     async def drill(self, request: Request) -> Response:
-        """It happens; what ends an agent is asked of another one."""
+        """Start a drill, which causes the requested event in the live cluster.
+
+        A drill that stops a node's agent must be requested on another node, which can observe the result.
+        """
         status = self._reports.status()
-        wanted = _checked(decode(await read_body(request), PlanWanted, HOW), status)
-        if wanted.event == "upgrade":
-            raise HttpError(400, "there is no drill of an upgrade", "`kage plan upgrade` shows what it does")
-        if wanted.event in {"node-lost", "leave"} and wanted.name == status.node:
-            text = f"{wanted.name} is this node, and wouldn't see what happens"
-            raise HttpError(400, text, "ask another one")
-        return to_answer(answer_report(await self._drills.start(wanted, asker())))
+        plan_request = _checked(decode(await read_body(request), PlanWanted, HOW), status)
+        if plan_request.event == "upgrade":
+            raise HttpError(
+                400, "an upgrade cannot be run as a drill", "run `kage plan upgrade` to simulate it"
+            )
+        if plan_request.event in {"node-lost", "leave"} and plan_request.name == status.node:
+            text = (
+                f"cannot run this drill from {plan_request.name}: the drill stops that node's agent, "
+                "which then could not observe the result"
+            )
+            raise HttpError(400, text, "start the drill from another node")
+        return to_answer(answer_report(await self._drills.start(plan_request, asker())))
 
     async def keep(self, request: Request) -> Response:
-        """What a drill measured."""
+        """Store the submitted drill report, and respond with the report and its storage location."""
         report = decode(
-            await read_body(request, LARGEST_REPORT_BYTES), DrillReport, "send what `kage drill` measured"
+            await read_body(request, LARGEST_REPORT_BYTES),
+            DrillReport,
+            "send the report that `kage drill` produced",
         )
         if not 0 <= report.start_time <= time.time():
-            raise HttpError(400, "start_time: a drill that is over began before now")
+            raise HttpError(400, "invalid drill report: start_time must not be negative or in the future")
         return to_json(await self._drills.keep(report, asker()))
 
     async def kept(self, _request: Request) -> Response:
-        """What drills measured."""
+        """Respond with the drill reports stored on all nodes."""
         return to_json(await self._drills.all())
 
     async def plan(self, request: Request) -> Response:
-        """It happens to copies alone."""
-        wanted = _checked(decode(await read_body(request), PlanWanted, HOW), self._reports.status())
+        """Simulate the requested event on a copy of the cluster state, and respond with the prediction."""
+        plan_request = _checked(decode(await read_body(request), PlanWanted, HOW), self._reports.status())
         try:
-            return to_json(await self._reports.plan(wanted))
+            return to_json(await self._reports.plan(plan_request))
         except LookupError as error:
-            raise HttpError(504, str(error), "`kage nodes` shows the state of each node") from None
+            raise HttpError(504, str(error), "run `kage nodes` to see the state of each node") from None
 
 
 def _checked(wanted: PlanWanted, status: StatusReport) -> PlanWanted:
-    """With the hierarchy's own name; raises HttpError for what the cluster hasn't got."""
+    """Validate the name in a plan request. For an in-service event, resolve a resource tag to its hierarchy.
+
+    Raise `HttpError` if the named object does not exist, or if the named node is already unreachable.
+    """
     name = wanted.name
     match wanted.event:
         case "node-lost" | "leave":
-            known = [each.name for each in status.nodes]
-            if name not in known:
-                what = unknown(status, name) if name in status.workers else f'no node is called "{name}"'
-                raise HttpError(404, what, f"the nodes are {', '.join(known)}")
-            alive = [each.name for each in status.nodes if each.standing in {"self", "alive"}]
+            nodes = [node.name for node in status.nodes]
+            if name not in nodes:
+                error = unknown(status, name) if name in status.workers else f'no node is named "{name}"'
+                raise HttpError(404, error, f"the nodes are {', '.join(nodes)}")
+            alive = [node.name for node in status.nodes if node.standing in {"self", "alive"}]
             if name not in alive:
-                raise HttpError(400, f"{name} isn't heard, so nothing more can happen to it", "`kage status`")
+                raise HttpError(
+                    400,
+                    f"cannot simulate or test the loss of {name}: the node is already unreachable",
+                    "run `kage status` to see its state",
+                )
         case "path-lost":
-            paths = sorted({path.name for each in status.nodes for path in each.paths})
+            paths = sorted({path.name for node in status.nodes for path in node.paths})
             if name not in paths:
-                raise HttpError(404, f'no comm path is called "{name}"', f"the paths are {', '.join(paths)}")
+                raise HttpError(
+                    404, f'no comm path is named "{name}"', f"the comm paths are {', '.join(paths)}"
+                )
         case "resource-failed":
             if hierarchy_of_resource(status, name) is None:
-                raise HttpError(404, f'no resource has the tag "{name}"', "`kage status` shows the tags")
+                raise HttpError(
+                    404, f'no resource has the tag "{name}"', "run `kage status` to list the resource tags"
+                )
         case "in-service":
             hierarchy = find_hierarchy(status, name)
             if hierarchy is None:
-                raise HttpError(404, unknown(status, name), "`kage status` shows hierarchies and tags")
+                raise HttpError(
+                    404, unknown(status, name), "run `kage status` to list the hierarchies and resource tags"
+                )
             return replace(wanted, name=hierarchy.name)
     return wanted

@@ -1,4 +1,4 @@
-"""Connect each routes module to the services that it needs."""
+"""Builds the API's route table by connecting each group of endpoints to the services that it needs."""
 
 from __future__ import annotations
 
@@ -17,19 +17,22 @@ from agent.api.routes.tasks import TaskEndpoints
 
 
 def operations(backend: Backend, api: Endpoints) -> tuple[Operation, ...]:
-    """Return every operation of one socket. `api.believed` means that its callers are root on this node."""
+    """Return all API operations for one socket.
+
+    If `api.privileged` is set, the socket's callers are root on this node and need no admin token.
+    """
     reports, core, services = backend.reports, backend.core, backend.services
-    within, rights = api.within_limit, Rights(reports)
-    guard: Guard = (lambda endpoint, _verbs=None: endpoint) if api.believed else rights.guard
+    with_timeout, admin_auth = api.within_limit, Rights(reports)
+    guard: Guard = (lambda endpoint, _verbs=None: endpoint) if api.believed else admin_auth.guard
     return (
         *api.operations(),
-        *rights.operations(within),
-        *TaskEndpoints(services.tasks).operations(within),
-        *HistoryEndpoints(reports).operations(within),
-        *MaintenanceEndpoints(reports, core).operations(within),
-        *PlanEndpoints(reports, services.drills).operations(within, guard),
-        *MirrorEndpoints(reports, core, believed=api.believed).operations(within, guard),
-        *PoolEndpoints(reports, core).operations(within),
-        *InstanceEndpoints(services.pools, believed=api.believed).operations(within),
-        *ConfigEndpoints(reports, services.reloader, services.applying).operations(within, guard),
+        *admin_auth.operations(with_timeout),
+        *TaskEndpoints(services.tasks).operations(with_timeout),
+        *HistoryEndpoints(reports).operations(with_timeout),
+        *MaintenanceEndpoints(reports, core).operations(with_timeout),
+        *PlanEndpoints(reports, services.drills).operations(with_timeout, guard),
+        *MirrorEndpoints(reports, core, believed=api.believed).operations(with_timeout, guard),
+        *PoolEndpoints(reports, core).operations(with_timeout),
+        *InstanceEndpoints(services.pools, believed=api.believed).operations(with_timeout),
+        *ConfigEndpoints(reports, services.reloader, services.applying).operations(with_timeout, guard),
     )

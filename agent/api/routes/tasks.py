@@ -1,4 +1,4 @@
-"""What waits for an operator's word, over HTTP."""
+"""HTTP endpoints for tasks that are waiting for an operator's approval."""
 
 from __future__ import annotations
 
@@ -15,36 +15,43 @@ from agent.services.approvals import Tasks
 
 
 class TaskAnswer(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of an answer."""
+    """The request body to accept or deny a pending approval task."""
 
     accept: bool
 
 
 class TaskEndpoints:
-    """One method for each route."""
+    """Request handlers for pending approval tasks (`/v1/tasks`)."""
 
     def __init__(self, tasks: Tasks) -> None:
         self._tasks = tasks
 
     def operations(self, within: Within) -> tuple[Operation, ...]:
-        """Return the operations of this module."""
+        """Return the API operations for approval tasks."""
         return (
-            console_get("/v1/tasks", within(self.all), "questions that wait for an operator", TasksReport),
-            console_post("/v1/tasks/{number}", within(self.answer), "answer a task", body=TaskAnswer),
+            console_get(
+                "/v1/tasks",
+                within(self.all),
+                "List the tasks that are waiting for an operator's approval",
+                TasksReport,
+            ),
+            console_post("/v1/tasks/{number}", within(self.answer), "Accept or deny a task", body=TaskAnswer),
         )
 
     async def all(self, _request: Request) -> Response:
-        """Of every node."""
-        tasks, silent = await self._tasks.all()
+        """Respond with the pending approval tasks of all nodes."""
+        tasks, unreachable = await self._tasks.all()
         views = [TaskView(**msgspec.structs.asdict(task)) for task in tasks]
-        return to_json(TasksReport(tasks=views, silent=silent))
+        return to_json(TasksReport(tasks=views, silent=unreachable))
 
     async def answer(self, request: Request) -> Response:
-        """Accept or deny one."""
-        said = decode(await read_body(request), TaskAnswer, 'send {"accept": true} or {"accept": false}')
+        """Accept or deny the approval task whose number is in the request path."""
+        body = decode(await read_body(request), TaskAnswer, 'send {"accept": true} or {"accept": false}')
         number = request.path_params["number"]
         if not (number.isascii() and number.isdigit() and len(number) == 4):
-            raise HttpError(400, f'"{number[:40]}" is not the number of a task', "`kage tasks` shows them")
+            raise HttpError(
+                400, f'"{number[:40]}" is not a valid task number', "run `kage tasks` to list the tasks"
+            )
         return to_answer(
-            answer_report(await self._tasks.answer(int(number), accept=said.accept, user=asker()))
+            answer_report(await self._tasks.answer(int(number), accept=body.accept, user=asker()))
         )

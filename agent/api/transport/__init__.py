@@ -1,1 +1,1 @@
-"""HTTP plumbing that the API and the console share: listeners, responses and credentials."""
+"""HTTP infrastructure shared by the API and the web console: listeners, responses and credentials."""

@@ -1,6 +1,7 @@
-"""Who asks something of the agent: `kage` and the console say it in the header From, and events repeat it.
+"""Identification of the user behind an API request.
 
-It gives no right: `agent.api.routes.auth` looks at those.
+`kage` and the web console send the user name in the `From` header, and the agent records it in events. The
+name is informational and grants no permission; `agent.api.routes.auth` handles authorization.
 """
 
 from __future__ import annotations
@@ -15,36 +16,40 @@ from agent.system.text import one_line
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
-HEADER = "From"  # RFC 9110, section 10.1.2; here a name, percent-encoded
+HEADER = "From"  # RFC 9110, section 10.1.2. The value is a percent-encoded user name.
 LONGEST = 64
 
 _asker: ContextVar[str] = ContextVar("asker", default="")
 
 
 def asker() -> str:
-    """Who sent the request that is being answered; "" if that wasn't said."""
+    """Return the name of the user who sent the current request, or "" if the request named no user."""
     return _asker.get()
 
 
 def user_here() -> str:
-    """Who runs this program."""
-    return os.environ.get("SUDO_USER") or "root"  # nobody else reaches the agent
+    """Return the name of the user who runs this process: the user who invoked sudo, or root."""
+    return os.environ.get("SUDO_USER") or "root"  # Only root can open the agent's socket.
 
 
 def headers() -> dict[str, str]:
-    """What says it, with the right that the console gives to a `kage` of its own."""
-    said, right = {HEADER: quote(user_here()[:LONGEST], safe="")}, os.environ.get("KAGE_RIGHT")
-    return said | ({"Authorization": f"Bearer {right}"} if right else {})
+    """Return the HTTP headers that identify the calling user to the agent.
+
+    They include the admin token in `KAGE_RIGHT`, which the web console sets when it runs `kage` as a
+    subprocess.
+    """
+    identity, admin_token = {HEADER: quote(user_here()[:LONGEST], safe="")}, os.environ.get("KAGE_RIGHT")
+    return identity | ({"Authorization": f"Bearer {admin_token}"} if admin_token else {})
 
 
 class KnowsAsker:
-    """Has `asker` know it while a request is answered."""
+    """ASGI middleware that makes the request's `From` header available through `current_caller`."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """As ASGI has it."""
-        said = dict(scope["headers"]).get(HEADER.lower().encode(), b"").decode("latin-1")
-        _asker.set(one_line(unquote(said))[:LONGEST])
+        """Store the caller's name in a context variable, then call the wrapped application."""
+        header = dict(scope["headers"]).get(HEADER.lower().encode(), b"").decode("latin-1")
+        _asker.set(one_line(unquote(header))[:LONGEST])
         await self._app(scope, receive, send)

@@ -1,6 +1,8 @@
-"""A web server inside another program's event loop: the agent's, on a Unix socket, and the console's.
+"""Runs a uvicorn server inside an existing event loop, for the agent's API and for the web console.
 
-Keeps: a connection costs the heartbeats nothing that it could be refused for, and every wait has an end.
+Invariants:
+- Excess connections are rejected, so that clients cannot delay the heartbeats that share the event loop.
+- Every wait has a timeout.
 """
 
 from __future__ import annotations
@@ -18,25 +20,26 @@ from typing import NamedTuple
 import uvicorn
 from starlette.applications import Starlette
 
-LARGEST_CROWD = 64  # connections at a time; whoever comes then gets a 503, in plain text
-WAITING = 128  # connections that aren't accepted yet
-END_WITHIN_S = 1  # requests still open when the agent ends are cut after this long
+LARGEST_CROWD = 64  # Further concurrent connections receive a plain-text 503 response.
+WAITING = 128  # Connections that may wait to be accepted.
+END_WITHIN_S = 1  # At shutdown, requests that are still open are cancelled after this time.
 
 
 async def serve_on(
     path: Path, application: Starlette, end: Callable[[], None], *, group: int | None = None
 ) -> None:
-    """Serve until cancelled; then, after `end`, end within about `END_WITHIN_S` and remove the socket.
+    """Serve `application` on the Unix socket `path` until cancelled.
 
-    Only its owner may open it, and a group that is given. A stale socket is replaced. Raises OSError
-    (EADDRINUSE) when another agent answers there.
+    On cancellation, call `on_shutdown`, stop within about `SHUTDOWN_TIMEOUT_S` and remove the socket. Only
+    the socket's owner and `group`, if given, can connect. A stale socket is replaced. Raise `OSError`
+    (EADDRINUSE) if another agent is listening on the path.
     """
     with _listening(path, group) as listener:
         await run(application, listener, end)
 
 
 class Certificate(NamedTuple):
-    """Files in PEM."""
+    """Paths of the PEM files that hold a TLS certificate chain and its private key."""
 
     chain: str
     key: str
@@ -49,9 +52,10 @@ async def run(
     *,
     certificate: Certificate | None = None,
 ) -> None:
-    """Serve until cancelled; then, after `end`, end within about `END_WITHIN_S`.
+    """Serve `application` on a bound socket until cancelled.
 
-    With a certificate by TLS; raises OSError (ssl.SSLError) where it can't be used.
+    On cancellation, call `on_shutdown` and stop within about `SHUTDOWN_TIMEOUT_S`. Use TLS if `certificate`
+    is given, and raise `OSError` (`ssl.SSLError`) if the certificate cannot be loaded.
     """
     server = _Embedded(
         uvicorn.Config(
@@ -66,7 +70,7 @@ async def run(
             date_header=False,
             proxy_headers=False,
             limit_concurrency=LARGEST_CROWD,
-            backlog=1,  # `_Embedded.startup` says why
+            backlog=1,  # See `_EmbeddedServer.startup` for the reason.
             timeout_graceful_shutdown=END_WITHIN_S,
             ssl_certfile=certificate.chain if certificate is not None else None,
             ssl_keyfile=certificate.key if certificate is not None else None,
@@ -82,9 +86,10 @@ async def run(
 
 
 class _Embedded(uvicorn.Server):
-    """A server inside somebody else's event loop: signals are the agent's business.
+    """A uvicorn server that runs in the host program's event loop and leaves signal handling to that program.
 
-    uvicorn's own loop looks around ten times a second, which costs 0.2 % of a core; this one sleeps.
+    The main loop of uvicorn polls ten times per second, which costs 0.2 % of a core. This class waits on an
+    event instead.
     """
 
     def __init__(self, config: uvicorn.Config) -> None:
@@ -92,10 +97,11 @@ class _Embedded(uvicorn.Server):
         self.ending = asyncio.Event()
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        """Listen, and let more connections wait than are accepted at a time.
+        """Start listening, then raise the kernel's listen backlog above the backlog that asyncio was given.
 
-        asyncio tries to accept as many as its backlog says, also where the first try has failed for want of
-        descriptors, logs each and tries each again: one client would keep the loop from the heartbeats.
+        asyncio calls accept() up to `backlog` times per wakeup, even after the first call has failed for lack
+        of file descriptors, and it logs and retries every failure. With a large asyncio backlog, a single
+        client could keep the event loop too busy to send heartbeats.
         """
         await super().startup(sockets)
         for listener in sockets or ():
@@ -117,14 +123,18 @@ def _listening(path: Path, group: int | None) -> Generator[socket.socket, None, 
         try:
             if group is not None:
                 os.chown(path, -1, group)
-            path.chmod(0o600 if group is None else 0o660)  # nobody can connect before the server listens
+            # There is no race: clients cannot connect until the server listens.
+            path.chmod(0o600 if group is None else 0o660)
             yield listener
         finally:
             path.unlink(missing_ok=True)
 
 
 def _remove_stale(path: Path) -> None:
-    """Remove the socket that a dead agent left; a living agent's and other files are left alone."""
+    """Remove a socket file left behind by a dead agent.
+
+    Raise `OSError` and remove nothing if the path is not a socket, or if an agent is still listening on it.
+    """
     try:
         mode = path.stat().st_mode
     except FileNotFoundError:
@@ -139,5 +149,5 @@ def _remove_stale(path: Path) -> None:
             path.unlink(missing_ok=True)
             return
         except (TimeoutError, BlockingIOError):
-            pass  # somebody listens, too busy to answer
-    raise OSError(errno.EADDRINUSE, "another agent answers there", str(path))
+            pass  # A process is listening, but it is too busy to accept the connection.
+    raise OSError(errno.EADDRINUSE, "another agent is already listening on this socket", str(path))

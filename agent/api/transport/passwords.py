@@ -1,4 +1,4 @@
-"""Passwords as the configuration has them: salted, and made by scrypt so that guessing takes long."""
+"""Salted scrypt hashes of web console passwords, in the format that the configuration file stores."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ import hmac
 import secrets
 from base64 import b64decode, b64encode
 
-COST, BLOCKS = 2**14, 8  # 16 MiB and some 50 ms for each try (RFC 7914)
+COST, BLOCKS = 2**14, 8  # Each hash takes 16 MiB and about 50 ms (RFC 7914).
 
 
 def written(password: str) -> str:
-    """For `password = "…"` of a [console.user.NAME]."""
+    """Hash a password with a random salt, for the `password` key of a `[console.user.NAME]` table."""
     salt = secrets.token_bytes(16)
     return _text(salt, _made(password, salt))
 
 
 def fits(password: str, known: str) -> bool:
-    """Takes as long whatever is wrong."""
-    _, salt, made = known.split(":")
-    return hmac.compare_digest(_made(password, b64decode(salt + "==")), b64decode(made + "="))
+    """Return whether `password` matches the stored hash. The comparison takes constant time."""
+    _, salt, digest = known.split(":")
+    return hmac.compare_digest(_made(password, b64decode(salt + "==")), b64decode(digest + "="))
 
 
 def _text(salt: bytes, made: bytes) -> str:
@@ -30,5 +30,6 @@ def _made(password: str, salt: bytes) -> bytes:
     return hashlib.scrypt(password.encode(errors="surrogatepass"), salt=salt, n=COST, r=BLOCKS, p=1, dklen=32)
 
 
-# For names that there aren't. No password fits it, and none was hashed for it, which would delay every start.
+# Checked in place of a real hash if the user name is unknown, so that the check takes the same time. No
+# password matches it. It consists of random bytes, because computing a hash would delay every start.
 NOBODYS = _text(secrets.token_bytes(16), secrets.token_bytes(32))

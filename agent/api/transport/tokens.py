@@ -1,6 +1,11 @@
-"""What lets people in: signed with a key that every node derives from the cluster's, so each node takes it.
+"""Signed authentication tokens for the web console: sign-in links, sessions and admin tokens.
 
-Keeps: nobody makes or changes one without that key, and none outlives its time.
+Tokens are signed (HMAC-SHA256) with a key that every node derives from the cluster key, so any node can
+verify them.
+
+Invariants:
+- A token cannot be created or modified without the signing key.
+- An expired token is never accepted.
 """
 
 from __future__ import annotations
@@ -15,38 +20,40 @@ from typing import Literal, get_args
 
 import msgspec
 
-LINK_S = 300  # an address from `kage console` is good for so long, and once, at the node that printed it
+# Lifetime of a sign-in link from `kage console`. A link works once, and only on the node that printed it.
+LINK_S = 300
 SESSION_S = 12 * 3_600
 LONGEST = 1_024
 
 Kind = Literal["link", "session", "right"]
 _LASTS_S: Mapping[Kind, int] = {"link": LINK_S, "session": SESSION_S, "right": SESSION_S}
 Role = Literal["guest", "operator", "administrator"]
-ROLES: tuple[Role, ...] = get_args(Role)  # each may do what those before it may
+ROLES: tuple[Role, ...] = get_args(Role)  # Each role includes the permissions of the roles before it.
 
 
 class Token(msgspec.Struct, frozen=True, kw_only=True):
-    """Who may do what, until when."""
+    """The claims of an authentication token: the user, the user's role and the expiry time."""
 
     id: str
     kind: Kind
     user: str
     role: Role
-    until: float  # seconds since the epoch
-    by_password: bool = False  # good only while the configuration has that user in that role
-    node: str = ""  # whose console takes a link; sessions are good on all
-    right: str = ""  # an administrator's, for the agents: signed with a key that no console has
+    until: float  # Expiry time, in seconds since the epoch.
+    # If set, the token is valid only while the configuration lists this user with this role.
+    by_password: bool = False
+    node: str = ""  # The node whose console accepts a sign-in link. Sessions are valid on all nodes.
+    right: str = ""  # An administrator's admin token for the agents, signed with a key that no console has.
 
     @property
     def made(self) -> float:
-        """In seconds since the epoch."""
+        """Return the time at which the token was issued, in seconds since the epoch."""
         return self.until - _LASTS_S[self.kind]
 
 
 def make(
     kind: Kind, user: str, role: Role, *, by_password: bool = False, node: str = "", right: str = ""
 ) -> Token:
-    """A new one."""
+    """Create a token with a random ID and the standard lifetime for its kind."""
     until = time.time() + _LASTS_S[kind]
     return Token(
         id=secrets.token_hex(8),
@@ -61,21 +68,24 @@ def make(
 
 
 def write(token: Token, secret: bytes) -> str:
-    """As it travels."""
+    """Sign a token with `secret` and encode it as URL-safe base64 text."""
     body = msgspec.json.encode(token)
     return urlsafe_b64encode(hmac.digest(secret, body, "sha256") + body).decode().rstrip("=")
 
 
 def read(text: str, accepted: Sequence[bytes]) -> Token | None:
-    """What it says, if it was signed with one of these secrets and isn't over."""
+    """Decode a token and return it if it was signed with one of the `accepted` secrets and has not expired.
+
+    Return None otherwise.
+    """
     if len(text) > LONGEST or not text.isascii():
         return None
     try:
-        sealed = b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
+        signed = b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
     except (NotBase64, ValueError):
         return None
-    seal, body = sealed[:32], sealed[32:]
-    if not any(hmac.compare_digest(seal, hmac.digest(secret, body, "sha256")) for secret in accepted):
+    signature, body = signed[:32], signed[32:]
+    if not any(hmac.compare_digest(signature, hmac.digest(secret, body, "sha256")) for secret in accepted):
         return None
     token = msgspec.json.decode(body, type=Token)
     return token if time.time() < token.until else None

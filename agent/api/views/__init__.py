@@ -1,1 +1,1 @@
-"""Builds reports from the live state of the agent."""
+"""Builders of the API's reports from the live state of the agent."""

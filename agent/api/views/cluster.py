@@ -1,4 +1,4 @@
-"""Nodes and hierarchies as this node sees them."""
+"""Builds the node and hierarchy sections of the status report from this node's view of the cluster."""
 
 from __future__ import annotations
 
@@ -30,20 +30,21 @@ from agent.system.clock import boottime_ms
 
 
 def node_view(agent: ReportSource, node: Node, name: NodeId) -> NodeView:
-    """A node, as this one sees it."""
+    """Return the status of the node `name` as seen by this node."""
     witness = name in node.state.cluster.witnesses
-    upkeep = maintenance_view(node.state, maintenance.of_node(node.state, name))
+    maintenance_window = maintenance_view(node.state, maintenance.of_node(node.state, name))
     if name == agent.me:
         views = [node_view(agent, node, peer) for peer in node.state.peers]
         return NodeView(
             name=name,
             standing="self",
-            comm="up" if all(each.comm == "up" for each in views) else "warning",  # it isn't dead: it answers
+            # The local node is never "dead", because it is responding.
+            comm="up" if all(view.comm == "up" for view in views) else "warning",
             witness=witness,
             config_digest=agent.config.digest,
             version=agent.version,
             keys=[key_id.hex() for key_id in agent.comm.key_ids],
-            maintenance=upkeep,
+            maintenance=maintenance_window,
             lacks_arbiter=bool(reporting.arbiter_troubles(node.state)),
         )
     peer, info = node.state.peers[name], agent.comm.peer_info().get(name)
@@ -59,7 +60,7 @@ def node_view(agent: ReportSource, node: Node, name: NodeId) -> NodeView:
         )
         for stats in agent.comm.path_stats().get(name, ())
     ]
-    up = sum(each.state == PathState.UP.value for each in paths)
+    up = sum(path.state == PathState.UP.value for path in paths)
     comm = "dead" if up == 0 else "up" if up == len(paths) > 1 else "warning"
     return NodeView(
         name=name,
@@ -70,14 +71,14 @@ def node_view(agent: ReportSource, node: Node, name: NodeId) -> NodeView:
         config_digest=info.config_digest if info else "",
         version=info.version if info else "",
         keys=[key_id.hex() for key_id in info.keys] if info else [],
-        maintenance=upkeep,
+        maintenance=maintenance_window,
         heard_time=_heard_time(peer),
         lacks_arbiter=peer.report is not None and peer.report.lacks_arbiter,
     )
 
 
 def _heard_time(peer: PeerLife) -> float | None:
-    """When a node that was there was heard last."""
+    """Return the time of the last heartbeat from a peer that is lost or has left, otherwise None."""
     if peer.standing not in (PeerStanding.LOST, PeerStanding.LEFT):
         return None
     ago_ms = boottime_ms() - max(path.heard_at for path in peer.paths.values())
@@ -85,10 +86,10 @@ def _heard_time(peer: PeerLife) -> float | None:
 
 
 def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> HierarchyView:
-    """A hierarchy in the whole cluster."""
+    """Return the cluster-wide status of a hierarchy, from the register and each node's latest report."""
     reports = {name: _report(agent, node, name, spec) for name in spec.nodes}
-    lines = {
-        name: {each.tag: each for each in report.resources} if report else {}
+    resource_reports = {
+        name: {resource.tag: resource for resource in report.resources} if report else {}
         for name, report in reports.items()
     }
     register, at = node.parts.authority.register(spec.name), boottime_ms()
@@ -112,16 +113,16 @@ def hierarchy_view(agent: ReportSource, node: Node, spec: Hierarchy) -> Hierarch
         },
         resources=[
             ResourceView(
-                tag=each.tag,
-                kit=each.kit,
-                depends_on=list(each.depends_on),
+                tag=resource.tag,
+                kit=resource.kit,
+                depends_on=list(resource.depends_on),
                 nodes={
-                    name: _resource_on(agent, name, found.get(each.tag), each.tag)
-                    for name, found in lines.items()
+                    name: _resource_on(agent, name, by_tag.get(resource.tag), resource.tag)
+                    for name, by_tag in resource_reports.items()
                 },
-                replicated=each.replicated,
+                replicated=resource.replicated,
             )
-            for each in reversed(spec.resources)
+            for resource in reversed(spec.resources)
         ],
         unattended=register.unattended,
         authority=authority_view(node, spec.name, at),
@@ -148,7 +149,7 @@ def _resource_on(agent: ReportSource, node: NodeId, found: ResourceReport | None
 
 
 def _report(agent: ReportSource, node: Node, name: NodeId, spec: Hierarchy) -> HierarchyReport | None:
-    """What is known of the hierarchy on a node; None of a node that doesn't answer."""
+    """Return a node's latest report about a hierarchy, or None if that node is unreachable."""
     if name == agent.me:
         return reporting.report_of(node.parts, spec.name, boottime_ms())
     if node.state.peers[name].standing is not PeerStanding.ALIVE:
@@ -157,7 +158,10 @@ def _report(agent: ReportSource, node: Node, name: NodeId, spec: Hierarchy) -> H
 
 
 def maintenance_view(state: NodeState, word: Maintenance | None) -> MaintenanceView | None:
-    """What there is to tell of a word in force."""
+    """Convert an active maintenance record to its API view, or return None if there is no record.
+
+    The view lists the live peers that have not received the record yet.
+    """
     if word is None:
         return None
     peers = {name: peer for name, peer in state.peers.items() if peer.standing is PeerStanding.ALIVE}
@@ -170,7 +174,7 @@ def maintenance_view(state: NodeState, word: Maintenance | None) -> MaintenanceV
         unheard=[
             name
             for name, peer in peers.items()
-            if peer.report is None or not any(_same(each, word) for each in peer.report.maintenance)
+            if peer.report is None or not any(_same(reported, word) for reported in peer.report.maintenance)
         ],
     )
 

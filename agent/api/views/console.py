@@ -1,4 +1,4 @@
-"""What the agent has its console know."""
+"""Builds the report that gives the web console its settings and signing secrets."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from agent.config.schema.console import ConsoleSetup
 
 
 def console_report(agent: ReportSource) -> ConsoleReport:
-    """By the configuration in force."""
+    """Return the web console's settings and the signing secrets derived from the cluster keys."""
     config = agent.config
     return ConsoleReport(
         cluster=config.cluster.name,
@@ -27,7 +27,7 @@ def _web(setup: ConsoleSetup) -> ConsoleWeb:
         domain=setup.table.domain,
         port=setup.table.port,
         users=[
-            ConsoleUser(name=name, role=each.role, password=each.password)
-            for name, each in setup.users.items()
+            ConsoleUser(name=name, role=user.role, password=user.password)
+            for name, user in setup.users.items()
         ],
     )

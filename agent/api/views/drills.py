@@ -1,4 +1,4 @@
-"""What drills measured: told in the events of all nodes, and kept as reports with a picture."""
+"""Starts drills (live failure tests) and records their results as events, reports and charts."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from agent.runtime.result import Result
 from agent.services.drill_store import DrillBook
 from agent.services.drills import Drilling
 
-LONGEST = 110  # characters of a line in the picture
+LONGEST = 110  # Maximum number of characters in a heading of the chart.
 
 _log = logging.getLogger(__name__)
 
 
 class Drills:
-    """Of one agent."""
+    """The API's interface for starting drills (live failure tests) and storing their reports."""
 
     def __init__(
         self,
@@ -40,62 +40,71 @@ class Drills:
 
     async def start(self, wanted: PlanWanted, user: str) -> Result:
         """Start a drill. A switchover is an ordinary command; every other drill injects a fault."""
-        happens = incident(wanted)
-        if isinstance(happens, BringInService):
-            answer = await self._context.submit(happens, user)
+        event = incident(wanted)
+        if isinstance(event, BringInService):
+            answer = await self._context.submit(event, user)
             return Result.from_answer(answer.accepted, answer.text)
         return await self._drilling.begin(wanted.event, wanted.name, user)
 
     async def keep(self, report: DrillReport, user: str) -> DrillReport:
-        """The same, with where it lies; `picture` stays empty where the disk doesn't take it."""
+        """Log a drill's results as events, and store its report and SVG chart on this node.
+
+        Return the report with the node, the user and the chart's path filled in. If the files cannot be
+        written, `picture` stays empty.
+        """
         report = replace(report, node=self._context.me, user=user)
-        for each in drill_notices(report, self._context.clock.boottime_ms()):
-            self._add_notice(each)
+        for notice in drill_notices(report, self._context.clock.boottime_ms()):
+            self._add_notice(notice)
         path = self._book.place(report.event)
-        kept = replace(report, picture=str(path))
+        stored = replace(report, picture=str(path))
         try:
-            await self._book.keep(path, drill_picture(kept), msgspec.json.encode(kept))
+            await self._book.keep(path, drill_picture(stored), msgspec.json.encode(stored))
         except OSError as error:
-            _log.warning("the report of a drill isn't kept: %s: %s", path, error.strerror)
+            _log.warning("cannot save the drill report to %s: %s", path, error.strerror)
             return report
-        return kept
+        return stored
 
     async def all(self) -> DrillsReport:
-        """Those of every node, the newest first."""
-        known = await self._book.all()
-        drills = [each for each in map(_read, known.reports) if each is not None]
-        drills.sort(key=lambda each: each.start_time, reverse=True)
-        return DrillsReport(drills=drills, silent=known.silent)
+        """Return the drill reports stored on all nodes, newest first."""
+        stored = await self._book.all()
+        drills = [drill for drill in map(_read, stored.reports) if drill is not None]
+        drills.sort(key=lambda drill: drill.start_time, reverse=True)
+        return DrillsReport(drills=drills, silent=stored.silent)
 
 
 def _read(report: bytes) -> DrillReport | None:
     try:
         return msgspec.json.decode(report, type=DrillReport)
     except (msgspec.MsgspecError, UnicodeDecodeError):
-        return None  # another version's, or cut off
+        return None  # The report is truncated, or was written by an incompatible version.
 
 
 def drill_picture(report: DrillReport) -> str:
-    """Each step as it was planned, and below that as it went."""
-    rows = [row for each in report.hierarchies for row in _rows(each)]
+    """Render a drill report as an SVG Gantt chart, with each step's planned bar above its measured bar."""
+    rows = [row for hierarchy in report.hierarchies for row in _rows(hierarchy)]
     at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(report.start_time))
     client = "" if report.client_out_ms is None else seconds(report.client_out_ms)
-    story = (
-        f"{at}, on {report.node}, asked for by {report.user or 'an operator'}.",
-        client and f"A client got no answer for {client}.",
+    subtitles = (
+        f"Run at {at} on {report.node}, requested by {report.user or 'an operator'}.",
+        client and f"The test client received no response for {client}.",
     )
     return draw(
-        f"Drill: {report.event} {report.name}", story, rows, "Above, hollow: planned. Below, solid: measured."
+        f"Drill: {report.event} {report.name}",
+        subtitles,
+        rows,
+        "Hollow upper bars show the planned times. Solid lower bars show the measured times.",
     )
 
 
 def _rows(drilled: DrilledHierarchy) -> list[PictureRow]:
     planned, timeline = drilled.planned, drilled.timeline
     bars = dict[str, list[Bar]]()
-    for each in planned.steps:
-        bars.setdefault(each.name, []).append(Bar(each.start_ms, each.length_ms, planned=True))
+    for planned_step in planned.steps:
+        bars.setdefault(planned_step.name, []).append(
+            Bar(planned_step.start_ms, planned_step.length_ms, planned=True)
+        )
     for step in timeline.steps if timeline is not None else ():
         bars.setdefault(step.name, []).append(Bar(step.start_ms, step.length_ms))
-    compared = f"out of service for {seconds(drilled.out_ms)}, planned {seconds(planned.out_ms)}"
+    compared = f"out of service for {seconds(drilled.out_ms)} (predicted: {seconds(planned.out_ms)})"
     heading = f"{drilled.text}: {compared}"
-    return [PictureRow(heading[:LONGEST]), *(PictureRow(name, its) for name, its in bars.items())]
+    return [PictureRow(heading[:LONGEST]), *(PictureRow(name, step_bars) for name, step_bars in bars.items())]

@@ -1,4 +1,4 @@
-"""Notices as people and programs see them."""
+"""Converts logged notices to the API's event format, and creates the notices that record drill results."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from agent.storage.notice_log import LoggedNotice
 
 
 def event_view(logged: LoggedNotice) -> EventView:
-    """One event."""
+    """Convert a logged notice to the API's event format."""
     notice = logged.notice
     return EventView(
         id=logged.id,
@@ -37,18 +37,21 @@ def event_view(logged: LoggedNotice) -> EventView:
 def event_views(
     told: Mapping[NodeId, Sequence[LoggedNotice]],
 ) -> Generator[None, None, dict[str, Sequence[EventView]]]:
-    """Those of each node; there may be thousands."""
+    """Convert the logged notices of each node to events, and return them by node.
+
+    There can be thousands, so this generator yields after each notice to let `in_slices` pause the work.
+    """
     views = dict[str, Sequence[EventView]]()
     for node, notices in told.items():
-        views[node] = of_node = list[EventView]()
-        for each in notices:
-            of_node.append(event_view(each))
+        views[node] = node_events = list[EventView]()
+        for notice in notices:
+            node_events.append(event_view(notice))
             yield
     return views
 
 
 def source_view(source: NodeSource, told: Sequence[LoggedNotice]) -> SourceView:
-    """How much is known of what a node told."""
+    """Describe a node's event log: the period it covers, any fetch error and the node's clock offset."""
     return SourceView(
         node=source.node,
         trouble=source.trouble,
@@ -59,22 +62,22 @@ def source_view(source: NodeSource, told: Sequence[LoggedNotice]) -> SourceView:
 
 
 def drill_notices(report: DrillReport, at: Instant) -> Iterator[Notice]:
-    """What a drill measured, for the events of all nodes."""
-    what = say("asked-by", what=f"{report.event} {report.name}", user=report.user or say("an-operator"))
-    for each in report.hierarchies:
+    """Yield one notice per hierarchy with the results of a drill, for the cluster's event log."""
+    subject = say("asked-by", what=f"{report.event} {report.name}", user=report.user or say("an-operator"))
+    for result in report.hierarchies:
         clauses = [
-            say("about", what=what, why=each.text),
-            say("drill-measured", out=seconds(each.out_ms), planned=seconds(each.planned.out_ms)),
+            say("about", what=subject, why=result.text),
+            say("drill-measured", out=seconds(result.out_ms), planned=seconds(result.planned.out_ms)),
         ]
         if report.client_out_ms is not None:
             clauses.append(say("drill-client", out=seconds(report.client_out_ms)))
-        if each.returned:
-            clauses.append(say("drill-not-back", why=each.returned))
-        severity = Severity.INFO if each.reached and not each.returned else Severity.WARNING
-        text, name = say("clauses", clauses=clauses), HierarchyId(each.planned.hierarchy)
-        yield notify(at, Kind.DRILL, severity, text, hierarchy=name, took_ms=each.out_ms).notice
+        if result.returned:
+            clauses.append(say("drill-not-back", why=result.returned))
+        severity = Severity.INFO if result.reached and not result.returned else Severity.WARNING
+        text, name = say("clauses", clauses=clauses), HierarchyId(result.planned.hierarchy)
+        yield notify(at, Kind.DRILL, severity, text, hierarchy=name, took_ms=result.out_ms).notice
 
 
 def seconds(ms: int) -> str:
-    """Rounded, for people."""
+    """Format a duration in milliseconds as seconds with one decimal, such as "1.5 s"."""
     return f"{ms / 1_000:.1f} s"

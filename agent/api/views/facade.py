@@ -1,4 +1,4 @@
-"""The running agent as the API shows it: reports built from the core's state and the comm layer's figures."""
+"""Read-only facade through which the API gets its reports about the running agent."""
 
 from __future__ import annotations
 
@@ -45,20 +45,20 @@ from agent.system.timeslice import in_slices
 
 
 class Story(NamedTuple):
-    """The events of the nodes."""
+    """The event logs of the cluster's nodes, with a description of how complete each log is."""
 
-    events: Mapping[str, Sequence[EventView]]  # by node, oldest first
+    events: Mapping[str, Sequence[EventView]]  # By node, oldest first.
     nodes: list[SourceView]
 
 
 class Facade:
-    """Builds the reports that combine several sources. It changes nothing."""
+    """Read-only builder of the API's reports from the core's state, the comm layer and the services."""
 
     def __init__(self, agent: ReportSource, services: Services) -> None:
         self._agent, self._services = agent, services
 
     def status(self) -> StatusReport:
-        """The cluster as this node sees it now."""
+        """Return the current cluster status as seen by this node."""
         agent, node = self._agent, self._agent.node
         cluster, counters = node.state.cluster, agent.comm.counters()
         arbiter = arbiter_view(agent, node)
@@ -70,7 +70,11 @@ class Facade:
             quorum=cluster.quorum.value,
             time=time.time(),
             warnings=[
-                *(in_english(each.warning) for each in [self._services.only_cluster.namesake] if each),
+                *(
+                    in_english(collision.warning)
+                    for collision in [self._services.only_cluster.namesake]
+                    if collision
+                ),
                 *warnings(agent, self._services.reloader, node, arbiter),
             ],
             nodes=[node_view(agent, node, name) for name in cluster.nodes],
@@ -83,60 +87,68 @@ class Facade:
             ),
             config_refused=_refused_view(agent.config.source, self._services.reloader.refused),
             keys_refused=_refused_view(agent.config.key_file, self._services.reloader.key_file.refused),
-            pools=[str(each.name) for each in agent.config.pools],
+            pools=[str(pool.name) for pool in agent.config.pools],
             workers=[] if is_worker(agent.me, agent.config) else [*agent.config.guests],
         )
 
     def changes(self) -> object:
-        """Equal while nothing has changed that people wait for: what nodes report, and what is told."""
+        """Return a cheap token for change detection.
+
+        The token changes whenever any node's state report gets a new revision or this node logs a new event.
+        """
         state, newest = self._agent.node.state, self._agent.notices.newest(1, 0)
         reports = (state.published, *(peer.report for peer in state.peers.values()))
-        return [each.revision for each in reports if each is not None], [each.id for each in newest]
+        return [report.revision for report in reports if report is not None], [notice.id for notice in newest]
 
     async def events(self, limit: int, after: int) -> list[EventView]:
-        """The newest events, or the next ones after an id."""
-        return [event_view(each) for each in self._agent.notices.newest(limit, after)]
+        """Return this node's newest `limit` events or, if `after` is not 0, the first ones after that ID."""
+        return [event_view(notice) for notice in self._agent.notices.newest(limit, after)]
 
     async def timelines(self, limit: int) -> list[TimelineReport]:
-        """The newest timelines, newest first."""
-        return timelines([event_view(each) for each in self._agent.notices.all()], limit)
+        """Return this node's newest `limit` failover, switchover and start timelines, newest first."""
+        return timelines([event_view(notice) for notice in self._agent.notices.all()], limit)
 
     async def history(self, after: Mapping[str, int], *, here: bool) -> Story:
-        """What every node told, or this one alone."""
+        """Return the events of all nodes, or only those of this node if `here` is set.
+
+        `after` maps node names to event IDs. Only events with a greater ID are returned.
+        """
         sources = [NodeSource(self._agent.me)] if here else await self._agent.history.refresh()
-        known = self._agent.history.known()
+        logs = self._agent.history.known()
         later = {
-            each.node: [told for told in known.get(each.node, ()) if told.id > after.get(each.node, 0)]
-            for each in sources
+            source.node: [
+                notice for notice in logs.get(source.node, ()) if notice.id > after.get(source.node, 0)
+            ]
+            for source in sources
         }
         events = await in_slices(event_views(later))
-        return Story(events, [source_view(each, known.get(each.node, ())) for each in sources])
+        return Story(events, [source_view(source, logs.get(source.node, ())) for source in sources])
 
     async def all_timelines(self, *, here: bool) -> TimelinesReport:
-        """Every timeline, newest first."""
-        story = await self.history({}, here=here)
-        found = await in_slices(every_timeline(story.events.values()))
-        return TimelinesReport(timelines=found, nodes=story.nodes)
+        """Return the takeover timelines of all nodes, or only of this node if `here` is set, newest first."""
+        history = await self.history({}, here=here)
+        reports = await in_slices(every_timeline(history.events.values()))
+        return TimelinesReport(timelines=reports, nodes=history.nodes)
 
     async def ready(self) -> list[ReadyView]:
-        """Every node looks at itself, side by side."""
+        """Run the standby readiness check on all nodes concurrently, and return the results by hierarchy."""
         status, readiness = self.status(), self._agent.readiness
 
         async def ask(node: NodeId) -> list[StandbyLook] | str:
             try:
                 async with asyncio.timeout(ANSWER_WITHIN_S):
                     return await (readiness.look() if node == self._agent.me else readiness.ask(node))
-            except PeerUnavailableError as silent:
-                return str(silent)
+            except PeerUnavailableError as error:
+                return str(error)
             except TimeoutError:
-                return f"no result within {ANSWER_WITHIN_S:g} s"
+                return f"the readiness check did not finish within {ANSWER_WITHIN_S:g} s"
 
-        nodes = [NodeId(each.name) for each in status.nodes if not each.witness]
-        told = dict(zip(nodes, await asyncio.gather(*map(ask, nodes)), strict=True))
-        return [ready_view(each, told) for each in status.hierarchies]
+        nodes = [NodeId(view.name) for view in status.nodes if not view.witness]
+        results = dict(zip(nodes, await asyncio.gather(*map(ask, nodes)), strict=True))
+        return [ready_view(hierarchy, results) for hierarchy in status.hierarchies]
 
     def config(self) -> ConfigReport:
-        """The configuration in force."""
+        """Return the report of this node's active configuration."""
         config = self._agent.config
         return ConfigReport(
             source=str(config.source),
@@ -148,11 +160,14 @@ class Facade:
         )
 
     def console(self) -> ConsoleReport:
-        """What the console must know to let people in."""
+        """Return the settings and signing secrets that the web console needs to authenticate users."""
         return console_report(self._agent)
 
     async def plan(self, wanted: PlanWanted) -> PlanReport:
-        """What would happen; raises LookupError, with why, where that can't be known."""
+        """Simulate an event and return its predicted effect on each hierarchy.
+
+        Raise `LookupError` with the reason if the state needed for the simulation is unavailable.
+        """
         if wanted.event == "upgrade":
             return await plan_upgrade(
                 self._services.planning, wanted.name, self.status(), self._agent.config.notes
@@ -160,17 +175,20 @@ class Facade:
         return plan_report(wanted.event, wanted.name, await self._services.planning.foresee(incident(wanted)))
 
     async def plan_config(self, text: str, name: str) -> PlanReport:
-        """What applying that configuration would do; raises LookupError, too."""
+        """Predict how applying the configuration `text`, from the file `name`, would affect each hierarchy.
+
+        Raise `LookupError` with the reason if the state needed for the simulation is unavailable.
+        """
         checked = await self._services.applying.apply(text, dry_run=True, name=name)
         if not checked.accepted:
             return PlanReport(event="config-apply", name=name, refused=checked.text, hierarchies=[])
-        rehearsed = await self._services.planning.foresee(
+        simulation = await self._services.planning.foresee(
             await self._services.reloader.judge.incident(text, name)
         )
-        return plan_report("config-apply", name, rehearsed, checked.all_text.splitlines())
+        return plan_report("config-apply", name, simulation, checked.all_text.splitlines())
 
     def watched(self) -> Watched:
-        """Pools and policies that this node looks after."""
+        """Return the status of the managed pools and the health policies that this node supervises."""
         pools = self._services.pools.watched()
         return Watched(pools=pools.pools, policies=[*pools.policies, *self._services.health.views()])
 

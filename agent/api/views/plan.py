@@ -1,4 +1,4 @@
-"""A rehearsal as a report: the notices that the copies told, as bars."""
+"""Converts the result of a `kage plan` simulation to a report, with timeline steps built from its notices."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ from agent.storage.notice_log import LoggedNotice
 
 
 def incident(wanted: PlanWanted) -> Incident:
-    """What is to happen; its names are the cluster's."""
+    """Convert a plan request, whose names are already validated, to the incident to simulate.
+
+    Raise `ValueError` for an upgrade, which is simulated as one incident per node.
+    """
     match wanted.event:
         case "node-lost":
             return NodeLost(NodeId(wanted.name))
@@ -30,14 +33,14 @@ def incident(wanted: PlanWanted) -> Incident:
         case "leave":
             return NodeLeaves(NodeId(wanted.name))
         case "upgrade":
-            raise ValueError("an upgrade is one incident for each node")
+            raise ValueError("an upgrade cannot be simulated as a single incident; it needs one per node")
         case "in-service":
             node = None if wanted.node is None else NodeId(wanted.node)
             return BringInService(hierarchy=HierarchyId(wanted.name), node=node)
 
 
 def plan_report(event: str, name: str, rehearsed: Rehearsed, remarks: Sequence[str] = ()) -> PlanReport:
-    """What it comes to."""
+    """Convert a simulation result to a plan report with each hierarchy's predicted outcome and steps."""
     events = _events(rehearsed)
     refused = rehearsed.rehearsal.refused
     return PlanReport(
@@ -45,16 +48,16 @@ def plan_report(event: str, name: str, rehearsed: Rehearsed, remarks: Sequence[s
         name=name,
         refused=refused,
         remarks=list(remarks),
-        hierarchies=[_hierarchy(each, events, rehearsed) for each in rehearsed.courses],
+        hierarchies=[_hierarchy(course, events, rehearsed) for course in rehearsed.courses],
     )
 
 
 def _events(rehearsed: Rehearsed) -> list[EventView]:
-    """All nodes' notices by one clock: the rehearsal's."""
-    told = enumerate(rehearsed.rehearsal.notices, 1)
+    """Return the notices of all simulated nodes as events, timed by the simulation's common clock."""
+    numbered = enumerate(rehearsed.rehearsal.notices, 1)
     return [
         event_view(LoggedNotice(id_, at / 1_000, node, _moved(notice, at)))
-        for id_, (at, node, notice) in told
+        for id_, (at, node, notice) in numbered
     ]
 
 
@@ -64,7 +67,7 @@ def _moved(notice: Notice, at: int) -> Notice:
 
 def _hierarchy(course: Course, events: Sequence[EventView], rehearsed: Rehearsed) -> PlannedHierarchy:
     name = course.hierarchy.name
-    steps = sorted(_steps(name, events, rehearsed), key=lambda each: each.start_ms)
+    steps = sorted(_steps(name, events, rehearsed), key=lambda step: step.start_ms)
     return PlannedHierarchy(
         hierarchy=name,
         before=course.before,
@@ -76,18 +79,18 @@ def _hierarchy(course: Course, events: Sequence[EventView], rehearsed: Rehearsed
 
 
 def _steps(name: str, events: Sequence[EventView], rehearsed: Rehearsed) -> Iterator[PlanStep]:
-    for each in events:
-        if each.hierarchy != name:
+    for event in events:
+        if event.hierarchy != name:
             continue
-        if each.kind == "resource-failed":
-            yield _bar(TimedStep(f"quick-check {each.tag}", 0, each.at_ms), each.node)
-        elif each.kind == "ownership-sought":
-            own = [other for other in events if other.node == each.node]
-            for step in until_owned(own, own.index(each)):
-                yield _bar(step, each.node)
-        for step in actions([each]):
-            length = rehearsed.lengths.of(NodeId(each.node), Tag(each.tag or ""), Action(each.action))
-            yield _bar(step, each.node, length.times)
+        if event.kind == "resource-failed":
+            yield _bar(TimedStep(f"quick-check {event.tag}", 0, event.at_ms), event.node)
+        elif event.kind == "ownership-sought":
+            node_events = [other for other in events if other.node == event.node]
+            for step in until_owned(node_events, node_events.index(event)):
+                yield _bar(step, event.node)
+        for step in actions([event]):
+            length = rehearsed.lengths.of(NodeId(event.node), Tag(event.tag or ""), Action(event.action))
+            yield _bar(step, event.node, length.times)
 
 
 def _bar(step: TimedStep, node: str, measured: int | None = None) -> PlanStep:

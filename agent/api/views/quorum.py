@@ -1,4 +1,4 @@
-"""What reports say of authority: who votes, what this node holds, and what a node waits for."""
+"""Builds the quorum sections of the status report: the arbiter, votes, leases and pending takeovers."""
 
 from __future__ import annotations
 
@@ -22,25 +22,25 @@ from agent.core.reporting import arbiter_troubles
 
 
 def arbiter_view(agent: ReportSource, node: Node) -> ArbiterView | None:
-    """The arbiter, and since when it has been in trouble."""
+    """Return the arbiter's status, including the start of a current outage, or None if none is configured."""
     parameters = agent.config.arbiter
     if parameters is None:
         return None
     kind = next(kind for kind, type_ in KINDS.items() if isinstance(parameters, type_))
-    troubled, needed = arbiter_troubles(node.state), node.state.cluster.needs_arbiter
-    if not troubled:
+    errors, needed = arbiter_troubles(node.state), node.state.cluster.needs_arbiter
+    if not errors:
         return ArbiterView(kind=kind, needed=needed)
-    told = {
-        each.notice.hierarchy: each.time  # the newest of each
-        for each in agent.notices.all()
-        if each.notice.kind is Kind.ARBITER_TROUBLE and each.notice.hierarchy in troubled
+    error_times = {
+        logged.notice.hierarchy: logged.time  # The newest event of each hierarchy wins.
+        for logged in agent.notices.all()
+        if logged.notice.kind is Kind.ARBITER_TROUBLE and logged.notice.hierarchy in errors
     }
-    since_time = min(told.values(), default=None)
-    return ArbiterView(kind=kind, trouble=next(iter(troubled.values())), since_time=since_time, needed=needed)
+    since_time = min(error_times.values(), default=None)
+    return ArbiterView(kind=kind, trouble=next(iter(errors.values())), since_time=since_time, needed=needed)
 
 
 def authority_view(node: Node, name: HierarchyId, at: Instant) -> AuthorityView | None:
-    """What this node holds of a hierarchy; None in mode `none`."""
+    """Return this node's lease status and the known votes for a hierarchy, or None with quorum "none"."""
     if node.state.cluster.quorum is not Quorum.MAJORITY:
         return None
     authority, margin_ms = node.parts.authority, node.state.cluster.margin_ms
@@ -50,22 +50,31 @@ def authority_view(node: Node, name: HierarchyId, at: Instant) -> AuthorityView 
 
 
 def missing_votes(node: Node, arbiter: ArbiterView | None) -> str:
-    """What it means that voters are out of reach; empty as long as one more may go."""
+    """Return a warning if unreachable voters have cost this node its quorum, or if one more loss would.
+
+    Return "" otherwise.
+    """
     cluster = node.state.cluster
     missing = ["the arbiter"] if arbiter is not None and arbiter.trouble else []
     missing += [name for name, peer in node.state.peers.items() if peer.standing is not PeerStanding.ALIVE]
     reached, needed = cluster.voters - len(missing), cluster.voters // 2 + 1
     if cluster.quorum is not Quorum.MAJORITY or not missing or reached > needed:
         return ""
-    gone = "services here must stop as soon as the votes expire"
-    then = "if one more is lost, services here must stop" if reached == needed else gone
-    return f"{reached} of {cluster.voters} votes are available (missing: {', '.join(missing)}): {then}"
+    no_quorum = f"services on {node.state.me} must stop as soon as their leases expire"
+    consequence = (
+        f"if one more is lost, services on {node.state.me} must stop" if reached == needed else no_quorum
+    )
+    return f"{reached} of {cluster.voters} votes are available (missing: {', '.join(missing)}): {consequence}"
 
 
 def wait_view(
     node: Node, spec: Hierarchy, waiter: NodeId, *, report: HierarchyReport | None, at: Instant
 ) -> WaitView | None:
-    """What that node waits for with a hierarchy; what only the waiting node knows, only of this node."""
+    """Return the condition that `waiter` is waiting for before it takes over a hierarchy, or None.
+
+    Fencing errors and the state of a failover confirmation are included only if `waiter` is this node,
+    because only the waiting node knows them.
+    """
     if report is None or report.waits_for is None:
         return None
     me, reason = node.state.me, report.waits_for.name.lower()
@@ -77,8 +86,8 @@ def wait_view(
     if report.waits_for is Reason.FENCING:
         fences = node.state.fences if waiter == me else {}
         lost = list(preconditions.to_be_fenced(node.parts, spec.name)) if waiter == me else lost
-        whys = [fence.failed_why for name, fence in fences.items() if name in lost and fence.failed_why]
-        return WaitView(reason=reason, lost=lost, why="; ".join(whys))
+        errors = [fence.failed_why for name, fence in fences.items() if name in lost and fence.failed_why]
+        return WaitView(reason=reason, lost=lost, why="; ".join(errors))
     question = preconditions.question(node.parts, spec.name)
     if waiter != me or question is None:
         return WaitView(reason=reason, lost=lost)
@@ -92,7 +101,12 @@ def wait_view(
 
 
 def _lost(node: Node, register: Register, spec: Hierarchy, waiter: NodeId) -> list[str]:
-    """Whose end is waited for: of those it was taken from, or its owner's; without either, of all silent."""
+    """Return the nodes that must be known to be down before `waiter` may start the hierarchy.
+
+    If `waiter` already owns the hierarchy, these are the previous owners that are not yet known to be fenced.
+    If another node owns it, the result is that owner. If there is no owner, the result is all of the
+    hierarchy's unreachable nodes.
+    """
     if register.owner == waiter:
         return list(register.suspects)
     if register.owner is not None:
@@ -103,18 +117,18 @@ def _lost(node: Node, register: Register, spec: Hierarchy, waiter: NodeId) -> li
 
 
 def _votes(node: Node, name: HierarchyId, at: Instant) -> Iterator[tuple[str, VoteView]]:
-    """The newest vote known of each voter."""
-    seat = node.state.quorum.seats[name]
-    if (stance := node.parts.authority.stance(name)) is not None and stance.vote is not None:
-        yield node.state.me, VoteView(candidate=stance.vote.candidate, term=stance.vote.term)
+    """Yield each voter's name and its most recent known vote for a hierarchy."""
+    election = node.state.quorum.seats[name]
+    if (vote_state := node.parts.authority.stance(name)) is not None and vote_state.vote is not None:
+        yield node.state.me, VoteView(candidate=vote_state.vote.candidate, term=vote_state.vote.term)
     for peer in node.state.peers:
         report = node.parts.reported(peer, name)
         vote = report.stance.vote if report is not None and report.stance is not None else None
         if vote is not None:
-            left_ms = _left_ms(seat, peer, at)
+            left_ms = _left_ms(election, peer, at)
             yield peer, VoteView(candidate=vote.candidate, term=vote.term, left_ms=left_ms)
-    if (record := seat.arbiter.record) is not None:
-        left_ms = _left_ms(seat, ARBITER, at)
+    if (record := election.arbiter.record) is not None:
+        left_ms = _left_ms(election, ARBITER, at)
         yield ARBITER, VoteView(candidate=record.candidate, term=record.term, left_ms=left_ms)
 
 

@@ -19,7 +19,7 @@ from agent.services.what_if import Planning
 
 @dataclass(frozen=True, kw_only=True)
 class Services:
-    """The services of one agent."""
+    """The services of a running agent that the API's routes and reports use."""
 
     reloader: Reloader
     applying: ConfigCoordinator

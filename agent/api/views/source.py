@@ -16,7 +16,10 @@ from agent.storage.notice_log import NoticeLog
 
 @dataclass(frozen=True, kw_only=True)
 class ReportSource:
-    """The components that reports read. Reports show the core in more detail than `ClusterView` offers."""
+    """The components of the running agent that reports are built from.
+
+    Reports need more detail about the core than the read-only `ClusterView` offers.
+    """
 
     me: NodeId
     version: str
@@ -26,11 +29,11 @@ class ReportSource:
     history: History
     readiness: Readiness
     get_config: Callable[[], Config]
-    progress_of: Callable[[Tag], str]  # of the running action of a resource
-    missing_protections: Callable[[], list[str]]  # self-fence timers that are unavailable
-    failing_tasks: Callable[[], dict[str, str]]  # the last error of each
+    progress_of: Callable[[Tag], str]  # Returns the progress of a resource's running action.
+    missing_protections: Callable[[], list[str]]  # Returns the self-fence timers that are unavailable.
+    failing_tasks: Callable[[], dict[str, str]]  # Returns the last error of each failing background task.
 
     @property
     def config(self) -> Config:
-        """The active configuration."""
+        """Return the active configuration."""
         return self.get_config()

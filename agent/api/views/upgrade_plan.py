@@ -1,6 +1,7 @@
-"""An upgrade of the whole cluster, node by node: the commands, and what becomes of the services meanwhile.
+"""Plans a rolling upgrade of the cluster: the commands for each node and the effect on the services.
 
-Keeps: who runs nothing comes first. So a new version that doesn't work here is noticed on a standby.
+Invariants:
+- Nodes that own no hierarchy are upgraded first, so that a faulty new version is noticed on a standby.
 """
 
 from __future__ import annotations
@@ -16,80 +17,88 @@ from agent.plan.incidents import AgentStops
 from agent.plan.outcome import Course
 from agent.services.what_if import Planning
 
-_VERSION = re.compile(r"kagemusha[_-](?P<version>.+?)-\d+\+py")  # of a package's file
+_VERSION = re.compile(r"kagemusha[_-](?P<version>.+?)-\d+\+py")  # Matches the file name of a package.
 PRESENT = {"self", "alive"}
-UNWATCHED = (
-    "While a node's agent is being replaced, what runs there isn't watched, and no other node takes it over."
-)
+UNWATCHED = "While a node's agent is being upgraded, its services are not monitored and do not fail over."
 
 
 def upgrade_steps(status: StatusReport, package: str) -> Iterator[UpgradeStep]:
-    """What to do on each node, in that order."""
+    """Yield the upgrade step for each node, starting with the nodes that own the fewest hierarchies."""
     runs = {
-        node.name: [each.name for each in status.hierarchies if each.owner == node.name]
+        node.name: [hierarchy.name for hierarchy in status.hierarchies if hierarchy.owner == node.name]
         for node in status.nodes
     }
     rpm = package.endswith(".rpm")
-    place = package if "/" in package else f"./{package}"
-    commands = [f"{'dnf' if rpm else 'apt'} install {place}", "kage status"]
-    if any(resource.replicated for each in status.hierarchies for resource in each.resources):
+    path = package if "/" in package else f"./{package}"
+    commands = [f"{'dnf' if rpm else 'apt'} install {path}", "kage status"]
+    if any(resource.replicated for hierarchy in status.hierarchies for resource in hierarchy.resources):
         commands.append("kage mirror status")
     for node in sorted(status.nodes, key=lambda node: len(runs[node.name])):
-        why_not = ""
+        skip_reason = ""
         if node.standing not in PRESENT:
-            why_not = "its agent doesn't answer: upgrade it when it is back"
+            skip_reason = "the node's agent is unreachable; upgrade the node when it is back"
         elif _has(node, package):
-            why_not = "it has this version"
+            skip_reason = "the node already runs this version"
         yield UpgradeStep(
             node=node.name,
             version=node.version,
             runs=runs[node.name],
-            commands=[] if why_not else commands,
-            why_not=why_not,
+            commands=[] if skip_reason else commands,
+            why_not=skip_reason,
         )
 
 
 def _has(node: NodeView, package: str) -> bool:
-    """Is the package's version, written as dpkg and rpm sort it, the one that the node runs?"""
-    found = _VERSION.search(package)
-    return found is not None and found["version"].replace("~", "") == node.version.replace(".dev", "dev")
+    """Return whether the node already runs the version in the package's file name.
+
+    The file name spells pre-release versions with "~", so that dpkg and rpm sort them correctly.
+    """
+    match = _VERSION.search(package)
+    return match is not None and match["version"].replace("~", "") == node.version.replace(".dev", "dev")
 
 
 def to_settle(status: StatusReport, notes: Collection[str]) -> list[str]:
-    """Without what the configuration is warned of: that stays so, and is in nobody's way."""
-    return [f"first settle this: {each}" for each in status.warnings if each not in notes]
+    """Return the status warnings that should be resolved before an upgrade.
+
+    The configuration's `notes` are excluded, because they are permanent and do not affect an upgrade.
+    """
+    return [f"Resolve before upgrading: {warning}" for warning in status.warnings if warning not in notes]
 
 
 async def plan_upgrade(
     planning: Planning, package: str, status: StatusReport, notes: Collection[str]
 ) -> PlanReport:
-    """What becomes of every service while its nodes get the package; raises LookupError."""
+    """Predict the effect of a rolling upgrade on each hierarchy, by simulating each node's agent restart.
+
+    The worst outcome of each hierarchy is reported. Raise `LookupError` if the state needed for the
+    simulation is unavailable.
+    """
     bars, at_ms = list[PlanStep](), 0
-    left_out, worst = list[str](), dict[str, Course]()
+    skipped, worst = list[str](), dict[str, Course]()
     for step in upgrade_steps(status, package):
         if step.why_not:
-            left_out.append(f"{step.node} is left out: {step.why_not}")
+            skipped.append(f"{step.node} is skipped: {step.why_not}")
             continue
         node = NodeId(step.node)
-        rehearsed = await planning.foresee(AgentStops(node))
-        away = rehearsed.lengths.away(node)
-        bar = PlanStep(name=f"upgrade {node}", start_ms=at_ms, length_ms=away.ms, node=node)
-        bars.append(structs.replace(bar, measured=away.times))
-        at_ms += away.ms
-        for each in rehearsed.courses:
-            worst[each.hierarchy.name] = max(worst.get(each.hierarchy.name, each), each, key=_harm)
+        simulation = await planning.foresee(AgentStops(node))
+        downtime = simulation.lengths.away(node)
+        bar = PlanStep(name=f"upgrade {node}", start_ms=at_ms, length_ms=downtime.ms, node=node)
+        bars.append(structs.replace(bar, measured=downtime.times))
+        at_ms += downtime.ms
+        for course in simulation.courses:
+            worst[course.hierarchy.name] = max(worst.get(course.hierarchy.name, course), course, key=_harm)
     hierarchies = [
         PlannedHierarchy(
             hierarchy=name,
-            before=each.before,
-            after=each.after,
-            out_ms=each.out_ms,
-            why_not=each.why_not,
-            steps=[bar for bar in bars if bar.node in each.hierarchy.nodes],
+            before=course.before,
+            after=course.after,
+            out_ms=course.out_ms,
+            why_not=course.why_not,
+            steps=[bar for bar in bars if bar.node in course.hierarchy.nodes],
         )
-        for name, each in worst.items()
+        for name, course in worst.items()
     ]
-    remarks = [*to_settle(status, notes), *left_out, *([UNWATCHED] if bars else [])]
+    remarks = [*to_settle(status, notes), *skipped, *([UNWATCHED] if bars else [])]
     return PlanReport(event="upgrade", name=package, hierarchies=hierarchies, remarks=remarks)
 
 

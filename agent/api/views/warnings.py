@@ -1,4 +1,4 @@
-"""What `kage status` warns of, above everything else."""
+"""Builds the warnings that `kage status` prints at the top of its output."""
 
 from __future__ import annotations
 
@@ -17,30 +17,33 @@ from agent.reconfig.reload import Reloader
 
 
 def warnings(agent: ReportSource, reloader: Reloader, node: Node, arbiter: ArbiterView | None) -> list[str]:
-    """What protects less than it should, and what to do about it."""
-    found = list(agent.config.notes)
-    found += [f"a protection of this node is missing: {each}" for each in agent.missing_protections()]
-    found += [
+    """Return a warning, with a fix if known, for each condition that weakens the cluster's protection."""
+    messages = list(agent.config.notes)
+    messages += [
+        f"self-fencing on {agent.me} is degraded: {problem}" for problem in agent.missing_protections()
+    ]
+    messages += [
         in_english(say("task-failing", task=task, why=cause)) for task, cause in agent.failing_tasks().items()
     ]
     if arbiter is not None and arbiter.trouble:
         since = f" (since {_clock(arbiter.since_time)})" if arbiter.since_time is not None else ""
-        found.append(f"the arbiter is unavailable{since}: {arbiter.trouble}")
+        messages.append(f"the arbiter is unavailable{since}: {arbiter.trouble}")
     if votes := missing_votes(node, arbiter):
-        found.append(votes)
+        messages.append(votes)
     if node.state.ownership.store_failed:
-        found.append(f"this node can't write its state to disk: {node.state.ownership.store_failed}")
+        messages.append(f"{agent.me} cannot write its state to disk: {node.state.ownership.store_failed}")
     if reloader.unkept:
-        found.append(
-            f"the configuration or keys in force can't be saved for the next start: {reloader.unkept}"
+        messages.append(
+            f"{agent.me} cannot save the active configuration or keys for its next start: {reloader.unkept}"
         )
     missing = [name for name, peer in node.state.peers.items() if peer.standing is not PeerStanding.ALIVE]
-    if missing and (strange := agent.comm.counters().dropped.get(DropReason.KEY.value)):
-        found.append(
-            f"{strange} datagrams that name a node of this cluster were signed with another key: "
-            f"compare the key file with that of {', '.join(missing)}, then: systemctl restart kagemusha"
+    if missing and (dropped := agent.comm.counters().dropped.get(DropReason.KEY.value)):
+        messages.append(
+            f"{agent.me} dropped {dropped} datagrams that claim to come from a cluster node but were signed "
+            f"with a different key. Compare its key file with the one on {', '.join(missing)}, then run: "
+            "systemctl restart kagemusha"
         )
-    return found + [
+    return messages + [
         _differs(agent, reloader, name, info.config_digest)
         for name, info in agent.comm.peer_info().items()
         if info.config_digest != agent.config.digest and node.state.peers[name].standing is PeerStanding.ALIVE
@@ -48,16 +51,22 @@ def warnings(agent: ReportSource, reloader: Reloader, node: Node, arbiter: Arbit
 
 
 def _differs(agent: ReportSource, reloader: Reloader, peer: NodeId, digest: str) -> str:
-    """A peer goes by another configuration: why, as far as it is known here, and what to do."""
-    refused, mine = reloader.refused, agent.config.digest
-    text = f"{peer} runs with another configuration ({digest}, here {mine}): "
+    """Return the warning for a peer whose active configuration differs, with the likely cause and fix."""
+    refused, local_digest = reloader.refused, agent.config.digest
+    text = f"{peer} has a different active configuration ({digest}) than {agent.me} ({local_digest}). "
     if reloader.renewal.next is not None and reloader.renewal.next.digest == digest:
-        return f"{text}this agent restarts for it in its turn; if that takes long, kage events says why"
+        return (
+            f"{text}{agent.me} is waiting for its turn in a rolling restart to activate it. If that takes "
+            "long, run `kage events` to see why."
+        )
     if refused is not None and refused.digest == digest:
-        return f"{text}this node refused it; the first lines of kage status say what to do"
+        return (
+            f"{text}{agent.me} rejected that configuration. See the first lines of `kage status` for the fix."
+        )
     return (
-        f"{text}if {peer} refused this one or is still to restart for it, kage status there says so. "
-        f"kage config diff {peer} shows the difference; on the node that is right run: kage config apply"
+        f"{text}Run `kage status` on {peer} to see whether it rejected a change or has yet to restart, and "
+        f"`kage config diff {peer}` to see the difference. Then, on the node with the correct "
+        "configuration, run: kage config apply"
     )
 
 
