@@ -1,5 +1,6 @@
-"""What the agent decides: pure, deterministic, standard library only.
+"""The agent's decision logic: a pure, deterministic state machine that uses only the standard library.
 
-Events go in, ordered effects come out (`node.Node.step`). No clock, socket, file, thread or
-randomness: the same events give the same effects, so a journal replays an incident exactly.
+`node.Node.step` takes an event and returns an ordered list of effects for the runtime to execute. The core
+uses no clock, socket, file, thread or randomness. The same events therefore produce the same effects, and an
+incident can be replayed exactly from the event journal.
 """

@@ -1,4 +1,4 @@
-"""What keeps a node from running a hierarchy: the answer of each question in `takeover`."""
+"""The result type of the checks that can prevent a node from taking over a hierarchy."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from agent.core.ids import FOREVER, Instant
 
 @dataclass(frozen=True)
 class Blocker:
-    """Not yet, or not here."""
+    """The reason why this node may not take over a hierarchy now, and when that reason expires."""
 
     reason: Reason
-    until: Instant = FOREVER  # it is over by then, if nothing else ends it; FOREVER: nothing says when
+    until: Instant = FOREVER  # when the blocker expires at the latest; FOREVER if it has no known end
 
     @property
     def is_for_votes(self) -> bool:
-        """Is it others' votes that lack?"""
+        """Return whether the node is blocked because it lacks the votes of other voters."""
         return self.reason in (Reason.VOTES, Reason.UNREACHED, Reason.ARBITER_BOUND)

@@ -1,4 +1,4 @@
-"""One node's parts, wired together, and what all that decide ask of them."""
+"""The state of one node together with the components that operate on it, and queries across them."""
 
 from __future__ import annotations
 
@@ -25,70 +25,89 @@ from agent.core.state import Activity, Former, Goal, NodeState, ResourceLife
 
 
 class NodeContext:
-    """State, and the parts that work on it."""
+    """A node's state and its components: liveness tracking, quorum and one state machine per hierarchy.
+
+    The policy functions and command handlers of the core receive this object as their first argument.
+    """
 
     def __init__(self, state: NodeState) -> None:
         self.state, self.deadlines = state, Deadlines()
         self.adopt_cluster(state.cluster)
 
-    # The configuration
+    # Configuration
 
     def reload(self, cluster: Cluster, changed: Collection[Tag], at: Instant) -> list[Effect]:
-        """Put another configuration in force. What is gone from it is left as it is and forgotten.
+        """Activate a new configuration and return the resulting effects.
 
-        So is what is known of resources that `changed`: they are new ones of the same name.
+        Resources that are no longer configured are forgotten without being stopped, and their running actions
+        are cancelled. The state of the resources in `changed` is discarded as well, because they are new
+        resources that reuse a tag.
         """
-        kept = {
-            spec.name: {each.tag for each in spec.resources}.difference(changed)
+        retained_tags = {
+            spec.name: {resource.tag for resource in spec.resources}.difference(changed)
             for spec in cluster.hierarchies
         }
-        effects, lives = list[Effect](), self.state.hierarchies
-        in_service = {name: life for name, life in lives.items() if life.goal is Goal.UP and life.arrived}
-        before = {name: set(life.resources).difference(changed) for name, life in in_service.items()}
-        before |= {name: set() for name in kept if name not in lives}
-        for name, life in self.state.hierarchies.items():
-            tags = kept.get(name, set())
-            running = [each.running for tag, each in life.resources.items() if tag not in tags]
-            effects += [CancelAction(each.id) for each in running if each is not None]
-            if life.trouble is not None and life.trouble.tag not in tags:
-                life.trouble = None
-            life.resources = {tag: each for tag, each in life.resources.items() if tag in tags}
-            for each in life.resources.values():
-                each.retiring = False
-        self.state.failures[:] = [each for each in self.state.failures if each.hierarchy in kept]
+        effects, hierarchies = list[Effect](), self.state.hierarchies
+        in_service = {
+            name: hierarchy
+            for name, hierarchy in hierarchies.items()
+            if hierarchy.goal is Goal.UP and hierarchy.arrived
+        }
+        previous_tags = {
+            name: set(hierarchy.resources).difference(changed) for name, hierarchy in in_service.items()
+        }
+        previous_tags |= {name: set() for name in retained_tags if name not in hierarchies}
+        for name, hierarchy in self.state.hierarchies.items():
+            tags = retained_tags.get(name, set())
+            running = [record.running for tag, record in hierarchy.resources.items() if tag not in tags]
+            effects += [CancelAction(action.id) for action in running if action is not None]
+            if hierarchy.trouble is not None and hierarchy.trouble.tag not in tags:
+                hierarchy.trouble = None
+            hierarchy.resources = {tag: record for tag, record in hierarchy.resources.items() if tag in tags}
+            for record in hierarchy.resources.values():
+                record.retiring = False
+        self.state.failures[:] = [
+            failure for failure in self.state.failures if failure.hierarchy in retained_tags
+        ]
         self.adopt_cluster(cluster)
-        for name in before.keys() & lives.keys():
-            for tag in lives[name].resources.keys() - before[name]:
-                resource = lives[name].resources[tag]
+        for name in previous_tags.keys() & hierarchies.keys():
+            for tag in hierarchies[name].resources.keys() - previous_tags[name]:
+                resource = hierarchies[name].resources[tag]
                 resource.added = resource.activity is not Activity.INACTIVE
         if self._added():
             effects.append(self.authority.record())
         for peer in self.state.peers.values():
             identity_conflicts.compare(peer, cluster)
-            effects += self.hear_registers(peer.report, at)  # what was nobody's business may be now
+            # Registers that were ignored may belong to a hierarchy that is now configured.
+            effects += self.hear_registers(peer.report, at)
         return effects
 
     def adopt_cluster(self, cluster: Cluster) -> None:
-        """Wire the parts anew for a configuration; state of what is gone is dropped, of what is new begun."""
+        """Rebuild the components for `cluster`, and create or drop the state of added or removed hierarchies.
+
+        The register and vote of a removed hierarchy are retained, and restored if the hierarchy is added
+        again.
+        """
         state, former = self.state, self.state.ownership.former
         state.cluster = cluster
-        back = {spec.name: former.pop(spec.name) for spec in cluster.hierarchies if spec.name in former}
+        readded = {spec.name: former.pop(spec.name) for spec in cluster.hierarchies if spec.name in former}
         for spec in cluster.hierarchies:
-            known = back[spec.name].register if spec.name in back else first_register(spec)
-            state.ownership.registers.setdefault(spec.name, known)
-            life = state.hierarchies.setdefault(spec.name, new_life(spec, state.me, state.stepped_at))
-            life.resources = {
-                each.tag: life.resources.get(each.tag, ResourceLife()) for each in spec.resources
+            register = readded[spec.name].register if spec.name in readded else first_register(spec)
+            state.ownership.registers.setdefault(spec.name, register)
+            hierarchy = state.hierarchies.setdefault(spec.name, new_life(spec, state.me, state.stepped_at))
+            hierarchy.resources = {
+                resource.tag: hierarchy.resources.get(resource.tag, ResourceLife())
+                for resource in spec.resources
             }
         names = {spec.name for spec in cluster.hierarchies}
-        for gone in [name for name in state.hierarchies if name not in names]:
-            seat = state.quorum.seats.get(gone)
-            vote = seat.voter.vote if seat is not None else VoteRecord(hierarchy=gone)
-            former[gone] = Former(state.ownership.registers.pop(gone), vote)
-            del state.hierarchies[gone]
-            state.ownership.pending.pop(gone, None)
+        for removed in [name for name in state.hierarchies if name not in names]:
+            election = state.quorum.seats.get(removed)
+            vote = election.voter.vote if election is not None else VoteRecord(hierarchy=removed)
+            former[removed] = Former(state.ownership.registers.pop(removed), vote)
+            del state.hierarchies[removed]
+            state.ownership.pending.pop(removed, None)
         self.liveness = Liveness(state.peers, cluster.heartbeat.dead_after_ms, self.deadlines)
-        self.authority = self._mode(cluster, {name: each.vote for name, each in back.items()})
+        self.authority = self._mode(cluster, {name: retained.vote for name, retained in readded.items()})
         self.machines = {
             spec.name: HierarchyMachine(
                 spec, state.hierarchies[spec.name], new_action=self._new_action, deadlines=self.deadlines
@@ -97,7 +116,10 @@ class NodeContext:
         }
 
     def _mode(self, cluster: Cluster, votes: Mapping[HierarchyId, VoteRecord]) -> AuthorityMode:
-        """`votes`: of hierarchies that are back."""
+        """Create the authority for the cluster's quorum mode.
+
+        `votes` holds the retained votes of hierarchies that were removed and are now configured again.
+        """
         state = self.state
         match cluster.quorum:
             case Quorum.NONE:
@@ -105,11 +127,11 @@ class NodeContext:
                     state.me, state.ownership, cluster, beside=self._beside, deadlines=self.deadlines
                 )
             case Quorum.MAJORITY:
-                seats = {
+                elections = {
                     name: state.quorum.seats.get(name) or self._new_seat(cluster, register, votes.get(name))
                     for name, register in state.ownership.registers.items()
                 }
-                state.quorum.seats = seats
+                state.quorum.seats = elections
                 return QuorumBased(
                     state.me,
                     state.ownership,
@@ -122,7 +144,7 @@ class NodeContext:
                 )
 
     def _new_seat(self, cluster: Cluster, register: Register, vote: VoteRecord | None) -> SeatLife:
-        seat = begin_seat(
+        election = begin_seat(
             cluster,
             self.state.me,
             register,
@@ -130,41 +152,53 @@ class NodeContext:
             at=self.state.stepped_at,
             peers=self.state.peers.values(),
         )
-        seat.voter.vote_serial = self.state.ownership.serial  # a full disk may not have taken it yet
-        return seat
+        # The vote may not be durable yet, for example if the disk is full.
+        election.voter.vote_serial = self.state.ownership.serial
+        return election
 
-    # What outlives the agent
+    # Durable state
 
     def _beside(self) -> Durable:
-        """What is to be durable beside registers and votes."""
-        lives = [(name, each.life) for name, each in self.machines.items() if not each.is_down]
+        """Return the state to persist in addition to the registers and votes of configured hierarchies."""
+        active = [(name, machine.life) for name, machine in self.machines.items() if not machine.is_down]
         unfinished = [
-            (name, life) for name, life in lives if life.past.in_part or life.goal is not Goal.PROBE
+            (name, hierarchy)
+            for name, hierarchy in active
+            if hierarchy.past.in_part or hierarchy.goal is not Goal.PROBE
         ]
-        remedies = tuple(each.remedy for each in self.state.remedies)
-        spoken = tuple(
+        self_fences = tuple(recent.remedy for recent in self.state.remedies)
+        peer_versions = tuple(
             Spoken(peer=name, vocabulary=peer.vocabulary, runs_ms=peer.runs_ms)
             for name, peer in self.state.peers.items()
         )
         former = self.state.ownership.former.values()
         return Durable(
-            registers=tuple(each.register for each in former),
-            votes=tuple(each.vote for each in former),
+            registers=tuple(removed.register for removed in former),
+            votes=tuple(removed.vote for removed in former),
             failures=tuple(self.state.failures),
             unfinished=tuple(name for name, _ in unfinished),
-            remedies=remedies,
-            spoken=spoken,
+            remedies=self_fences,
+            spoken=peer_versions,
             machine=self.state.machine,
             added=self._added(),
-            came_up=tuple(name for name, life in unfinished if not life.past.was_up),
+            came_up=tuple(name for name, hierarchy in unfinished if not hierarchy.past.was_up),
             maintenance=tuple(self.state.maintenance),
-            stopped=tuple(tag for _, life in lives for tag, each in life.resources.items() if each.stopped),
+            stopped=tuple(
+                tag
+                for _, hierarchy in active
+                for tag, record in hierarchy.resources.items()
+                if record.stopped
+            ),
         )
 
     def _added(self) -> tuple[Tag, ...]:
-        lives = self.state.hierarchies.values()
+        """Return the tags of new or changed resources that have not been seen to work yet."""
+        hierarchies = self.state.hierarchies.values()
         return tuple(
-            tag for life in lives for tag, each in life.resources.items() if life.past.untried or each.added
+            tag
+            for hierarchy in hierarchies
+            for tag, record in hierarchy.resources.items()
+            if hierarchy.past.untried or record.added
         )
 
     def _new_action(self) -> ActionId:
@@ -172,121 +206,166 @@ class NodeContext:
         self.state.next_action += 1
         return action
 
-    # Other nodes
+    # Peers
 
     def hear_registers(self, report: Report | None, at: Instant) -> list[Effect]:
-        """A peer's word on who owns what."""
-        known = [each.register for each in report.hierarchies] if report else []
+        """Merge the registers (ownership records) from a peer's report into this node's own."""
+        registers = [register.register for register in report.hierarchies] if report else []
         effects = list[Effect]()
-        for each in known:
-            if (machine := self.machines.get(each.hierarchy)) is not None:
-                before = self.authority.register(each.hierarchy)
-                effects += self.authority.hear(each, at)
-                if self.authority.register(each.hierarchy) != before:
+        for register in registers:
+            if (machine := self.machines.get(register.hierarchy)) is not None:
+                before = self.authority.register(register.hierarchy)
+                effects += self.authority.hear(register, at)
+                if self.authority.register(register.hierarchy) != before:
                     machine.life.told_at, machine.life.past.untried = at, False
-                    for life in machine.life.resources.values():
-                        life.added = False  # it may have worked where another node ran it
+                    for record in machine.life.resources.values():
+                        record.added = False  # The resource may have worked on another node.
         return effects
 
     @property
     def vocabulary(self) -> int:
-        """What may be said and relied on: every node of the cluster knows it, also one that is down."""
+        """Return the highest protocol version that every node supports, including nodes that are down."""
         return common(self.state.speaks, [peer.vocabulary for peer in self.state.peers.values()])
 
     def hear_vocabulary(self, event: HeartbeatHeard) -> list[Effect]:
-        """A peer that was upgraded, or put back to an older version, speaks another one from now on."""
+        """Persist the protocol version in a peer's heartbeat if an upgrade or a downgrade has changed it."""
         peer = self.state.peers[event.peer]
-        if event.answers is None or event.vocabulary == peer.vocabulary:  # a recording may be of any life
+        # A heartbeat that echoes none of this node's may be a replay from any earlier run of the peer.
+        if event.answers is None or event.vocabulary == peer.vocabulary:
             return []
         peer.vocabulary = event.vocabulary
         return [self.authority.record()]
 
     def standing_of(self, node: NodeId) -> PeerStanding | None:
-        """None for this node itself. One that was removed has left: a register may still name it."""
+        """Return the liveness status of `node`, or None if it is this node.
+
+        A node that was removed from the cluster is reported as LEFT, because a register may still name it.
+        """
         if (peer := self.state.peers.get(node)) is not None:
             return peer.standing
         return None if node == self.state.me else PeerStanding.LEFT
 
     def has_majority(self, at: Instant) -> bool:
-        """Can the nodes that aren't heard have none? Half of them might, unless this one owns something."""
-        nodes, states = len(self.state.cluster.nodes), self.state.peers.values()
-        heard = 1 + sum(peer.standing is PeerStanding.ALIVE for peer in states)
+        """Return whether the unreachable nodes cannot form a majority without this node.
+
+        If exactly half of the nodes are reachable, this is true only while this node holds authority over a
+        hierarchy. It is always true if the quorum mode is `none`.
+        """
+        nodes, peers = len(self.state.cluster.nodes), self.state.peers.values()
+        reachable = 1 + sum(peer.standing is PeerStanding.ALIVE for peer in peers)
         owns = any(self.authority.standing(name, at) is Standing.HELD for name in self.machines)
-        return 2 * heard > nodes or (2 * heard == nodes and owns) or self.state.cluster.quorum is Quorum.NONE
+        return (
+            2 * reachable > nodes
+            or (2 * reachable == nodes and owns)
+            or self.state.cluster.quorum is Quorum.NONE
+        )
 
     def reported(self, node: NodeId, name: HierarchyId) -> HierarchyReport | None:
-        """What a peer last said of a hierarchy."""
+        """Return the latest report of peer `node` on hierarchy `name`, or None if there is none."""
         peer = self.state.peers[node]
         reports = peer.report.hierarchies if peer.report else ()
-        return next((each for each in reports if each.register.hierarchy == name), None)
+        return next((report for report in reports if report.register.hierarchy == name), None)
 
     def grace_until(self, name: HierarchyId) -> Instant | None:
-        """Until when this node waits for its peers' word on a hierarchy; None: it doesn't any more."""
-        life = self.machines[name].life
-        return None if life.settled else later(life.begun, self.state.cluster.startup_grace_ms)
+        """Return the end of the startup grace period for a hierarchy, or None if the wait is over.
 
-    # What runs here, and by what right
+        During this period the node waits for its peers to report on the hierarchy.
+        """
+        hierarchy = self.machines[name].life
+        return None if hierarchy.settled else later(hierarchy.begun, self.state.cluster.startup_grace_ms)
+
+    # Leases and the self-fence deadline
 
     def runs_on_authority(self, name: HierarchyId) -> bool:
-        """Does anything of it run here, or may it, that only a majority's grants allow?"""
+        """Return whether resources of the hierarchy may be running on this node and need a lease."""
         machine = self.machines[name]
         if self.state.cluster.quorum is not Quorum.MAJORITY or machine.is_down:
             return False
         if self.is_left_alone(name):
             return False
-        life = machine.life
-        if life.goal is Goal.PROBE:
-            return life.past.was_up or life.harmless_by is not None
-        is_ending = life.leaving is not None or life.harmless_by is not None or machine.clears_away
-        return life.goal is Goal.UP or is_ending
+        hierarchy = machine.life
+        if hierarchy.goal is Goal.PROBE:
+            return hierarchy.past.was_up or hierarchy.harmless_by is not None
+        is_stopping = (
+            hierarchy.leaving is not None or hierarchy.harmless_by is not None or machine.clears_away
+        )
+        return hierarchy.goal is Goal.UP or is_stopping
 
     def grants_end(self) -> list[Instant]:
-        """With their margin, for all that runs on authority here; NEVER for what has none."""
+        """Return the lease expiry, including the takeover margin, of each hierarchy that needs a lease.
+
+        The value is NEVER for a hierarchy that has no lease.
+        """
         return [self.authority.safe_until(name) for name in self.machines if self.runs_on_authority(name)]
 
     def harmless_by(self) -> Instant:
-        """When everything here must have ended unless authority is renewed; FOREVER if nothing runs on it.
+        """Return the self-fence deadline, by which all resources must be stopped unless leases are renewed.
 
-        An instant in the past: not renewed in this life of the agent, or over. What an earlier life told
-        the watchdogs then stays as it is, and runs out. Where it told nothing, `first_instant` stands in:
-        else what was granted would run unguarded beside what wasn't. It is never later than by a grant that
-        answers what is sent now, so that an agent that hangs is noticed as soon as ever (`authority.alone`).
-        After its goodbye nobody grants it, and nobody takes over what it leaves running.
+        The result is FOREVER if nothing on this node needs a lease. It is also FOREVER after the agent has
+        said goodbye to its peers: no voter renews its leases then, and no peer takes over what it leaves
+        running.
+
+        An instant in the past means that a lease has expired or has not been renewed since the agent started.
+        The deadline that the previous run set in the guardian and the watchdog then stays unchanged and
+        expires. If the previous run set none, `NodeState.first_instant` is used. Otherwise a hierarchy with a
+        lease would run unguarded while another one still waits for its lease.
+
+        The deadline is never later than a normal grant for a heartbeat sent now would allow. A hung agent is
+        therefore detected just as quickly under an extended lease (see `authority.extended_lease`).
         """
         if self.state.said_goodbye:
             return FOREVER
-        ends = self.grants_end()
-        by = min(ends, default=FOREVER)
-        if by == NEVER and (granted := [end for end in ends if end != NEVER]):
-            by = min(self.state.first_instant, *granted)
-        return by if by >= FOREVER else min(by, later(self.state.stepped_at, self.state.cluster.runs_ms))
+        expiries = self.grants_end()
+        deadline = min(expiries, default=FOREVER)
+        if deadline == NEVER and (granted := [expiry for expiry in expiries if expiry != NEVER]):
+            deadline = min(self.state.first_instant, *granted)
+        return (
+            deadline
+            if deadline >= FOREVER
+            else min(deadline, later(self.state.stepped_at, self.state.cluster.runs_ms))
+        )
 
     def is_late_to_begin(self, name: HierarchyId, at: Instant) -> bool:
-        """Could the watchdog not end in time what begins to run on these grants? It waits for newer ones."""
+        """Return whether the remaining lease is too short to start the hierarchy.
+
+        The watchdog has a minimum timeout, so it could not reset the node before a shorter lease expires. The
+        start then waits for a heartbeat that renews the lease.
+        """
         if self.authority.safe_until(name) - at >= self.state.watchdog_ms or self.runs_on_authority(name):
             return False
         self.deadlines.hope()
         return True
 
     def may_act_until(self, name: HierarchyId, at: Instant) -> Instant:
-        """Until when this node may change for the hierarchy what others can see; the past: not at all."""
+        """Return until when this node may make externally visible changes for the hierarchy.
+
+        An instant in the past means that it may make none.
+        """
         if self.authority.standing(name, at) is not Standing.HELD:
             return NEVER
         return later(self.authority.safe_until(name), -self.state.cluster.margin_ms)
 
     def was_left_running(self, name: HierarchyId) -> bool:
-        """Did this agent, or an earlier life of it, say that it leaves it running?"""
+        """Return whether this node owns the hierarchy and has marked it as unattended.
+
+        An agent sets the mark when it stops and leaves the services running. The mark may come from a
+        previous run of the agent.
+        """
         register = self.authority.register(name)
         return register.owner == self.state.me and register.unattended
 
     def is_left_alone(self, name: HierarchyId) -> bool:
-        """Is it still as an earlier life left it, with consent or with nothing that would end it?"""
+        """Return whether the hierarchy is still unattended as a previous run left it, and needs no lease.
+
+        This applies if the peers agreed to the unattended mark, or if no self-fence timer was running when
+        this agent started.
+        """
         return name in self.state.left_alone and self.was_left_running(name)
 
     def resource_is_active(self, tag: Tag) -> bool:
-        """Does it run here, or may it, as soon as what is in progress has ended?"""
-        lives = (each.resources.get(tag) for each in self.state.hierarchies.values())
+        """Return whether the resource runs or may run on this node, or has an action in progress."""
+        records = (hierarchy.resources.get(tag) for hierarchy in self.state.hierarchies.values())
         return any(
-            life is not None and (life.activity is not Activity.INACTIVE or life.running is not None)
-            for life in lives
+            record is not None and (record.activity is not Activity.INACTIVE or record.running is not None)
+            for record in records
         )

@@ -1,8 +1,9 @@
-"""When time alone brings something about: found by those who decide by the clock.
+"""Tracks the earliest pending deadline, so that the core can skip steps that cannot change anything.
 
-Keeps: whoever decides by the clock asks whether a deadline has `passed`, or has it asked for what he found.
-So until the earliest one that hasn't, all these answers stay as they are, and a node whose last step changed
-nothing needs no other before. No rule is stated a second time, as a prediction.
+Invariant: every time-dependent decision goes through `Deadlines.passed`, either directly or through a caller
+that receives the deadline. All such decisions therefore stay the same until the earliest deadline that has
+not passed, and a node whose last step changed nothing needs no full step before then. No separate code has to
+predict when a rule will next apply.
 """
 
 from __future__ import annotations
@@ -11,31 +12,31 @@ from agent.core.ids import FOREVER, NEVER, Instant
 
 
 class Deadlines:
-    """Of one node; gathered anew in each whole step."""
+    """The earliest pending deadline of one node, collected again during each full step of the core."""
 
     def __init__(self) -> None:
-        self.next_at = NEVER  # when the first of them passes
+        self.next_at = NEVER  # the earliest deadline that has not passed
         self._unsettled, self._hopeful = True, False
 
     def begin(self) -> None:
-        """Everything is decided anew."""
+        """Clear the collected deadline and flags at the start of a full step."""
         self.next_at, self._unsettled, self._hopeful = FOREVER, False, False
 
     def passed(self, deadline: Instant, at: Instant) -> bool:
-        """Has it? If not, a step is due when it has."""
+        """Return whether `deadline` has passed at `at`. If it has not, schedule a step for that instant."""
         if at >= deadline:
             return True
         self.next_at = min(self.next_at, deadline)
         return False
 
     def unsettle(self) -> None:
-        """Something changed that the next step may decide by."""
+        """Force the next step to be a full one, because state that decisions depend on has changed."""
         self._unsettled = True
 
     def hope(self) -> None:
-        """A heartbeat may change an answer, though it says what those before it said: it renews grants."""
+        """Force a full step on the next heartbeat, because a pending decision waits for a lease renewal."""
         self._hopeful = True
 
     def is_quiet(self, at: Instant, *, heard: bool) -> bool:
-        """Does nothing come of the time that has passed, nor of such a heartbeat?"""
+        """Return whether a routine event at `at`, such as a tick or a heartbeat, can change no decision."""
         return at < self.next_at and not self._unsettled and not (heard and self._hopeful)

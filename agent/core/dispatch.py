@@ -1,7 +1,7 @@
-"""What an event adds to what a node knows, and what has to be done about it at once.
+"""Routes each event to the component that handles it.
 
-Each kind of event goes to the part that it concerns. What follows from it for the hierarchies is decided
-afterwards (`reconcile`), from all that is known.
+A handler updates the node's state and returns the immediate effects. Decisions about hierarchies are made
+afterwards, from the complete state, by `policy.reconcile`.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ from agent.core.state import Goal
 
 
 def take_in(parts: NodeContext, event: Event) -> list[Effect]:  # noqa: C901, PLR0912 (one case each)
-    """See the top of this file."""
+    """Apply `event` to the node's state and return its immediate effects."""
     match event:
         case HeartbeatHeard():
             return _hear_heartbeat(parts, event)
@@ -95,12 +95,12 @@ def take_in(parts: NodeContext, event: Event) -> list[Effect]:  # noqa: C901, PL
         case Retiring(tags=tags):
             for machine in parts.machines.values():
                 machine.retire(tags)
-        case BeginningAnew(at=at, hierarchy=name, why=why):
-            return begin_anew(parts, name, at, why)
+        case BeginningAnew(at=at, hierarchy=name, why=reason):
+            return begin_anew(parts, name, at, reason)
         case ReachFound():
             reachability.found(parts, event)
-        case PeerApart(peer=peer, unlike=unlike):
-            parts.state.peers[peer].unlike = unlike
+        case PeerApart(peer=peer, unlike=diverged):
+            parts.state.peers[peer].unlike = diverged
         case LifelineReady():
             parts.state.watchdog_ms = event.watchdog_ms
             shutdown.come_back(parts, event)
@@ -112,25 +112,25 @@ def take_in(parts: NodeContext, event: Event) -> list[Effect]:  # noqa: C901, PL
 
 
 def _hear_heartbeat(parts: NodeContext, event: HeartbeatHeard) -> list[Effect]:
-    granted = parts.authority.step(event)
+    authority_effects = parts.authority.step(event)
     if event.answers is not None:
         preconditions.heard(parts, event.peer)
-    return [*granted, *parts.liveness.heard(event), *parts.hear_vocabulary(event)]
+    return [*authority_effects, *parts.liveness.heard(event), *parts.hear_vocabulary(event)]
 
 
 def _hear_arbiter(parts: NodeContext, event: ArbiterAnswered) -> list[Effect]:
-    known = event.record.maintenance if event.record is not None else None
-    heard = maintenance.heard(parts, (known,)) if known is not None else []
-    return [*heard, *parts.authority.step(event)]
+    maintenance_record = event.record.maintenance if event.record is not None else None
+    effects = maintenance.heard(parts, (maintenance_record,)) if maintenance_record is not None else []
+    return [*effects, *parts.authority.step(event)]
 
 
 def _hear_report(parts: NodeContext, event: ReportHeard) -> list[Effect]:
     if not parts.liveness.reported(event):
         return []
     identity_conflicts.compare(parts.state.peers[event.peer], parts.state.cluster)
-    heard = maintenance.heard(parts, event.report.maintenance)
-    heard += parts.hear_registers(event.report, event.at)
-    return [*heard, *parts.authority.step(event)]
+    effects = maintenance.heard(parts, event.report.maintenance)
+    effects += parts.hear_registers(event.report, event.at)
+    return [*effects, *parts.authority.step(event)]
 
 
 def _hear_message(parts: NodeContext, event: MessageHeard) -> list[Effect]:
@@ -144,34 +144,40 @@ def _hear_message(parts: NodeContext, event: MessageHeard) -> list[Effect]:
 
 
 def _persisted(parts: NodeContext, event: Persisted) -> list[Effect]:
-    could = not parts.authority.why_unable()
+    """Handle a completed write of the durable state, and catch up if the store had been failing."""
+    was_able = not parts.authority.why_unable()
     effects = parts.authority.step(event)
-    for peer in parts.state.peers.values() if not could else ():
-        # What the store couldn't take when it was told.
+    for peer in parts.state.peers.values() if not was_able else ():
+        # Merge the registers that were ignored while the store could not be written.
         effects += parts.hear_registers(peer.report, event.at)
     return effects
 
 
 def _finish(parts: NodeContext, event: ActionFinished) -> list[Effect]:
+    """Apply an action's result, and persist the state if a durable flag of the resource has changed."""
     for machine in parts.machines.values():
         if (tag := machine.acting.get(event.action)) is not None:
-            life, past = machine.life.resources[tag], machine.life.past
-            known, effects = (life.added, life.stopped, past.untried), finish(machine, tag, event)
-            past.untried = past.untried and not machine.all_active
-            is_news = known != (life.added, life.stopped, past.untried)
-            return [*effects, parts.authority.record()] if is_news else effects
-    return []  # of a resource that a reload took away
+            record, history = machine.life.resources[tag], machine.life.past
+            flags_before, effects = (
+                (record.added, record.stopped, history.untried),
+                finish(machine, tag, event),
+            )
+            history.untried = history.untried and not machine.all_active
+            has_changed = flags_before != (record.added, record.stopped, history.untried)
+            return [*effects, parts.authority.record()] if has_changed else effects
+    return []  # A reload has removed the action's resource.
 
 
 def _suspect(parts: NodeContext, event: Suspected) -> None:
+    """Schedule an immediate check of a resource that is suspected to have failed."""
     for machine in parts.machines.values():
         if event.tag in machine.life.resources and machine.life.goal is Goal.UP:
             machine.look_again(event.tag, event.at)
 
 
 def _load(parts: NodeContext, event: ConfigLoaded) -> list[Effect]:
-    names, at = identity_conflicts.renamed(parts.state.cluster, event.cluster), event.at
-    effects = [*parts.reload(event.cluster, event.changed, at), *maintenance.renamed(parts, names, at)]
+    renames, at = identity_conflicts.renamed(parts.state.cluster, event.cluster), event.at
+    effects = [*parts.reload(event.cluster, event.changed, at), *maintenance.renamed(parts, renames, at)]
     for machine in parts.machines.values():
         machine.restore_again(event.grown, at)
         effects += ask_anew(machine, event.altered, at)
@@ -179,8 +185,9 @@ def _load(parts: NodeContext, event: ConfigLoaded) -> list[Effect]:
 
 
 def _address(parts: NodeContext, event: Addressed) -> list[Effect]:
-    had, parts.state.addressed = parts.state.addressed, event.own
-    if had is event.own:
+    """Record whether this host has one of the node's addresses, and emit a notice if that has changed."""
+    had_address, parts.state.addressed = parts.state.addressed, event.own
+    if had_address is event.own:
         return []
     if event.own:
         return [notify(event.at, Kind.ISOLATED, Severity.INFO, say("addressed"))]

@@ -1,7 +1,8 @@
-"""What a node wants done. The order of a step's effects is part of the contract.
+"""Effects: the requests that the core returns for the runtime to execute, and the data that they carry.
 
-`in_order` puts them so: persist, then say, then act, then tell people. What depends on a durable
-record is not said or done before `Persisted` came back.
+The order of a step's effects is part of the contract. `sort_effects` puts them in this order: persist state,
+send messages, act, notify operators. A message or action that depends on a durable record is not issued until
+the `Persisted` event for that record has arrived.
 """
 
 from __future__ import annotations
@@ -19,28 +20,31 @@ from agent.core.phrases import Phrase, Words
 
 @dataclass(frozen=True, kw_only=True)
 class Failure:
-    """This node failed to run a hierarchy and isn't tried again until `until`."""
+    """A record that this node failed to run a hierarchy, which keeps the hierarchy away until `until`."""
 
     hierarchy: HierarchyId
     tag: Tag
     until: Instant
     why: str
-    yielded: bool = False  # nothing failed: it was left to a node for what that reaches, or by an operator
+    # True if nothing failed: the hierarchy moved to a node that reaches more targets, or an operator moved it
+    # to one that reaches fewer
+    yielded: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
 class Remedy:
-    """This node ended itself because this resource couldn't be removed."""
+    """A record that this node self-fenced because it could not stop a resource."""
 
     hierarchy: HierarchyId
     tag: Tag
     why: str
-    done: bool = False  # the machine has booted since; else the agent may have died before it ended it
+    # True if the host has rebooted since; otherwise the agent may have died before the reset
+    done: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
 class Spoken:
-    """What a peer's agent last said of itself."""
+    """The protocol version and lease duration that a peer last announced in its heartbeats."""
 
     peer: NodeId
     vocabulary: int
@@ -49,26 +53,28 @@ class Spoken:
 
 @dataclass(frozen=True, kw_only=True)
 class Durable:
-    """What must survive a restart of the agent."""
+    """The part of a node's state that is written to disk and survives a restart of the agent."""
 
     registers: tuple[Register, ...] = ()
     failures: tuple[Failure, ...] = ()
-    unfinished: tuple[HierarchyId, ...] = ()  # not brought down for certain, whoever owns them now
+    # Not known to be fully stopped on this node, regardless of their current owner.
+    unfinished: tuple[HierarchyId, ...] = ()
     votes: tuple[VoteRecord, ...] = ()
-    remedies: tuple[Remedy, ...] = ()  # of late; a reboot is what they are about, so they outlive it
-    spoken: tuple[Spoken, ...] = ()
-    learning: bool = False  # the votes before these are forgotten, and not every voter was heard since
-    machine: str = ""  # that wrote this; "": by a version that didn't say it
-    added: tuple[Tag, ...] = ()  # to what is in service here, and not seen to work yet
-    came_up: tuple[HierarchyId, ...] = ()  # of the `unfinished`: with the machine, and no agent started it
+    remedies: tuple[Remedy, ...] = ()  # recent self-fences; they survive the reboot that they cause
+    spoken: tuple[Spoken, ...] = ()  # the last known protocol version of each peer
+    learning: bool = False  # True if earlier votes were lost and not every voter has reported since
+    machine: str = ""  # id of the host that wrote this state; "" if an older version wrote it
+    added: tuple[Tag, ...] = ()  # resources added to a running hierarchy that have not been seen to work yet
+    # Those of `unfinished` that started with the host and not through an agent.
+    came_up: tuple[HierarchyId, ...] = ()
     maintenance: tuple[Maintenance, ...] = ()
-    stopped: tuple[Tag, ...] = ()  # alone, by an operator
+    stopped: tuple[Tag, ...] = ()  # resources that an operator stopped individually
     voter_list: VoterList = FIRST_VOTERS
 
 
 @dataclass(frozen=True)
 class Persist:
-    """Make this durable, then answer `Persisted(serial)` or `PersistFailed(serial)`."""
+    """Request to write `durable` to disk. The result is `Persisted(serial)` or `PersistFailed(serial)`."""
 
     serial: int
     durable: Durable
@@ -76,14 +82,14 @@ class Persist:
 
 @dataclass(frozen=True)
 class Publish:
-    """Say this on heartbeats from now on, and at once on every path."""
+    """Request to send this report on every comm path now, and with all later heartbeats."""
 
     report: Report
 
 
 @dataclass(frozen=True)
 class Send:
-    """Send a message by the best comm path that is up; lost if there is none."""
+    """Request to send a message to a peer on the best comm path that is up. It is dropped if none is up."""
 
     to: NodeId
     message: Message
@@ -91,29 +97,30 @@ class Send:
 
 @dataclass(frozen=True)
 class AskArbiter:
-    """Read the arbiter's record, or write it on condition; `ArbiterAnswered(request)` comes back."""
+    """Request to read or compare-and-swap the arbiter's record. The result is `ArbiterAnswered(request)`."""
 
     request: int
     hierarchy: HierarchyId
-    write: ArbiterRecord | None  # None: read
-    expected: str | None  # version that the write rests on; None: that there is no record
+    write: ArbiterRecord | None  # the record to write, or None to read
+    expected: str | None  # the version that the write is conditional on; None if no record may exist yet
 
 
 @dataclass(frozen=True)
 class ProbeOutside:
-    """See how many addresses of `isolation_check` answer; `OutsideProbed` comes back within seconds."""
+    """Request to count the reachable `isolation_check` addresses. `OutsideProbed` follows within seconds."""
 
 
 @dataclass(frozen=True)
 class SayGoodbye:
-    """Tell every peer that this agent ends cleanly: nobody takes over what it leaves running."""
+    """Request to notify all peers of a clean agent stop, so that they do not take over its services."""
 
 
 @dataclass(frozen=True)
 class StartAction:
-    """Run a kit's action; `ActionFinished` comes back within `limit_ms` plus the time a kill takes.
+    """Request to run a recovery kit's action on a resource.
 
-    An action whose kit reports progress has `limit_ms` from then on, and `most_ms` in all.
+    `ActionFinished` follows within `limit_ms` plus the time needed to kill the action. Each progress report
+    from the kit restarts that timeout, up to a total of `most_ms`.
     """
 
     id: ActionId
@@ -121,12 +128,12 @@ class StartAction:
     tag: Tag
     action: Action
     limit_ms: int
-    most_ms: int = 0  # not above `limit_ms`: progress gives it no more time
+    most_ms: int = 0  # maximum total time; if it does not exceed `limit_ms`, progress extends nothing
 
 
 @dataclass(frozen=True)
 class ControlKit:
-    """Have a kit do what an operator asks; exactly one `KitAnswered(request)` comes back within seconds."""
+    """Request to pass an operator's command to a kit. Exactly one `KitAnswered` follows within seconds."""
 
     request: RequestId
     tag: Tag
@@ -136,28 +143,28 @@ class ControlKit:
 
 @dataclass(frozen=True)
 class CancelAction:
-    """End an action early; `ActionFinished` still comes back."""
+    """Request to cancel a running action. The action still produces an `ActionFinished` event."""
 
     id: ActionId
 
 
 @dataclass(frozen=True)
 class Fence:
-    """Make another node harmless, with evidence; `FencingEnded(node)` comes back."""
+    """Request to fence another node and obtain evidence of it. The result is `FencingEnded(node)`."""
 
     node: NodeId
 
 
 @dataclass(frozen=True)
 class FenceMyself:
-    """Make this node harmless at once: what it runs can't be stopped otherwise."""
+    """Request to self-fence this node immediately, because its resources cannot be stopped otherwise."""
 
     reason: str
 
 
 @dataclass(frozen=True)
 class Answer:
-    """Answer an operator's request that came in here."""
+    """The response to an operator's command that this node received."""
 
     request: RequestId
     accepted: bool
@@ -165,7 +172,7 @@ class Answer:
 
 
 class Severity(Enum):
-    """How loudly a notice is told."""
+    """The severity of a notice."""
 
     INFO = "info"
     WARNING = "warning"
@@ -173,7 +180,7 @@ class Severity(Enum):
 
 
 class Kind(Enum):
-    """What a notice is about; the same words in `kage events`, metrics and docs."""
+    """The type of a notice. The same values appear in `kage events`, in metrics and in the manual."""
 
     PATH_UP = "path-up"
     PATH_DOWN = "path-down"
@@ -235,30 +242,31 @@ class Kind(Enum):
     DEPARTING = "departing"
     DRILL = "drill"
     COMMAND = "command"
-    OTHER = "other"  # never given: stands for what only a later version has a word for
+    OTHER = "other"  # never emitted; replaces a kind that only a newer version knows
 
 
 @dataclass(frozen=True, kw_only=True)
 class Notice:
-    """One thing an operator may want to know, with why it happened."""
+    """An event for operators, as shown by `kage events` and sent to notification destinations."""
 
     at: Instant
     kind: Kind
     severity: Severity
-    text: str = ""  # in English: made from `phrase` when it is logged, or the words of others as they are
+    # English text: rendered from `phrase` when logged, or verbatim text from a kit or the system
+    text: str = ""
     phrase: Phrase | None = None
     hierarchy: HierarchyId | None = None
     tag: Tag | None = None
     peer: NodeId | None = None
     action: Action | None = None
     took_ms: int | None = None
-    outcome: Outcome | None = None  # of an action
-    reason: Reason | None = None  # of a decision about who runs a hierarchy
+    outcome: Outcome | None = None  # set if the notice is about an action
+    reason: Reason | None = None  # set if the notice is about an ownership decision
 
 
 @dataclass(frozen=True)
 class Notify:
-    """Tell people."""
+    """Request to log a notice and deliver it to the notification destinations."""
 
     notice: Notice
 
@@ -277,7 +285,7 @@ def notify(
     outcome: Outcome | None = None,
     reason: Reason | None = None,
 ) -> Notify:
-    """Tell people this."""
+    """Build a `Notify` effect from a translatable message or a verbatim string."""
     return Notify(
         Notice(
             at=at,
@@ -330,5 +338,8 @@ _RANK: dict[type, int] = {
 
 
 def in_order(effects: Iterable[Effect]) -> list[Effect]:
-    """Persist, say, act, tell; effects of one rank keep the order in which they were decided."""
+    """Sort effects into execution order: persist, send, fence, cancel, start, respond, notify.
+
+    The sort is stable, so effects of equal rank stay in the order in which they were decided.
+    """
     return sorted(effects, key=lambda effect: _RANK[type(effect)])

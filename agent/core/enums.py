@@ -1,6 +1,7 @@
-"""The few words a resource's and a node's condition is told in.
+"""Enumerations for the states of resources and nodes, for action results and for configuration options.
 
-Their values are on the wire and in files, and never change; later members are entered in `vocabulary`.
+The values are sent to peers and stored in files, so they must never change. Register a new member that peers
+can receive in `agent.core.protocol_version`.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from enum import Enum
 
 
 class Health(Enum):
-    """A check's answer. What can't be known is UNKNOWN: it raises an alarm and never moves a service."""
+    """The result of a health check. UNKNOWN raises an alarm and never causes a failover."""
 
     OK = "ok"
     FAILED = "failed"
@@ -17,10 +18,10 @@ class Health(Enum):
 
 
 class ResourceState(Enum):
-    """What `kage status` shows, in LifeKeeper's words."""
+    """The state of a resource as `kage status` shows it, using LifeKeeper's abbreviations."""
 
     ISP = "ISP"  # in service, protected
-    ISU = "ISU"  # in service, unprotected: nothing watches it at the moment
+    ISU = "ISU"  # in service, unprotected: its health is not being monitored at the moment
     OSU = "OSU"  # out of service, unimpaired
     OSF = "OSF"  # out of service, failed
     UNKNOWN = "unknown"
@@ -30,132 +31,136 @@ RUNS = (ResourceState.ISP, ResourceState.ISU)
 
 
 class Action(Enum):
-    """What a kit can be asked to do with one resource on this node."""
+    """An operation that a recovery kit performs on one resource on this node."""
 
     RESTORE = "restore"
     REMOVE = "remove"
-    FORCE_REMOVE = "force-remove"  # the last try before the node fences itself
+    FORCE_REMOVE = "force-remove"  # the last attempt to stop a resource before the node self-fences
     CHECK = "quick-check"
     RECOVER = "recover"
-    REASSERT = "reassert"  # say once more, soon after a restore, what a former owner may yet overwrite
+    # Repeat a restore's change soon afterwards, because a late API call of the former owner may overwrite it.
+    REASSERT = "reassert"
 
 
-REMOVALS = (Action.REMOVE, Action.FORCE_REMOVE)  # a tuple, as elsewhere: enums are slow to hash
+REMOVALS = (Action.REMOVE, Action.FORCE_REMOVE)  # a tuple instead of a set, because enums are slow to hash
 
 
 class Outcome(Enum):
-    """How an action ended."""
+    """The result of a recovery kit's action."""
 
     OK = "ok"
     FAILED = "failed"
-    UNKNOWN = "unknown"  # nobody answered: an API, IMDS, the network
+    UNKNOWN = "unknown"  # no response from a dependency: an API, IMDS or the network
     TIMED_OUT = "timed-out"
     CANCELLED = "cancelled"
 
 
 class Fault(Enum):
-    """Whose fault a failure is: whether another node may do better."""
+    """The scope of a failed action, which determines whether a failover to another node can help."""
 
-    HERE = "here"  # this node's, as far as its kit can tell
-    MISSING = "missing"  # what it would start isn't on this node: nothing was begun
-    EVERYWHERE = "everywhere"  # the same on every node: a move fixes nothing
-    IN_PART = "in-part"  # it went well, but not all of it, or not all of it shows
+    HERE = "here"  # specific to this node, as far as the kit can determine
+    MISSING = "missing"  # the program or object to start is absent on this node, so nothing was started
+    EVERYWHERE = "everywhere"  # the same on every node, so a failover would not help
+    IN_PART = "in-part"  # the action succeeded only partly, or its effect is not fully visible yet
 
 
 class Phase(Enum):
-    """Where a hierarchy stands on one node."""
+    """The lifecycle phase of a hierarchy on one node."""
 
-    PROBING = "probing"  # just started: finding out what runs, touching nothing
+    PROBING = "probing"  # the agent has just started and is checking what runs, without changing anything
     STOPPED = "stopped"
     STARTING = "starting"
     RUNNING = "running"
     STOPPING = "stopping"
-    STUCK = "stuck"  # remove failed in every way; the node fences itself
+    STUCK = "stuck"  # both remove and forced remove failed; the node self-fences or waits for an operator
 
 
 class PeerStanding(Enum):
-    """What is known of a peer."""
+    """The liveness status of a peer, as seen by this node."""
 
     NEVER_HEARD = "never-heard"
     ALIVE = "alive"
     LOST = "lost"  # silent on every comm path for dead_after
-    LEFT = "left"  # said goodbye; what it ran may still run there
+    LEFT = "left"  # its agent stopped cleanly; its services may still be running
 
 
 class PathState(Enum):
-    """One comm path to one peer."""
+    """The state of one comm path (a heartbeat network) to one peer."""
 
     UP = "up"
     DOWN = "down"
 
 
 class Switchback(Enum):
-    """What happens when a node of higher priority returns."""
+    """The failback policy: whether a hierarchy moves back when a node of higher priority returns."""
 
-    INTELLIGENT = "intelligent"  # stay where it is until an operator asks
+    INTELLIGENT = "intelligent"  # the hierarchy stays where it is until an operator moves it
     AUTOMATIC = "automatic"
 
 
 class Quorum(Enum):
-    """Who must agree before a hierarchy may run."""
+    """The quorum mode, which determines whose agreement a node needs to run a hierarchy."""
 
-    NONE = "none"  # whoever is alive: allowed, shown as a permanent warning
-    MAJORITY = "majority"  # more than half of all nodes, witnesses and the arbiter
+    NONE = "none"  # no voting, only heartbeats; permitted, but shown as a permanent warning
+    MAJORITY = "majority"  # more than half of all voters: nodes, witnesses and the arbiter
 
 
 class ArbiterOutcome(Enum):
-    """How a request to the arbiter ended."""
+    """The result of a request to the arbiter, the external vote that is stored in DynamoDB or S3."""
 
     OK = "ok"
-    CONFLICT = "conflict"  # somebody else wrote; the answer holds what is there
-    UNANSWERED = "unanswered"  # nobody knows
-    REFUSED = "refused"  # permission, no such table or bucket: an operator must act
+    CONFLICT = "conflict"  # another node wrote first; the response contains the current record
+    UNANSWERED = "unanswered"  # no response, so the result is unknown
+    REFUSED = "refused"  # access denied, or no such table or bucket; an operator must fix it
 
 
 class OnAuthorityLost(Enum):
-    """What a node does whose authority ran out while it runs something."""
+    """The action that a node takes when its lease on a running hierarchy expires."""
 
     REBOOT = "reboot"
     POWEROFF = "poweroff"
-    STOP = "stop"  # remove everything within stop_within; candidates wait that long too
+    STOP = "stop"  # remove all resources within stop_timeout; candidates wait that much longer
 
 
 class OnShutdown(Enum):
-    """What becomes of a hierarchy when the machine that runs it is shut down or rebooted cleanly."""
+    """The policy for a hierarchy when the host that runs it shuts down or reboots cleanly."""
 
-    SWITCH_OVER = "switch-over"  # another node takes it; stopped if none can
-    STOP = "stop"  # it is stopped, and waits for this machine's return
+    SWITCH_OVER = "switch-over"  # another node takes it over; it is stopped if no node can
+    STOP = "stop"  # it is stopped until this host returns
 
 
 class Fencing(Enum):
-    """What becomes of an owner that is lost, before another node takes its hierarchy up."""
+    """The policy for fencing a lost owner when another node takes over its hierarchy."""
 
-    NONE = "none"  # nothing: no fencing is configured
-    BESIDE = "beside"  # it is fenced, and nothing waits for that: a majority's grants suffice
-    REQUIRED = "required"  # nothing is started before there is evidence that it is harmless
+    NONE = "none"  # no fencing is configured
+    BESIDE = "beside"  # the owner is fenced in parallel with the takeover, which needs only a majority
+    REQUIRED = "required"  # nothing is started until there is evidence that the owner is fenced
 
 
 class Trust(Enum):
-    """What says that a node's copy of replicated data may be used."""
+    """The basis on which a node may use its replica of a hierarchy's data."""
 
-    IN_SYNC = "in_sync"  # the register: it holds every acknowledged write
-    FIRST = "first"  # an operator: no copy counts yet, and this one shall be the first
-    FORCED = "forced"  # an operator: whatever the register says; what only other copies hold is lost
+    IN_SYNC = "in_sync"  # the register lists the replica as having every acknowledged write
+    FIRST = "first"  # no replica is in sync yet, and an operator chose this one as the first
+    FORCED = "forced"  # an operator overrode the register; writes that only other replicas have are lost
 
 
 class Holds(Enum):
-    """What a node's disk holds of replicated data, as its kit finds it."""
+    """The content of a node's disk for a replicated resource, as reported by the recovery kit."""
 
-    WHOLE = "whole"  # a copy, every block of it from one moment; whether it is the newest the register says
-    PARTIAL = "partial"  # a copy onto it was begun and not finished: a mixture of old and new
+    WHOLE = "whole"  # a consistent replica; only the register says whether it is up to date
+    PARTIAL = "partial"  # an unfinished resync, and therefore a mixture of old and new blocks
     BLANK = "blank"
-    FOREIGN = "foreign"  # something else
+    FOREIGN = "foreign"  # data that is not a replica of this resource
     UNREADABLE = "unreadable"
-    UNKNOWN = "unknown"  # nobody has told
+    UNKNOWN = "unknown"  # not reported
 
 
 class Reason(Enum):
-    """Why a node takes a hierarchy or leaves it alone. People read `REASONS`, peers these."""
+    """The reason why a node does or does not take over a hierarchy.
+
+    The values are sent to peers and must not change. `REASONS` has the texts that are shown to operators.
+    """
 
     ASKED = "an operator asked for it here"
     OWNER_LOST = "its owner is lost"
@@ -181,30 +186,31 @@ class Reason(Enum):
 
     @property
     def word(self) -> str:
-        """For programs: "owner-lost"."""
+        """Return the machine-readable identifier of the reason, such as "owner-lost"."""
         return self.name.lower().replace("_", "-")
 
 
-REASONS = {  # for people
-    Reason.ASKED: "an operator asked for it here",
-    Reason.OWNER_LOST: "its owner is lost",
-    Reason.HANDED_OVER: "it was released to this node",
-    Reason.RELEASED: "it was released",
-    Reason.LAST_OWNER: "cold start: this node ran it last",
-    Reason.FIRST_START: "it was never started, and this node comes first",
-    Reason.HELD: "an operator holds it out of service",
-    Reason.OWNER_RUNS_IT: "its owner is alive",
-    Reason.OWNER_LEFT: "its owner's agent was stopped; it may still run there",
-    Reason.NOT_FIT: "this node can't run it",
-    Reason.WAITING: "waiting for nodes that were not heard yet",
-    Reason.NOT_FIRST: "another node comes first",
-    Reason.ISOLATED: "this node reaches too few addresses outside the cluster",
-    Reason.CONFIRMING: "an operator must answer first",
-    Reason.FENCING: "its lost owner isn't fenced yet",
-    Reason.VOTES: "no majority votes for this node",
-    Reason.UNREACHED: "too few voters answer to make a majority",
-    Reason.PROMISED: "this node's vote is promised to another one for a moment",
-    Reason.ARBITER_BOUND: "the arbiter's vote belongs to the former owner until its time is over",
-    Reason.CAMPAIGNING: "this node is asking for votes",
-    Reason.MAINTENANCE: "it is in maintenance",
+# The texts that operators see. The first six must equal the "reason-..." texts in agent/i18n/en.json.
+REASONS = {
+    Reason.ASKED: "requested by an operator",
+    Reason.OWNER_LOST: "the owner is lost",
+    Reason.HANDED_OVER: "handed over by the previous owner",
+    Reason.RELEASED: "released by the previous owner",
+    Reason.LAST_OWNER: "cold start, last owner",
+    Reason.FIRST_START: "first start, highest priority",
+    Reason.HELD: "an operator took the hierarchy out of service",
+    Reason.OWNER_RUNS_IT: "this node is a standby; the hierarchy is active on another node",
+    Reason.OWNER_LEFT: "the owner's agent was stopped, and the hierarchy may still be running on the owner",
+    Reason.NOT_FIT: "this node is not eligible to run the hierarchy",
+    Reason.WAITING: "waiting for nodes that have not reported since startup",
+    Reason.NOT_FIRST: "another node is first in line to take over the hierarchy",
+    Reason.ISOLATED: "this node reaches too few of the isolation_check addresses",
+    Reason.CONFIRMING: "waiting for an operator to confirm the failover",
+    Reason.FENCING: "waiting for the lost owner to be fenced",
+    Reason.VOTES: "this node cannot get a majority of the votes",
+    Reason.UNREACHED: "no quorum: too few voters are reachable",
+    Reason.PROMISED: "waiting for the lease that this node granted to another node to expire",
+    Reason.ARBITER_BOUND: "waiting for the lease that the arbiter granted to the former owner to expire",
+    Reason.CAMPAIGNING: "this node is requesting votes to take over the hierarchy",
+    Reason.MAINTENANCE: "the hierarchy is in maintenance",
 }

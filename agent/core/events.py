@@ -1,4 +1,4 @@
-"""What can happen to a node. Each event carries the instant it happened at."""
+"""Events: the inputs of the core's state machine. Each event carries the instant at which it occurred."""
 
 from __future__ import annotations
 
@@ -13,21 +13,23 @@ from agent.core.protocol_version import FIRST
 
 @dataclass(frozen=True)
 class HeartbeatHeard:
-    """An authentic heartbeat came in on one comm path."""
+    """An authenticated heartbeat from a peer arrived on one comm path."""
 
     at: Instant
     peer: NodeId
     path: PathId
-    incarnation: int  # of the peer's agent; another one is another life
-    answers: Instant | None  # when I sent the recent heartbeat that it echoes; None: it proves no life
-    revision: int | None = None  # of the peer's report when it was sent
-    vocabulary: int = FIRST  # that its agent speaks
-    runs_ms: int = 0  # `Cluster.runs_ms` of the sender; 0: it doesn't say
+    incarnation: int  # identifies the run of the peer's agent; it changes at each restart
+    # When this node sent the recent heartbeat that this one echoes. None if there is no such echo, in which
+    # case the heartbeat does not prove that the peer is alive.
+    answers: Instant | None
+    revision: int | None = None  # revision of the peer's report when the heartbeat was sent
+    vocabulary: int = FIRST  # protocol version of the peer's agent
+    runs_ms: int = 0  # the sender's `Cluster.runs_ms`; 0 if not announced
 
 
 @dataclass(frozen=True)
 class ReportHeard:
-    """A peer's newest report."""
+    """A status report from a peer arrived."""
 
     at: Instant
     peer: NodeId
@@ -37,7 +39,7 @@ class ReportHeard:
 
 @dataclass(frozen=True)
 class PeerLeft:
-    """A peer said goodbye: its agent ends cleanly; what it runs may go on running."""
+    """A peer announced that its agent is stopping cleanly. Its services may keep running."""
 
     at: Instant
     peer: NodeId
@@ -46,7 +48,7 @@ class PeerLeft:
 
 @dataclass(frozen=True)
 class MessageHeard:
-    """A peer's message."""
+    """A message from a peer arrived: a forwarded command, a vote request, or a reply to either."""
 
     at: Instant
     peer: NodeId
@@ -55,19 +57,21 @@ class MessageHeard:
 
 @dataclass(frozen=True)
 class ActionFinished:
-    """An action this node started has ended; nothing of it is left running."""
+    """A recovery kit action on this node has finished, and no part of the action is still running."""
 
     at: Instant
     action: ActionId
     outcome: Outcome
-    detail: str = ""  # of a failure: the reason and the tail of the output
+    detail: str = ""  # for a failure: the reason and the end of the output
     fault: Fault = Fault.HERE
-    more: bool = False  # another one's end is told next, and no deadline has passed: decide after the last
+    # True if another `ActionFinished` follows immediately and no deadline has passed. Decisions are then
+    # deferred until the last event of the batch.
+    more: bool = False
 
 
 @dataclass(frozen=True)
 class Persisted:
-    """The durable state of that serial is on disk."""
+    """The durable state of the `Persist` effect with this serial number is on disk."""
 
     at: Instant
     serial: int
@@ -75,7 +79,7 @@ class Persisted:
 
 @dataclass(frozen=True)
 class PersistFailed:
-    """It is not on disk, and won't be."""
+    """The durable state of the `Persist` effect with this serial number could not be written to disk."""
 
     at: Instant
     serial: int
@@ -84,29 +88,32 @@ class PersistFailed:
 
 @dataclass(frozen=True)
 class CommandGiven:
-    """An operator's command reached this node."""
+    """This node received an operator's command."""
 
     at: Instant
     request: RequestId
     command: Command
-    user: str = ""  # who gave it, for people
+    user: str = ""  # the operator's name, for display only
 
 
 @dataclass(frozen=True)
 class ArbiterAnswered:
-    """The arbiter answered, or didn't in time."""
+    """A request to the arbiter completed, failed or timed out."""
 
     at: Instant
     request: int
     outcome: ArbiterOutcome
-    record: ArbiterRecord | None = None  # as it is now
+    record: ArbiterRecord | None = None  # the arbiter's current record
     version: str | None = None
     why: str = ""
 
 
 @dataclass(frozen=True)
 class Addressed:
-    """Whether this machine has an address of this node's on a comm path. A copy of a node hasn't."""
+    """The result of checking whether this host has one of the node's configured comm path addresses.
+
+    A clone of the node, such as a host started from its disk image, has none of them.
+    """
 
     at: Instant
     own: bool
@@ -114,17 +121,19 @@ class Addressed:
 
 @dataclass(frozen=True)
 class LifelineReady:
-    """What ends this node if its agent can't is ready; said once, when the agent starts."""
+    """The self-fence timers (guardian process and watchdog) are ready. Occurs once, at agent startup."""
 
     at: Instant
-    is_counting: bool  # there is a watchdog, or the guardian may have an instant of an earlier life's
-    left_running: tuple[Register, ...] = ()  # as an earlier life has noted it: `departure.left_running`
-    watchdog_ms: int = 0  # the watchdog can't be told to fire sooner; 0: there is none
+    # True if there is a watchdog, or the guardian may still have a deadline from the previous run
+    is_counting: bool
+    # Unattended registers that the previous run recorded; see `policy.shutdown`.
+    left_running: tuple[Register, ...] = ()
+    watchdog_ms: int = 0  # the watchdog's minimum timeout; 0 if there is no watchdog
 
 
 @dataclass(frozen=True)
 class OutsideProbed:
-    """So many of the addresses of `isolation_check` answered."""
+    """The result of an isolation check: `reached` of the `asked` external addresses responded."""
 
     at: Instant
     reached: int
@@ -133,17 +142,17 @@ class OutsideProbed:
 
 @dataclass(frozen=True)
 class FencingEnded:
-    """A fence ended: with evidence that the node is harmless, or without."""
+    """An attempt to fence a peer has finished. `fenced` is true if there is evidence that it succeeded."""
 
     at: Instant
     node: NodeId
     fenced: bool
-    text: str  # the evidence, or why there is none
+    text: str  # the evidence, or the reason for the failure
 
 
 @dataclass(frozen=True)
 class KitAnswered:
-    """What a kit said to what an operator asked of it."""
+    """A recovery kit responded to an operator's command that `ControlKit` passed to it."""
 
     at: Instant
     request: RequestId
@@ -153,7 +162,7 @@ class KitAnswered:
 
 @dataclass(frozen=True)
 class ReplicasChanged:
-    """Exactly these nodes' copies of one resource's data hold every acknowledged write, says its kit here."""
+    """A local kit reports that exactly the replicas on the `in_sync` nodes have every acknowledged write."""
 
     at: Instant
     hierarchy: HierarchyId
@@ -163,7 +172,7 @@ class ReplicasChanged:
 
 @dataclass(frozen=True)
 class CopyFound:
-    """What this node's disk holds of one resource's data, says its kit here."""
+    """A local kit reports the state of this node's replica of one resource's data."""
 
     at: Instant
     hierarchy: HierarchyId
@@ -172,7 +181,7 @@ class CopyFound:
 
 @dataclass(frozen=True)
 class ReachFound:
-    """How many of a hierarchy's targets this node reaches, say its kits here; None: nobody can tell."""
+    """The local kits report how many of a hierarchy's network targets this node reaches (None: unknown)."""
 
     at: Instant
     hierarchy: HierarchyId
@@ -181,7 +190,7 @@ class ReachFound:
 
 @dataclass(frozen=True)
 class Suspected:
-    """Something suggests that a resource has failed, such as the end of its process: a check can tell."""
+    """A resource may have failed, for example because its process exited, and should be checked now."""
 
     at: Instant
     tag: Tag
@@ -189,9 +198,10 @@ class Suspected:
 
 @dataclass(frozen=True)
 class Retiring:
-    """A new configuration will change these resources, or hasn't got them: take out just them, if they run.
+    """Request to stop only the resources that a pending configuration changes or removes.
 
-    What rests on one of them is among them. (): none will change; what was taken out comes back.
+    `tags` includes every resource that depends on such a resource. An empty tuple cancels the request, and
+    the resources that were stopped for it are started again.
     """
 
     at: Instant
@@ -200,7 +210,7 @@ class Retiring:
 
 @dataclass(frozen=True)
 class BeginningAnew:
-    """What this node has in service of a hierarchy shall stop, and start here again."""
+    """Request to stop a hierarchy that is in service on this node and start it again on the same node."""
 
     at: Instant
     hierarchy: HierarchyId
@@ -209,27 +219,33 @@ class BeginningAnew:
 
 @dataclass(frozen=True)
 class ConfigLoaded:
-    """A checked configuration replaces the one before; nodes and paths are the same."""
+    """A validated configuration replaces the active one. The nodes and comm paths are unchanged."""
 
     at: Instant
     cluster: Cluster
-    changed: tuple[Tag, ...] = ()  # resources that are others from now on; none of them runs here
-    grown: tuple[Tag, ...] = ()  # they go on, and touch more than before: what is new is restored, too
-    altered: tuple[Tag, ...] = ()  # with other parameters or limits: what was found by the old ones is void
+    # Resources replaced by new ones with the same tag; none of them runs on this node.
+    changed: tuple[Tag, ...] = ()
+    # Resources that keep running and manage additional objects, which are restored too.
+    grown: tuple[Tag, ...] = ()
+    # Resources with new parameters or timeouts; their earlier results are discarded.
+    altered: tuple[Tag, ...] = ()
 
 
 @dataclass(frozen=True)
 class PeerApart:
-    """A peer's configuration stays another one; said again when what follows from it changes."""
+    """A peer's configuration persistently differs from this node's (configuration drift).
+
+    The event is repeated whenever the set of affected hierarchies changes.
+    """
 
     at: Instant
     peer: NodeId
-    unlike: tuple[HierarchyId, ...]  # what this node would start as something else; (): nothing
+    unlike: tuple[HierarchyId, ...]  # hierarchies that the two nodes define differently; may be empty
 
 
 @dataclass(frozen=True)
 class ClockRead:
-    """What the wall clock shows, once an agent has started and whenever somebody has set it."""
+    """A reading of the wall clock, taken at agent startup and whenever the clock has been set."""
 
     at: Instant
     unix_ms: int
@@ -237,21 +253,21 @@ class ClockRead:
 
 @dataclass(frozen=True)
 class Tick:
-    """Time has passed. Comes after each heartbeat interval in which nothing else happened."""
+    """A timer event, delivered at `Node.next_deadline` if no other event has occurred by then."""
 
     at: Instant
 
 
 @dataclass(frozen=True)
 class Departing:
-    """The machine is about to stop, and its agent with it: what runs here has to end first."""
+    """The host is about to shut down, so the hierarchies that run on it must be stopped or moved first."""
 
     at: Instant
 
 
 @dataclass(frozen=True)
 class Stopping:
-    """This agent was asked to end. Applications go on running."""
+    """The agent was asked to exit. The applications that it manages keep running."""
 
     at: Instant
 

@@ -1,11 +1,16 @@
-"""The same service under two names, or two under one, where the configurations of two nodes differ.
+"""Detects hierarchies that two nodes name or define differently, so that no service starts twice.
 
-A hierarchy's name is what its owner, its votes and the arbiter's record go by, and anybody can edit it. What
-it touches is what it is. Keeps: nothing starts here that another node's configuration has under a name that
-this one's hasn't: it may run there, and nobody here would know who owns it. And where nodes vote, what was
-never started under its name waits for every node's word: a majority's votes for a new name prove nothing.
-Nor does a node take over what it would start as something else than its owner had: with another disk in the
-place of one, say. Other differences move nothing and stop nothing.
+Ownership, votes and the arbiter's record are keyed by the hierarchy's name, which an operator can edit. The
+real identity of a hierarchy is the set of objects, such as addresses and mount points, that it manages.
+
+Invariants:
+- This node does not start a hierarchy that a peer has under a name that is missing from this node's
+  configuration. It may be running on the peer, and this node would not know its owner.
+- In quorum mode `majority`, a hierarchy that has never been started under its name waits for a report from
+  every node, because a majority of votes for a new name proves nothing.
+- A node does not take over a hierarchy that it defines differently from the last owner, for example with
+  another disk.
+- Other differences between configurations neither move nor stop anything.
 """
 
 from __future__ import annotations
@@ -22,101 +27,127 @@ from agent.core.state import NodeState, PeerLife
 
 
 def compare(peer: PeerLife, cluster: Cluster) -> None:
-    """Note which hierarchies a peer's configuration has alone, and which only this one's has."""
-    mine = {spec.name for spec in cluster.hierarchies}
-    theirs = _names(peer.report)
-    if mine == theirs:
+    """Record in `peer` which hierarchies only the peer has configured, and which only this node has."""
+    local_names = {spec.name for spec in cluster.hierarchies}
+    peer_names = _names(peer.report)
+    if local_names == peer_names:
         peer.has_alone, peer.lacks = (), ()
         return
-    said = peer.report.hierarchies if peer.report is not None else ()
-    peer.has_alone = tuple(each for each in said if each.register.hierarchy not in mine)
-    peer.lacks = tuple(spec.name for spec in cluster.hierarchies if spec.name not in theirs) if said else ()
+    reports = peer.report.hierarchies if peer.report is not None else ()
+    peer.has_alone = tuple(report for report in reports if report.register.hierarchy not in local_names)
+    peer.lacks = (
+        tuple(spec.name for spec in cluster.hierarchies if spec.name not in peer_names) if reports else ()
+    )
 
 
 def touched(spec: Hierarchy, peers: Iterable[PeerLife]) -> tuple[str, ...]:
-    """What a report says of the things it touches: nothing, unless a peer doesn't know the hierarchy."""
+    """Return fingerprints of the objects that the hierarchy manages, for this node's status report.
+
+    The result is empty unless some peer has no hierarchy of this name.
+    """
     if not any(spec.name in peer.lacks for peer in peers):
         return ()
     return _marks(spec)
 
 
 def renamed(before: Cluster, after: Cluster) -> list[tuple[HierarchyId, HierarchyId]]:
-    """Hierarchies of which another configuration has all or a part under another name, with that name."""
-    gone, new = ({spec.name: spec for spec in each.hierarchies} for each in (before, after))
+    """Return (old name, new name) for each hierarchy that `after` has, wholly or partly, under a new name."""
+    old_specs, new_specs = ({spec.name: spec for spec in cluster.hierarchies} for cluster in (before, after))
     return [
         (old, name)
-        for old in gone.keys() - new.keys()
-        for name in new.keys() - gone.keys()
-        if not _known_by(gone[old]).isdisjoint(_known_by(new[name]))
+        for old in old_specs.keys() - new_specs.keys()
+        for name in new_specs.keys() - old_specs.keys()
+        if not _known_by(old_specs[old]).isdisjoint(_known_by(new_specs[name]))
     ]
 
 
 def why_not(state: NodeState, spec: Hierarchy, vouched_off: Collection[NodeId]) -> str:
-    """Why this hierarchy mustn't start here: a peer may have it under another name; empty if none has."""
+    """Return why an identity conflict forbids starting the hierarchy on this node, or "" if none does.
+
+    Conflicts with the nodes in `confirmed_off`, which an operator has confirmed to be powered off, are
+    ignored.
+    """
     if is_new(state, spec.name):
         for name, peer in state.peers.items():
             if name not in vouched_off and (peer.standing is not PeerStanding.ALIVE or peer.report is None):
                 return (
-                    f"it is new, and {name} may have it under another name: start {name}, or if it is off, "
-                    f"run on {state.me}: kage in-service {spec.name} --owner-is-off {name}"
+                    f"{spec.name} is new, and {name} may run it under another name. Start {name}, or if it "
+                    f"is powered off, run on {state.me}: kage in-service {spec.name} --owner-is-off {name}"
                 )
     for name, peer in state.peers.items():
         for other in peer.has_alone:
             if name not in vouched_off and _may_run(name, peer, other) and _is_same(spec, name, other):
                 return _say(name, other.register.hierarchy)
     register = state.ownership.registers[spec.name]
-    last = register.owner or register.previous
-    if last in state.peers and last not in vouched_off and spec.name in state.peers[last].unlike:
+    last_owner = register.owner or register.previous
+    if (
+        last_owner in state.peers
+        and last_owner not in vouched_off
+        and spec.name in state.peers[last_owner].unlike
+    ):
         return (
-            f"its resources here differ from those on {last}, whose configuration differs: kage config diff "
-            f"{last}; if {last} is off, run on {state.me}: kage in-service {spec.name} --owner-is-off {last}"
+            f"the resources of {spec.name} are configured differently on {last_owner} "
+            f"(see `kage config diff {last_owner}`). If {last_owner} is powered off, "
+            f"run on {state.me}: kage in-service {spec.name} --owner-is-off {last_owner}"
         )
     return ""
 
 
 def is_new(state: NodeState, name: HierarchyId) -> bool:
-    """Was it never started under this name, by a majority's votes?"""
+    """Return whether the quorum mode is `majority` and no node has ever owned a hierarchy of this name."""
     return state.cluster.quorum is Quorum.MAJORITY and state.ownership.registers[name].term == 0
 
 
 def _names(report: Report | None) -> set[HierarchyId]:
-    return {each.register.hierarchy for each in report.hierarchies} if report is not None else set()
+    return {hierarchy.register.hierarchy for hierarchy in report.hierarchies} if report is not None else set()
 
 
 def _may_run(name: NodeId, peer: PeerLife, other: HierarchyReport) -> bool:
-    """A living peer may start it at any moment; one that isn't heard may run what it ran last."""
+    """Return whether the peer may be running the hierarchy described by `other`, or may start it.
+
+    A live peer may start it at any moment. An unreachable peer may still run what it last reported.
+    """
     if peer.standing is PeerStanding.ALIVE:
         return True
-    return other.register.owner == name or any(each.state in RUNS for each in other.resources)
+    return other.register.owner == name or any(resource.state in RUNS for resource in other.resources)
 
 
 def _is_same(spec: Hierarchy, peer: NodeId, other: HierarchyReport) -> bool:
+    """Return whether the peer's hierarchy `other` is the same service as the local hierarchy `spec`."""
     if other.touches:
-        there = set(other.touches)
-        things = {thing for each in spec.resources for thing in each.touches}
-        return any(_mark(thing) in there for thing in things if not thing.local or peer in spec.nodes)
-    tags = {each.tag for each in other.resources}  # it doesn't say what it touches, or not yet
-    return peer in spec.nodes and any(each.tag in tags for each in spec.resources)
+        peer_fingerprints = set(other.touches)
+        objects = {managed for resource in spec.resources for managed in resource.touches}
+        return any(
+            _mark(managed) in peer_fingerprints
+            for managed in objects
+            if not managed.local or peer in spec.nodes
+        )
+    # The peer has not reported its managed objects, or not yet, so compare the resource tags instead.
+    tags = {resource.tag for resource in other.resources}
+    return peer in spec.nodes and any(resource.tag in tags for resource in spec.resources)
 
 
 def _known_by(spec: Hierarchy) -> set[Tag | Thing]:
-    return {each.tag for each in spec.resources}.union(*(each.touches for each in spec.resources))
+    """Return the tags and managed objects by which a hierarchy is recognized after it is renamed."""
+    return {resource.tag for resource in spec.resources}.union(
+        *(resource.touches for resource in spec.resources)
+    )
 
 
 def _say(peer: NodeId, other: HierarchyId) -> str:
     return (
-        f"in {peer}'s configuration it is called {other}: write the same file on both nodes, then run on "
-        "both: kage config reload"
+        f"the hierarchy is named {other} in the configuration of {peer}. Install the same configuration file "
+        "on both nodes, then run on both: kage config reload"
     )
 
 
 @cache
 def _marks(spec: Hierarchy) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(_mark(thing) for each in spec.resources for thing in each.touches))
+    return tuple(dict.fromkeys(_mark(managed) for resource in spec.resources for managed in resource.touches))
 
 
 @cache
 def _mark(thing: Thing) -> str:
-    """Short, for it rides on heartbeats; 48 bits, so that two things never have the same by chance."""
+    """Return a 48-bit hash of a managed object, short enough for heartbeats and unlikely to collide."""
     text = f"{'local ' if thing.local else ''}{thing.name}"
     return hashlib.blake2b(text.encode(), digest_size=6, person=b"kage thing").hexdigest()

@@ -1,4 +1,4 @@
-"""What a node knows when its agent starts: what was on disk, as far as a reboot has left it true."""
+"""Builds a node's state at agent startup from the durable state, discarding what a reboot invalidates."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from agent.core.state import (
     ResourceLife,
 )
 
-UNKNOWN_MACHINE = "unknown"  # where a machine has no id of its own
+UNKNOWN_MACHINE = "unknown"  # the id of a host that has no machine id
 
 
 def new_state(
@@ -41,39 +41,43 @@ def new_state(
     speaks: int = NEWEST,
     machine: str = "",
 ) -> NodeState:
-    """What a starting agent knows. After a reboot nothing runs here and no failure is held against it."""
-    registers, gone = _registers(me, cluster, durable, same_boot=same_boot)
+    """Return the state of an agent that has just started.
+
+    After a reboot (`same_boot` is false), the node assumes that no earlier agent left anything running, and
+    its failure records are discarded.
+    """
+    registers, removed = _registers(me, cluster, durable, same_boot=same_boot)
     machine = _as_voter(machine, cluster.replaced.count(me))
     learning = _learning(durable, machine, cluster, at)
     peers = _peers(me, cluster, durable, at)
-    votes = {name: VoteRecord(hierarchy=name) for name in (*registers, *gone)}
-    votes |= {each.hierarchy: each for each in durable.votes if learning is None}
-    former = {name: Former(register, votes[name]) for name, register in gone.items()}
-    seats = {
+    votes = {name: VoteRecord(hierarchy=name) for name in (*registers, *removed)}
+    votes |= {vote.hierarchy: vote for vote in durable.votes if learning is None}
+    former = {name: Former(register, votes[name]) for name, register in removed.items()}
+    elections = {
         name: begin_seat(cluster, me, register, vote=votes[name], at=at, peers=peers.values())
         for name, register in registers.items()
     }
-    lives = {spec.name: new_life(spec, me, at) for spec in cluster.hierarchies}
-    for name, life in lives.items():
+    hierarchies = {spec.name: new_life(spec, me, at) for spec in cluster.hierarchies}
+    for name, hierarchy in hierarchies.items():
         register = registers[name]
-        life.past = Past(untried=register.term == 0)
+        hierarchy.past = Past(untried=register.term == 0)
         if same_boot and (register.owner == me or name in durable.unfinished):
-            _adopt(me, life, register, durable)
-        life.past.unknown = learning is not None
+            _adopt(me, hierarchy, register, durable)
+        hierarchy.past.unknown = learning is not None
     return NodeState(
         me=me,
         speaks=speaks,
         machine=machine,
         quorum=QuorumLife(
-            seats, learning=learning, voter_list=membership.begun(durable.voter_list, cluster.voters_mark)
+            elections, learning=learning, voter_list=membership.begun(durable.voter_list, cluster.voters_mark)
         ),
         cluster=cluster,
         stepped_at=at,
         peers=peers,
-        hierarchies=lives,
+        hierarchies=hierarchies,
         ownership=OwnershipLife(registers=registers, former=former),
         maintenance=list(durable.maintenance),
-        failures=[each for each in durable.failures if same_boot],
+        failures=[failure for failure in durable.failures if same_boot],
         remedies=_remedies(cluster, durable, at, same_boot=same_boot),
     )
 
@@ -81,63 +85,73 @@ def new_state(
 def _registers(
     me: NodeId, cluster: Cluster, durable: Durable, *, same_boot: bool
 ) -> tuple[dict[HierarchyId, Register], dict[HierarchyId, Register]]:
-    """Of the configured hierarchies, and of those that left the configuration."""
-    kept = {each.hierarchy: each for each in durable.registers}
+    """Return the registers of the configured hierarchies, and those of removed hierarchies."""
+    stored = {entry.hierarchy: entry for entry in durable.registers}
     if not same_boot:
-        kept = {name: after_reboot(register, me) for name, register in kept.items()}
-    registers = {spec.name: kept.pop(spec.name, first_register(spec)) for spec in cluster.hierarchies}
+        stored = {name: after_reboot(register, me) for name, register in stored.items()}
+    registers = {spec.name: stored.pop(spec.name, first_register(spec)) for spec in cluster.hierarchies}
     if not same_boot:
-        waiting = [spec.name for spec in cluster.hierarchies if spec.on_demand]
-        registers |= {name: replace(registers[name], owner=None, held=True) for name in waiting}
-    return registers, kept
+        on_demand = [spec.name for spec in cluster.hierarchies if spec.on_demand]
+        registers |= {name: replace(registers[name], owner=None, held=True) for name in on_demand}
+    return registers, stored
 
 
 def _peers(me: NodeId, cluster: Cluster, durable: Durable, at: Instant) -> dict[NodeId, PeerLife]:
-    """With what each last said of itself to an earlier agent here."""
+    """Return the initial state of each peer, with its stored protocol version and lease duration."""
     peers = first_look(cluster, me, at)
-    for spoken in durable.spoken:
-        if spoken.peer in peers:
-            peer = peers[spoken.peer]
-            peer.vocabulary, peer.runs_ms = spoken.vocabulary, spoken.runs_ms
+    for stored in durable.spoken:
+        if stored.peer in peers:
+            peer = peers[stored.peer]
+            peer.vocabulary, peer.runs_ms = stored.vocabulary, stored.runs_ms
             peer.runs_until = later(at, binds_ms(peer.runs_ms))
     return peers
 
 
 def _adopt(me: NodeId, life: HierarchyLife, register: Register, durable: Durable) -> None:
-    """An earlier agent may have left it running in this boot."""
-    for tag, each in life.resources.items():
-        each.started, each.added, each.stopped = None, tag in durable.added, tag in durable.stopped
+    """Mark a hierarchy as possibly left running by a previous agent since the host booted."""
+    for tag, record in life.resources.items():
+        record.started, record.added, record.stopped = None, tag in durable.added, tag in durable.stopped
     life.past = Past(
-        untried=all(each.added for each in life.resources.values()),
+        untried=all(record.added for record in life.resources.values()),
         in_part=True,
         was_up=register.owner == me or register.hierarchy not in durable.came_up,
     )
 
 
 def _remedies(cluster: Cluster, durable: Durable, at: Instant, *, same_boot: bool) -> list[RemedyLife]:
-    """Which resources this node was reset for."""
-    remembered = {spec.name: 2 * spec.failure_timeout_ms for spec in cluster.hierarchies}
+    """Restore the records of resources for which this node self-fenced.
+
+    Each record is retained for twice the hierarchy's `failure_timeout`.
+    """
+    retention_ms = {spec.name: 2 * spec.failure_timeout_ms for spec in cluster.hierarchies}
     return [
-        RemedyLife(replace(each, done=True), later(at, remembered[each.hierarchy]), told=same_boot)
-        for each in durable.remedies
-        if each.hierarchy in remembered and (each.done or not same_boot)
+        RemedyLife(replace(record, done=True), later(at, retention_ms[record.hierarchy]), told=same_boot)
+        for record in durable.remedies
+        if record.hierarchy in retention_ms and (record.done or not same_boot)
     ]
 
 
 def _as_voter(machine: str, replaced: int) -> str:
-    """A machine that was replaced and takes its own place is another voter: its successor may have voted."""
+    """Return the host's voter identity: its machine id and the number of times the node was replaced.
+
+    A replaced host that later takes its own place again is a different voter, because its replacement may
+    have voted in the meantime.
+    """
     return f"{machine}/{replaced}" if replaced and machine else machine
 
 
 def _is_another(stored: str, voter: str) -> bool:
-    """Are they certainly two voters? That a node was replaced is known also where machines have no id."""
-    (was, _, was_replaced), (now, _, replaced) = stored.partition("/"), voter.partition("/")
-    differs = was != now and UNKNOWN_MACHINE not in {was, now}
-    return bool(stored and voter) and (differs or was_replaced != replaced)
+    """Return whether two voter identities certainly differ.
+
+    A replacement is detected by its count even if the hosts have no machine id.
+    """
+    (stored_id, _, stored_count), (current_id, _, current_count) = stored.partition("/"), voter.partition("/")
+    differs = stored_id != current_id and UNKNOWN_MACHINE not in {stored_id, current_id}
+    return bool(stored and voter) and (differs or stored_count != current_count)
 
 
 def _learning(durable: Durable, machine: str, cluster: Cluster, at: Instant) -> Learning | None:
-    """Is what this node knows of its votes gone, or another machine's?"""
+    """Return the rejoin state if this node's stored votes are lost or belong to another host, or None."""
     copied = _is_another(durable.machine, machine)
     empty = bool(machine) and not durable.registers
     if not (durable.learning or copied or empty):
@@ -148,14 +162,16 @@ def _learning(durable: Durable, machine: str, cluster: Cluster, at: Instant) -> 
 
 
 def first_register(spec: Hierarchy) -> Register:
-    """Of a hierarchy that nobody has owned yet."""
+    """Return the register of a hierarchy that no node has owned yet."""
     return Register(hierarchy=spec.name, held=spec.on_demand)
 
 
 def new_life(spec: Hierarchy, me: NodeId, at: Instant) -> HierarchyLife:
-    """A hierarchy of which nothing is known yet; on a node that can't run it, one that is down."""
+    """Return the initial state of a hierarchy: not yet probed, or stopped if this node may not run it."""
     if me in spec.nodes:
-        unknown = {each.tag: ResourceLife() for each in spec.resources}
+        unknown = {resource.tag: ResourceLife() for resource in spec.resources}
         return HierarchyLife(resources=unknown, goal_since=at, begun=at)
-    down = {each.tag: ResourceLife(activity=Activity.INACTIVE, probed=True) for each in spec.resources}
+    down = {
+        resource.tag: ResourceLife(activity=Activity.INACTIVE, probed=True) for resource in spec.resources
+    }
     return HierarchyLife(resources=down, goal=Goal.DOWN, goal_since=at, arrived=True, begun=at)

@@ -1,9 +1,9 @@
-"""Decides who is alive.
+"""Heartbeat-based failure detector for comm paths and peers.
 
-- A comm path is up while heartbeats that echo mine come in on it.
-- A peer is lost when all its paths have been silent for `dead_after_ms` of time in which this node
-  was awake: its own pauses are not held against others.
-- A peer that said goodbye has left; silence means nothing then.
+- A comm path is up while it delivers heartbeats that echo this node's own heartbeats.
+- A peer is lost when all its paths have been silent for `dead_after_ms`. Time during which this node itself
+  was paused does not count.
+- A peer that announced a clean stop has left, and its silence is ignored.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from agent.core.state import PathLife, PeerLife
 
 
 def first_look(cluster: Cluster, me: NodeId, at: Instant) -> dict[NodeId, PeerLife]:
-    """Every peer, not heard yet."""
+    """Return the initial state of every peer, before any heartbeat has been received."""
     return {
         node: PeerLife(paths={path.name: PathLife(heard_at=at) for path in cluster.paths}, since=at)
         for node in cluster.nodes
@@ -28,19 +28,19 @@ def first_look(cluster: Cluster, me: NodeId, at: Instant) -> dict[NodeId, PeerLi
 
 
 class Liveness:
-    """Follows heartbeats and silences of all peers."""
+    """Tracks the heartbeats of all peers and updates the status of each comm path and peer."""
 
     def __init__(self, peers: dict[NodeId, PeerLife], dead_after_ms: int, deadlines: Deadlines) -> None:
         self._peers, self._dead_after_ms, self._deadlines = peers, dead_after_ms, deadlines
-        self._silence_at = NEVER  # before this no path's silence can be long enough
+        self._silence_at = NEVER  # the earliest instant at which a path can time out
 
     def heard(self, event: HeartbeatHeard) -> list[Effect]:
-        """A heartbeat that echoes mine: its path is up and its peer alive."""
+        """Mark the path as up and the peer as alive if the heartbeat echoes one of this node's."""
         if event.answers is None:
             return []
         peer, effects = self._peers[event.peer], list[Effect]()
         if peer.standing is PeerStanding.LEFT and event.incarnation == peer.incarnation:
-            return []  # a straggler of the life that said goodbye
+            return []  # This is a late heartbeat from the run that already announced its stop.
         path = peer.paths[event.path]
         path.heard_at = max(path.heard_at, event.at)
         if path.state is PathState.DOWN:
@@ -55,19 +55,23 @@ class Liveness:
         return effects
 
     def reported(self, event: ReportHeard) -> bool:
-        """Keep a peer's report; False if it is an older one of the same life."""
+        """Store a peer's report and return True, or return False if the report is stale.
+
+        A report is stale if the same run of the peer's agent has already sent this revision or a newer one,
+        or has announced its stop.
+        """
         peer = self._peers[event.peer]
-        same_life = peer.incarnation == event.incarnation
-        if same_life and peer.standing is PeerStanding.LEFT:
+        same_incarnation = peer.incarnation == event.incarnation
+        if same_incarnation and peer.standing is PeerStanding.LEFT:
             return False
-        if same_life and peer.report is not None and peer.report.revision >= event.report.revision:
+        if same_incarnation and peer.report is not None and peer.report.revision >= event.report.revision:
             return False
         _meet(peer, event.incarnation, event.at)
         peer.report = event.report
         return True
 
     def left(self, event: PeerLeft) -> list[Effect]:
-        """A goodbye counts only for the life that says it."""
+        """Mark a peer as cleanly stopped, unless the announcement comes from another run of its agent."""
         peer = self._peers[event.peer]
         if peer.incarnation != event.incarnation or peer.standing is PeerStanding.LEFT:
             return []
@@ -77,8 +81,8 @@ class Liveness:
         return [notify(event.at, Kind.PEER_LEFT, Severity.WARNING, say("left"), peer=event.peer)]
 
     def tick(self, at: Instant) -> list[Effect]:
-        """Notice silences."""
-        if not self._deadlines.passed(self._silence_at, at):  # almost always
+        """Mark paths as down and peers as lost if they have been silent for `dead_after`."""
+        if not self._deadlines.passed(self._silence_at, at):  # This is the common case.
             return []
         effects = list[Effect]()
         for name, peer in self._peers.items():
@@ -96,13 +100,13 @@ class Liveness:
         return effects
 
     def forgive(self, pause_ms: int) -> None:
-        """This node itself was away for `pause_ms`: nobody's silence then counts."""
+        """Extend all heartbeat timeouts by `pause_ms`, the time for which this node itself was paused."""
         for peer in self._peers.values():
             for path in peer.paths.values():
                 path.heard_at = later(path.heard_at, pause_ms)
 
     def _next_silence(self) -> Instant:
-        """FOREVER if nobody is heard."""
+        """Return when the next comm path times out, or FOREVER if no path is up."""
         due = [
             later(path.heard_at, self._dead_after_ms)
             for peer in self._peers.values()
@@ -119,6 +123,6 @@ class Liveness:
 
 
 def _meet(peer: PeerLife, incarnation: int, at: Instant) -> None:
-    """If it is another life, what the one before said is over."""
+    """Record a new incarnation of the peer's agent, and discard the report of the previous one."""
     if peer.incarnation != incarnation:
         peer.incarnation, peer.met_at, peer.report = incarnation, at, None

@@ -1,7 +1,7 @@
-"""What nodes tell each other: a report on heartbeats, and a few messages.
+"""The data that nodes exchange: status reports, operator commands, votes and RPC messages.
 
-A report is a node's whole visible state. It is sent again with every heartbeat, so a lost datagram
-costs time and never truth; messages only carry what must be asked for.
+A report is a node's complete visible state. It is repeated with every heartbeat, so a lost datagram only
+delays information. Separate messages are used only for requests and their replies.
 """
 
 from __future__ import annotations
@@ -17,26 +17,28 @@ MOST_WHY = 200  # characters
 
 @dataclass(frozen=True, kw_only=True)
 class Register:
-    """Who owns a hierarchy. The newest, by (term, revision), is the truth.
+    """The replicated ownership record of a hierarchy. The one with the highest (term, revision) is valid.
 
-    The owner may run the hierarchy; nobody else may. `owner is None` after a release.
+    Only the owner may run the hierarchy. `owner` is None after a release.
     """
 
     hierarchy: HierarchyId
-    term: int = 0  # one more with each takeover; 0: never owned
-    revision: int = 0  # one more with each change
+    term: int = 0  # incremented at each takeover; 0 if the hierarchy was never owned
+    revision: int = 0  # incremented at each change
     owner: NodeId | None = None
-    previous: NodeId | None = None  # the owner before a release: preferred at a cold start
-    successor: NodeId | None = None  # whom a release hands it to
-    held: bool = False  # out of service because an operator said so: nobody starts it unasked
-    unattended: bool = False  # the owner's agent was stopped cleanly; its services go on running
-    suspects: tuple[NodeId, ...] = ()  # it was taken from these, and they aren't known to be harmless
-    in_sync: tuple[NodeId, ...] = ()  # nodes whose replica holds every acknowledged write; (): no replica
+    previous: NodeId | None = None  # the owner before a release, which is preferred at a cold start
+    successor: NodeId | None = None  # the node to which a release hands the hierarchy
+    held: bool = False  # taken out of service by an operator; no node starts it without a command
+    unattended: bool = False  # the owner's agent was stopped cleanly, and its services keep running
+    # Former owners that lost it in a takeover and are not known to be fenced.
+    suspects: tuple[NodeId, ...] = ()
+    # Nodes whose replica has every acknowledged write; empty if there is no replica.
+    in_sync: tuple[NodeId, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
 class VoteRecord:
-    """The newest vote of one voter for one hierarchy."""
+    """The latest vote of one voter for one hierarchy."""
 
     hierarchy: HierarchyId
     term: int = 0
@@ -45,144 +47,152 @@ class VoteRecord:
 
 @dataclass(frozen=True, kw_only=True)
 class Maintenance:
-    """An operator's word on one hierarchy or one node; see `agent.core.policy.maintenance`."""
+    """A maintenance period for one hierarchy or one node. See `agent.core.policy.maintenance`."""
 
     hierarchy: HierarchyId | None = None
     node: NodeId | None = None
-    until_ms: int  # since 1970; 0: it is over
+    until_ms: int  # end time in Unix milliseconds; 0 if the maintenance has ended
     since_ms: int = 0
-    why: str = ""  # as the operator said
-    stops: bool = False  # the hierarchy is out of service meanwhile
-    moves: bool = False  # what the node owns goes to others
-    announced: bool = False  # the node began it itself, for what AWS announced
-    number: int = 0  # one more than the newest that was known where it was given …
-    by: NodeId | None = None  # … which is here
+    why: str = ""  # the reason that the operator gave
+    stops: bool = False  # whether the hierarchy is out of service during the maintenance
+    moves: bool = False  # whether the node's hierarchies move to other nodes
+    announced: bool = False  # whether the node started it itself, for an event that AWS scheduled
+    number: int = 0  # sequence number: one more than the highest that node `by` knew
+    by: NodeId | None = None  # the node that received the command
 
 
 @dataclass(frozen=True, kw_only=True)
 class ArbiterRecord:
-    """What the arbiter holds for one hierarchy: its vote, and the newest register its writer knew."""
+    """The arbiter's stored record for one hierarchy: its vote, and the latest register the writer knew."""
 
     register: Register
     term: int
-    candidate: NodeId | None  # None: released
-    runs_ms: int = 0  # how long after asking for it the candidate may run something by it; 0: it doesn't say
-    long: bool = False  # that is longer than by its other voters' grants
-    maintenance: Maintenance | None = None  # the newest word on the hierarchy that its writer knew
-    voter_list: VoterList = FIRST_VOTERS  # that its writer goes by
-    is_whole: bool = True  # False: two arbiters hold something else (`authority.arbiters`)
+    candidate: NodeId | None  # None after a release
+    # How long after requesting this vote the candidate may run resources on it; 0 if not stated.
+    runs_ms: int = 0
+    long: bool = False  # whether this is an extended lease, longer than the grants of the other voters
+    maintenance: Maintenance | None = None  # the hierarchy's latest maintenance record that the writer knew
+    voter_list: VoterList = FIRST_VOTERS  # the voter list that the writer uses
+    is_whole: bool = True  # False if two joint arbiters hold different records; see `authority.joint_arbiter`
 
 
 @dataclass(frozen=True, kw_only=True)
 class Stance:
-    """What a node holds, gave up and promised of one hierarchy, in mode `majority`."""
+    """A node's election state for one hierarchy, as sent in heartbeats in quorum mode `majority`."""
 
-    claims: int = 0  # the term in which the sender owns it and asks to be granted; 0: it doesn't
-    gave_up: int = 0  # up to this term the sender never again counts a grant, and nothing runs there by one
-    vote: VoteRecord | None = None  # the sender's durable vote; whoever it is for is granted
+    claims: int = 0  # the term in which the sender is the owner and requests grants; 0 if none
+    # The sender never again counts a grant of this term or an earlier one, and runs nothing under such a
+    # grant.
+    gave_up: int = 0
+    vote: VoteRecord | None = None  # the sender's durable vote, which is also a grant to its candidate
 
 
 def brief(why: str) -> str:
-    """A reason as peers are told it: of a long one the first and the last words, with a mark between.
+    """Shorten a reason to `MAX_REASON_LENGTH` characters by replacing its middle with an ellipsis.
 
-    A program's cause stands at the end of what it prints, and so does a command that helps.
+    The end is preserved because it usually contains the cause of a program's failure or a suggested command.
     """
     if len(why) <= MOST_WHY:
         return why
-    mark, head = " … ", why[: MOST_WHY // 2]
+    ellipsis, head = " … ", why[: MOST_WHY // 2]
     head = head.rpartition(" ")[0] or head
-    tail = why[len(head) + len(mark) - MOST_WHY :]
-    return head + mark + (tail.partition(" ")[2] or tail)
+    tail = why[len(head) + len(ellipsis) - MOST_WHY :]
+    return head + ellipsis + (tail.partition(" ")[2] or tail)
 
 
 @dataclass(frozen=True, kw_only=True)
 class ResourceReport:
-    """One resource on the reporting node."""
+    """The state of one resource on the reporting node."""
 
     tag: Tag
     state: ResourceState
-    action: Action | None = None  # in progress
-    why: str = ""  # of a failure or an unknown; see `brief`
+    action: Action | None = None  # the action in progress
+    why: str = ""  # why the state is failed or unknown, shortened by `shorten_reason`
 
 
 @dataclass(frozen=True, kw_only=True)
 class CopyReport:
-    """The reporting node's copy of one resource's data."""
+    """The state of the reporting node's replica of one resource's data."""
 
     tag: Tag
     holds: Holds
-    as_of_s: int = (
-        0  # of a whole one that doesn't count: until when it got every write, since 1970; 0: unknown
-    )
+    # For a consistent but stale replica: the Unix time up to which it received every write. 0 if unknown.
+    as_of_s: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
 class Reach:
-    """How many of the targets that a hierarchy needs a node reaches; see `agent.core.policy.reachability`."""
+    """The number of a hierarchy's network targets, such as backends, that a node can reach.
+
+    See `agent.core.policy.reachability`.
+    """
 
     reached: int
     asked: int
-    mark: str  # of the targets: numbers are compared only where they are of the same ones
+    mark: str  # fingerprint of the targets; counts are compared only if the fingerprints are equal
 
 
 @dataclass(frozen=True, kw_only=True)
 class HierarchyReport:
-    """One hierarchy on the reporting node."""
+    """The state of one hierarchy on the reporting node."""
 
     register: Register
-    stance: Stance | None = None  # None in mode `none`
+    stance: Stance | None = None  # None in quorum mode `none`
     phase: Phase
-    probed: bool  # it is known what of it runs there
-    eligible: bool  # could take it over now
-    why_not: str = ""  # why it isn't eligible
-    waits_for: Reason | None = None  # what keeps it, though it is its turn, from taking or starting it
-    resources: tuple[ResourceReport, ...] = ()  # children first
-    touches: tuple[str, ...] = ()  # marks of the things it touches, for peers that don't know it by name
-    copies: tuple[CopyReport, ...] = ()  # of replicated data, as far as kits have told
-    failed: Tag | None = None  # what failed there, if that is why it isn't eligible
-    reach: Reach | None = None  # None: it isn't known, or nothing of it has targets
-    yielded: bool = False  # of late it left the hierarchy to others, whatever the node reaches
+    probed: bool  # whether the node has checked which of the resources are running
+    eligible: bool  # whether the node could take over the hierarchy now
+    why_not: str = ""  # why the node is not eligible
+    waits_for: Reason | None = None  # why the node, although first in line, does not take over or start it
+    resources: tuple[ResourceReport, ...] = ()  # dependencies first
+    touches: tuple[str, ...] = ()  # fingerprints of the managed objects, for peers that do not know this name
+    copies: tuple[CopyReport, ...] = ()  # the local replicas that kits have reported
+    failed: Tag | None = None  # the failed resource, if a failure makes the node ineligible
+    reach: Reach | None = None  # None if unknown, or if the hierarchy has no targets
+    yielded: bool = False  # whether the node recently gave the hierarchy away; its reach is then ignored
 
 
 @dataclass(frozen=True, kw_only=True)
 class Report:
-    """What a node says of itself. A higher revision replaces a lower one of the same incarnation."""
+    """A node's complete status, sent with its heartbeats.
+
+    A report replaces one with a lower revision from the same incarnation of the agent.
+    """
 
     revision: int
     hierarchies: tuple[HierarchyReport, ...] = ()
-    maintenance: tuple[Maintenance, ...] = ()  # all that it knows of
-    voter_list: VoterList | None = None  # that it goes by; None: the cluster's first
-    lacks_arbiter: bool = False  # it can't have the arbiter's vote; only shown
+    maintenance: tuple[Maintenance, ...] = ()  # every maintenance record that the node knows
+    voter_list: VoterList | None = None  # the voter list that the node uses; None for the initial list
+    lacks_arbiter: bool = False  # whether the node cannot get the arbiter's vote; for display only
 
 
 @dataclass(frozen=True, kw_only=True)
 class BringInService:
-    """An operator wants the hierarchy on `node` (None: wherever it fits best)."""
+    """An operator's command to run the hierarchy on `node`, or on the best eligible node if that is None."""
 
     hierarchy: HierarchyId
     node: NodeId | None = None
-    owner_is_off: NodeId | None = None  # the operator's word that this owner's machine runs nothing any more
+    owner_is_off: NodeId | None = None  # an owner whose host the operator confirms to be running nothing
 
 
 @dataclass(frozen=True, kw_only=True)
 class TakeOutOfService:
-    """An operator wants the hierarchy stopped everywhere, and to stay so."""
+    """An operator's command to stop the hierarchy and keep it stopped on every node."""
 
     hierarchy: HierarchyId
 
 
 @dataclass(frozen=True, kw_only=True)
 class Recover:
-    """An operator wants a resource repaired, and remembered failures of its hierarchy forgotten."""
+    """An operator's command to repair a resource and clear the recorded failures of its hierarchy."""
 
     hierarchy: HierarchyId
     tag: Tag
-    here_only: bool = False  # a peer asked on the operator's behalf: don't ask others again
+    here_only: bool = False  # set when a peer relays the command, so that it is not relayed again
 
 
 @dataclass(frozen=True, kw_only=True)
 class Confirm:
-    """An operator's answer to whether a hierarchy shall be taken from its lost owner."""
+    """An operator's command to approve or decline a pending failover from a lost owner."""
 
     hierarchy: HierarchyId
     take: bool
@@ -190,37 +200,43 @@ class Confirm:
 
 @dataclass(frozen=True, kw_only=True)
 class TrustReplica:
-    """An operator's word that one node's copy of a hierarchy's data is the truth from now on.
+    """An operator's command to make one node's replica of a hierarchy's data the authoritative one.
 
-    `first`: only if no copy counts yet. Otherwise what only other copies hold is lost.
+    With `first`, the command applies only if no replica is in sync yet. Without it, writes that only other
+    replicas have are lost.
     """
 
     hierarchy: HierarchyId
     node: NodeId
     first: bool
-    lose_writes_of: tuple[NodeId, ...] | None = None  # as the operator said; None: an older agent had it said
+    # The nodes whose writes the operator agreed to lose; None if the command came through an older agent.
+    lose_writes_of: tuple[NodeId, ...] | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
 class AskKit:
-    """An operator asks something of one resource's kit on one node: nothing that the core decides."""
+    """An operator's command for the recovery kit of one resource on one node.
+
+    The core routes the command to the kit, except for the verbs in `resources.manual_stop`, which it executes
+    itself.
+    """
 
     hierarchy: HierarchyId
     tag: Tag
-    node: NodeId | None  # None: wherever it is in service
+    node: NodeId | None  # None for the node on which the hierarchy is in service
     verb: str
-    arguments: tuple[tuple[str, str], ...] = ()  # names and values
+    arguments: tuple[tuple[str, str], ...] = ()  # (name, value) pairs
 
 
 @dataclass(frozen=True, kw_only=True)
 class Maintain:
-    """An operator begins, changes or ends maintenance: any node can be told."""
+    """An operator's command to start, change or end maintenance. Any node can execute it."""
 
     word: Maintenance
 
     @property
     def hierarchy(self) -> HierarchyId | None:
-        """None: it is about a node."""
+        """Return the hierarchy that the maintenance applies to, or None if it applies to a node."""
         return self.word.hierarchy
 
 
@@ -229,16 +245,16 @@ Command = BringInService | TakeOutOfService | Recover | Confirm | TrustReplica |
 
 @dataclass(frozen=True, kw_only=True)
 class Forward:
-    """A command handed on to the node that can carry it out."""
+    """An operator's command, forwarded to the node that can execute it."""
 
     request: RequestId
     command: Command
-    user: str = ""  # who gave it, for people
+    user: str = ""  # the operator's name, for display only
 
 
 @dataclass(frozen=True, kw_only=True)
 class Reply:
-    """The answer to a forwarded command."""
+    """The response to a forwarded command."""
 
     request: RequestId
     accepted: bool
@@ -247,21 +263,21 @@ class Reply:
 
 @dataclass(frozen=True, kw_only=True)
 class VoteRequest:
-    """A candidate asks for a vote in a new term."""
+    """A candidate's request for a vote in a new term."""
 
     hierarchy: HierarchyId
     term: int
-    register: Register  # the newest the candidate knows
+    register: Register  # the latest register that the candidate knows
 
 
 @dataclass(frozen=True, kw_only=True)
 class VoteReply:
-    """A voter's answer; `term` is of its newest vote when it refuses."""
+    """A voter's response to a `VoteRequest`. In a refusal, `term` is the term of the voter's latest vote."""
 
     hierarchy: HierarchyId
     term: int
     granted: bool
-    register: Register  # the newest the voter knows
+    register: Register  # the latest register that the voter knows
 
 
 Message = Forward | Reply | VoteRequest | VoteReply
@@ -269,19 +285,19 @@ Message = Forward | Reply | VoteRequest | VoteReply
 
 @dataclass(frozen=True, kw_only=True)
 class Question:
-    """What one agent asks another for people's sake, such as its events. The core hears of none."""
+    """An RPC request from one agent to another, for example for its event log. It bypasses the core."""
 
-    number: int  # the asker's own; the answer bears the same
+    number: int  # chosen by the caller and repeated in the response
     topic: str
     body: bytes
 
 
 @dataclass(frozen=True, kw_only=True)
 class Told:
-    """The answer to a question."""
+    """The response to an RPC request between agents."""
 
     number: int
-    body: bytes | None  # None: the agent doesn't know the topic, or can't read the question
+    body: bytes | None  # None if the agent does not know the topic or cannot decode the request
 
 
 Aside = Question | Told

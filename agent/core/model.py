@@ -1,7 +1,7 @@
-"""What the cluster is configured to be, as far as a decision can depend on it.
+"""The part of the cluster configuration that the core's decisions depend on.
 
-Built by `agent.config` from the TOML file, already checked: names are unique, dependencies exist
-and have no circle, `resources` is sorted children first.
+`agent.config` builds these objects from the TOML file and has already validated them: names are unique,
+dependencies exist and have no cycle, and `resources` is sorted with dependencies first.
 """
 
 from __future__ import annotations
@@ -14,79 +14,88 @@ from agent.core.ids import HierarchyId, NodeId, PathId, Tag
 
 @dataclass(frozen=True, kw_only=True)
 class Limits:
-    """How long each action may take, in milliseconds."""
+    """The timeout of each recovery kit action, in milliseconds."""
 
     restore_ms: int = 300_000
     remove_ms: int = 120_000
     check_ms: int = 20_000
     recover_ms: int = 300_000
-    restore_most_ms: int = 3_600_000  # restore and recover in all, while their kit reports progress
+    # Maximum total time of a restore or recover that keeps reporting progress.
+    restore_most_ms: int = 3_600_000
 
 
 @dataclass(frozen=True, order=True)
 class Thing:
-    """What a resource changes outside the agent. Two that touch the same thing are the same resource."""
+    """An external object that a resource manages, such as an IP address or a mount point.
+
+    Two resources that manage the same object are considered the same resource.
+    """
 
     name: str  # "address 10.1.0.10", "mount point /srv/db"
-    local: bool = False  # each node has its own; else there is one for the whole cluster
+    local: bool = False  # True if each node has its own; False if there is one for the whole cluster
 
 
 @dataclass(frozen=True, kw_only=True)
 class Resource:
-    """One thing a kit can restore and remove on a node."""
+    """The configuration of one resource, which a recovery kit starts (restores) and stops (removes)."""
 
     tag: Tag
     kit: str
-    depends_on: tuple[Tag, ...] = ()  # children: restored before, removed after this one
+    # Dependencies (children): restored before and removed after this resource.
+    depends_on: tuple[Tag, ...] = ()
     limits: Limits = Limits()
-    check_interval_ms: int = 10_000  # 0: this resource can't be checked (a script without quickCheck)
-    check_failures: int = 2  # this many checks in a row out of time are a failure
-    local_recovery: bool = True  # try `recover` before a failover; False also where the kit has none
-    max_recoveries: int = 3  # more than so many local recoveries …
-    recovery_window_ms: int = 3_600_000  # … within this long are a failover
-    failover: bool = True  # a failure that can't be fixed here moves the hierarchy
-    reasserts: bool = False  # others may undo it late (an API without compare-and-set): say it again
-    replicated: bool = False  # it holds data of which each node has a copy of its own
-    may_lose: str = ""  # what a takeover from a lost owner may cost; "": nothing that was acknowledged
-    touches: tuple[Thing, ...] = ()  # on any of its nodes
+    check_interval_ms: int = 10_000  # 0 if the resource cannot be checked (a script without quickCheck)
+    check_failures: int = 2  # this many consecutive check timeouts count as a failure
+    local_recovery: bool = True  # whether to try `recover` before a failover; False if the kit has none
+    max_recoveries: int = 3  # more local recoveries than this within the window cause a failover
+    recovery_window_ms: int = 3_600_000  # the window for `max_recoveries`
+    failover: bool = True  # whether a failure that cannot be recovered locally moves the hierarchy
+    # Whether to repeat the restore, because a late call to an API without compare-and-swap may undo it.
+    reasserts: bool = False
+    replicated: bool = False  # whether each node has its own replica of the resource's data
+    may_lose: str = ""  # describes the data that a failover may lose; "" if no acknowledged write is lost
+    touches: tuple[Thing, ...] = ()  # the objects that the resource manages on any of its nodes
 
 
 @dataclass(frozen=True, kw_only=True)
 class Confirmation:
-    """An operator is asked before a hierarchy is taken from an owner that is lost."""
+    """The settings for asking an operator to confirm a failover from a lost owner."""
 
-    within_ms: int  # after so long without an answer …
-    default: bool  # … this is the answer; True: take it
+    within_ms: int  # how long to wait for the operator's response
+    default: bool  # the response assumed after the timeout; True means fail over
 
 
 @dataclass(frozen=True, kw_only=True)
 class Hierarchy:
-    """Resources that belong together and move as a whole."""
+    """A group of resources that fails over as a unit, like a Pacemaker resource group."""
 
     name: HierarchyId
-    resources: tuple[Resource, ...]  # children before parents
-    nodes: tuple[NodeId, ...]  # those that may run it, highest priority (1) first
+    resources: tuple[Resource, ...]  # dependencies first
+    nodes: tuple[NodeId, ...]  # the nodes that may run it, highest priority (1) first
     switchback: Switchback = Switchback.INTELLIGENT
-    switchback_after_ms: int = 5_000  # automatic: the better node must have been fit for so long
-    failure_timeout_ms: int = 600_000  # how long a node that failed to run it is not tried again
-    confirm: Confirmation | None = None  # None: nobody is asked
-    on_shutdown: OnShutdown = OnShutdown.SWITCH_OVER  # of the machine that runs it
-    on_demand: bool = False  # held out of service at first and after each boot, until it is asked for
-    applications: tuple[Tag, ...] = ()  # of one on demand: without these it hasn't run; (): all count
+    # How long the preferred node must be eligible before an automatic switchback.
+    switchback_after_ms: int = 5_000
+    failure_timeout_ms: int = 600_000  # how long a node that failed to run it stays ineligible
+    confirm: Confirmation | None = None  # None if a failover needs no confirmation
+    on_shutdown: OnShutdown = OnShutdown.SWITCH_OVER  # applies when the host that runs it shuts down
+    on_demand: bool = False  # out of service initially and after each boot, until it is requested
+    # For an on-demand hierarchy: it counts as running only if one of these resources runs. If empty, any
+    # resource counts.
+    applications: tuple[Tag, ...] = ()
 
     def rank(self, node: NodeId) -> int:
-        """0 for the node of highest priority."""
+        """Return the position of `node` in the priority order, where 0 is the highest priority."""
         return self.nodes.index(node)
 
     @property
     def replicated(self) -> tuple[Tag, ...]:
-        """The resources whose data each node has a copy of."""
-        return tuple(each.tag for each in self.resources if each.replicated)
+        """Return the tags of the resources whose data is replicated to each node."""
+        return tuple(resource.tag for resource in self.resources if resource.replicated)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Heartbeat:
-    """How often nodes speak, and how long silence means death."""
+    """The heartbeat interval, and the length of silence after which a peer is declared lost."""
 
     interval_ms: int = 250
     dead_after_ms: int = 2_000
@@ -94,18 +103,18 @@ class Heartbeat:
 
 @dataclass(frozen=True, kw_only=True)
 class CommPath:
-    """One network by which nodes reach each other."""
+    """A network over which the nodes exchange heartbeats and messages."""
 
     name: PathId
-    priority: int  # 1 is tried first for messages; heartbeats use all
+    priority: int  # messages try priority 1 first; heartbeats use every path
 
 
 @dataclass(frozen=True, kw_only=True)
 class VoterList:
-    """Who votes, as a configuration has it; of two that differ the one of the greater number is in force."""
+    """The version of the cluster's set of voters. Of two different lists, the higher number is valid."""
 
-    number: int = 0  # one more with each change
-    mark: str = ""  # of the nodes, where they are, and the arbiter; "": not told
+    number: int = 0  # incremented at each membership change
+    mark: str = ""  # fingerprint of the nodes, their addresses and the arbiter; "" if not reported
 
 
 FIRST_VOTERS = VoterList()
@@ -113,7 +122,7 @@ FIRST_VOTERS = VoterList()
 
 @dataclass(frozen=True, kw_only=True)
 class Cluster:
-    """Everything `agent.core` knows of the configuration; the same on every node."""
+    """The cluster configuration as `agent.core` sees it. It is the same on every node."""
 
     name: str
     nodes: tuple[NodeId, ...]
@@ -121,42 +130,46 @@ class Cluster:
     hierarchies: tuple[Hierarchy, ...]
     heartbeat: Heartbeat = Heartbeat()
     quorum: Quorum = Quorum.NONE
-    witnesses: tuple[NodeId, ...] = ()  # among `nodes`: they vote and run nothing
-    arbiter: bool = False  # an outside vote is configured
-    arbiters: tuple[str, ...] = ()  # whose vote that is: a mark of each; two while one replaces the other
-    replaced: tuple[NodeId, ...] = ()  # whose machine is another one by now, once for each time
-    voters_mark: str = ""  # the same where the voters are the same; see `VoterList`
-    takeover_margin_ms: int = 100  # how much later than a grant's end a candidate takes over
-    alone_ms: int = 30_000  # how long an owner whose peers are away bears the arbiter's silence
+    witnesses: tuple[NodeId, ...] = ()  # a subset of `nodes` that vote but run no resources
+    arbiter: bool = False  # whether an external vote (DynamoDB or S3) is configured
+    arbiters: tuple[str, ...] = ()  # a fingerprint of each arbiter; there are two during an arbiter migration
+    replaced: tuple[NodeId, ...] = ()  # nodes whose host was replaced, listed once for each replacement
+    voters_mark: str = ""  # fingerprint of the set of voters; see `VoterList`
+    takeover_margin_ms: int = 100  # how long a candidate waits after a grant expires before it takes over
+    alone_ms: int = 30_000  # how long an owner without reachable peers tolerates an unreachable arbiter
     on_authority_lost: OnAuthorityLost = OnAuthorityLost.REBOOT
-    stop_within_ms: int = 0  # with OnAuthorityLost.STOP: every candidate waits that long too
-    fencing: Fencing = Fencing.NONE  # of a lost owner
-    isolation_check: bool = False  # a node that reaches too little of the outside doesn't campaign
-    startup_grace_ms: int = 30_000  # how long a cold start waits for nodes not heard yet
+    stop_within_ms: int = 0  # the stop timeout for OnAuthorityLost.STOP; candidates wait that much longer
+    fencing: Fencing = Fencing.NONE  # how a lost owner is fenced
+    isolation_check: bool = False  # if True, a node that reaches too few external addresses does not campaign
+    startup_grace_ms: int = 30_000  # how long a cold start waits for nodes that have not reported yet
 
     @property
     def voters(self) -> int:
-        """How many votes there are."""
+        """Return the total number of votes: one for each node, plus one for the arbiter."""
         return len(self.nodes) + (1 if self.arbiter else 0)
 
     @property
     def needs_arbiter(self) -> bool:
-        """Is there one, without whose vote no majority is left when a node is lost?"""
+        """Return whether there is an arbiter whose vote is needed for a majority after a node fails."""
         return self.arbiter and len(self.nodes) - 1 <= self.voters // 2
 
     @property
     def margin_ms(self) -> int:
-        """What a candidate waits beyond the end of a grant, for the old owner to be harmless."""
+        """Return how long a candidate waits after a lease expires for the old owner to stop or reset."""
         return self.takeover_margin_ms + self.stop_within_ms
 
     @property
     def runs_ms(self) -> int:
-        """How long after a heartbeat its sender may run something by the grants that answer it."""
+        """Return the lease duration plus the takeover margin.
+
+        This is how long after sending a heartbeat a node may still be running resources under the grants that
+        respond to that heartbeat.
+        """
         return self.heartbeat.dead_after_ms + self.margin_ms
 
     def hierarchy(self, name: HierarchyId) -> Hierarchy:
-        """The hierarchy of that name; KeyError if there is none."""
-        for each in self.hierarchies:
-            if each.name == name:
-                return each
+        """Return the hierarchy with this name. Raise KeyError if there is none."""
+        for hierarchy in self.hierarchies:
+            if hierarchy.name == name:
+                return hierarchy
         raise KeyError(name)

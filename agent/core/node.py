@@ -1,12 +1,12 @@
-"""One node of the cluster, as a function of what happens to it.
+"""The entry point of the core: one cluster node as a deterministic state machine.
 
-`Node.step(event)` takes what happened and answers with what to do, in the order of
-`effects.in_order`. Everything that a node decides goes through here; the same events give the same
-effects, in the simulator, in a replay and at three in the morning.
+`Node.step(event)` applies an event and returns the effects to execute, ordered by `effects.sort_effects`.
+Every decision of a node is made in this call. The same events produce the same effects in production, in the
+simulator and in a journal replay.
 
-Most events are ticks, and heartbeats that renew what is known. After a step that changed nothing the node
-knows until when nothing can come of those (`deadlines`), and cuts a step short until then. That is an economy
-and no knowledge: a node that goes on from the state alone decides the same.
+Most events are ticks, or heartbeats that only confirm the known state. After a step that changed nothing,
+`deadlines` says until when such events cannot change a decision, and the node skips the full step until then.
+This is only an optimization: a node that is rebuilt from `NodeState` alone makes the same decisions.
 """
 
 from __future__ import annotations
@@ -50,18 +50,19 @@ from agent.core.protocol_version import NEWEST, said_in, said_to
 from agent.core.reporting import report
 from agent.core.state import NodeState
 
-PAUSE_INTERVALS = 3  # this many heartbeat intervals without a step: the node itself was away
+# A gap between steps of more than this many heartbeat intervals means that this node was paused.
+PAUSE_INTERVALS = 3
 
 
 class Node:
-    """Decides for one node; see the module."""
+    """The state machine that makes all decisions for one node: it takes events and returns effects."""
 
     def __init__(self, state: NodeState) -> None:
-        """Go on from a state, e.g. one that a journal begins with."""
-        self.state = state  # all that it knows; for reports and journals, not for changing
+        """Resume from an existing state, such as the one at the start of a journal."""
+        self.state = state  # exposed for reports and journals; callers must not modify it
         self._parts = NodeContext(state)
-        self._known: Report | None = None  # the last one that had nothing new for the peers …
-        self._known_in = NEWEST  # … in this vocabulary
+        self._known: Report | None = None  # the last report that contained no change for the peers
+        self._known_in = NEWEST  # the protocol version in which that report was compared
 
     @classmethod
     def starting(
@@ -75,9 +76,11 @@ class Node:
         speaks: int = NEWEST,
         machine: str = "",
     ) -> Node:
-        """A node whose agent has just started; `same_boot`: the machine did not restart since `durable`.
+        """Create the node for an agent that has just started.
 
-        `machine` is its id; "" where nobody can tell, and then state that isn't its own isn't noticed.
+        `same_boot` is true if the host has not rebooted since `durable` was written. `machine` is the host's
+        machine id, or "" if it is unavailable. Without an id, state that was copied from another host is not
+        detected.
         """
         assert me in cluster.nodes, me
         state = new_state(me, cluster, durable, at, same_boot=same_boot, speaks=speaks, machine=machine)
@@ -85,21 +88,22 @@ class Node:
 
     @property
     def parts(self) -> NodeContext:
-        """Its parts; for reports."""
+        """Return the node's state and components, for building reports."""
         return self._parts
 
     def step(self, event: Event) -> list[Effect]:
-        """What to do about an event; the order of the list is part of the contract."""
+        """Apply an event and return the resulting effects, which must be executed in the order returned."""
         effects, deadlines = self._notice_pause(event.at), self._parts.deadlines
-        only_renews = not effects and self._only_renews(event)
+        is_routine = not effects and self._only_renews(event)
         effects += take_in(self._parts, event)
         if (
-            only_renews
+            is_routine
             and not effects
             and deadlines.is_quiet(event.at, heard=isinstance(event, HeartbeatHeard))
         ):
             return []
-        if isinstance(event, ActionFinished) and event.more:  # else hundreds of ends make as many reports
+        # Defer the decisions to the end of the batch, or hundreds of results would each publish a report.
+        if isinstance(event, ActionFinished) and event.more:
             deadlines.unsettle()
             return in_order(self._say(effects))
         deadlines.begin()
@@ -115,16 +119,16 @@ class Node:
         return in_order(self._say(effects)) if effects else effects
 
     def next_deadline(self) -> Instant:
-        """Step with a `Tick` no later than this, even if nothing happens.
+        """Return the instant by which the caller must deliver a `Tick` if no other event occurs.
 
-        Where heartbeats come regularly none is due between two of them.
+        While heartbeats arrive regularly, no periodic tick is due between two of them.
         """
         stepped_at, interval_ms = self.state.stepped_at, self.state.cluster.heartbeat.interval_ms
         due = min(self._parts.deadlines.next_at, later(stepped_at, interval_ms * 3 // 2))
         return max(due, later(stepped_at, 1))
 
     def _only_renews(self, event: Event) -> bool:
-        """Does it say no more than that time has passed, or that what is known to be well still is?"""
+        """Return whether the event is a tick, a heartbeat of a known peer run, or a passed routine check."""
         match event:
             case Tick():
                 return True
@@ -136,7 +140,7 @@ class Node:
                 return False
 
     def _pass_time(self, at: Instant) -> list[Effect]:
-        """What time alone brings about; after every event, for where much happens ticks are rare."""
+        """Process expired timers in every full step, because a busy node rarely receives a tick."""
         parts = self._parts
         return [
             *parts.liveness.tick(at),
@@ -150,7 +154,11 @@ class Node:
         ]
 
     def _reconcile(self, at: Instant) -> list[Effect]:
-        """Decide about each hierarchy; an agent that is stopping only ends what it has no authority for."""
+        """Decide the next steps for each hierarchy.
+
+        An agent that is exiting only stops hierarchies for which it has lost authority, and releases those
+        that are stopped.
+        """
         notice_grants(self._parts)
         effects = list[Effect]()
         for name in self._parts.machines:
@@ -163,7 +171,10 @@ class Node:
         return effects
 
     def _settle(self, name: HierarchyId, at: Instant) -> None:
-        """Have all who could know of it spoken? Others may run it, or come first for it, until then."""
+        """End a hierarchy's startup grace period once it expires or every peer has reported or is gone.
+
+        Until then, another node may be running the hierarchy or have priority for it.
+        """
         parts = self._parts
         if (grace_until := parts.grace_until(name)) is not None:
             waited = parts.deadlines.passed(grace_until, at)
@@ -171,13 +182,14 @@ class Node:
                 parts.machines[name].life.settled_at = at
 
     def _has_spoken(self, node: NodeId, name: HierarchyId) -> bool:
-        standing, report = self._parts.standing_of(node), self._parts.reported(node, name)
-        if standing in (PeerStanding.LEFT, PeerStanding.LOST):
+        """Return whether the peer has reported its probe of the hierarchy, or is lost or has left."""
+        status, peer_report = self._parts.standing_of(node), self._parts.reported(node, name)
+        if status in (PeerStanding.LEFT, PeerStanding.LOST):
             return True
-        return standing is PeerStanding.ALIVE and report is not None and report.probed
+        return status is PeerStanding.ALIVE and peer_report is not None and peer_report.probed
 
     def _notice_pause(self, at: Instant) -> list[Effect]:
-        """Time that this node slept through is held against nobody else."""
+        """Detect that this node was paused, and exclude the pause from the peers' heartbeat timeouts."""
         assert at >= self.state.stepped_at, (at, self.state.stepped_at)
         interval_ms = self.state.cluster.heartbeat.interval_ms
         gap_ms, self.state.stepped_at = at - self.state.stepped_at, at
@@ -189,32 +201,37 @@ class Node:
 
     def _expire_failures(self, at: Instant) -> list[Effect]:
         deadlines = self._parts.deadlines
-        over = [each.hierarchy for each in self.state.failures if deadlines.passed(each.until, at)]
+        expired = [
+            failure.hierarchy for failure in self.state.failures if deadlines.passed(failure.until, at)
+        ]
         return [
             effect
-            for name in over
+            for name in expired
             if name in self._parts.machines
             for effect in forget_failures(self._parts, name, at, say("failure-timed-out"))
         ]
 
     def _publish(self, at: Instant) -> list[Effect]:
-        """Say what changed, once it has; or what its peers understand of it has."""
-        vocabulary, whole = self._parts.vocabulary, report(self._parts, at)
-        if vocabulary == self._known_in and whole == self._known:
+        """Publish a new report revision if the report, converted to the cluster's version, has changed."""
+        version, full_report = self._parts.vocabulary, report(self._parts, at)
+        if version == self._known_in and full_report == self._known:
             return []
-        said = said_in(vocabulary, whole)
-        if said == self.state.published:
-            self._known, self._known_in = whole, vocabulary
+        downgraded = said_in(version, full_report)
+        if downgraded == self.state.published:
+            self._known, self._known_in = full_report, version
             return []
-        self.state.published = replace(said, revision=said.revision + 1)
+        self.state.published = replace(downgraded, revision=downgraded.revision + 1)
         return [Publish(self.state.published)]
 
     def _say(self, effects: list[Effect]) -> Iterator[Effect]:
-        """Each message in its receiver's words; one that it has no words for isn't sent."""
+        """Convert each message to its receiver's protocol version, and drop those that it cannot express.
+
+        Also add the hierarchy's maintenance record to each write to the arbiter.
+        """
         for effect in effects:
             if isinstance(effect, AskArbiter):
                 yield maintenance.told_to_arbiter(self.state, effect)
             elif not isinstance(effect, Send):
                 yield effect
-            elif message := said_to(self.state.peers[effect.to].vocabulary, effect.message):
-                yield effect if message is effect.message else Send(effect.to, message)
+            elif converted := said_to(self.state.peers[effect.to].vocabulary, effect.message):
+                yield effect if converted is effect.message else Send(effect.to, converted)

@@ -1,6 +1,6 @@
-"""What a notice says, as facts: the id of a text in agent/i18n, and the values that the text names.
+"""Translatable messages: the id of a text in agent/i18n, and the values for its placeholders.
 
-A phrase is plain JSON, so any version can store it and hand it on, whether or not it knows the text.
+A `Phrase` is plain JSON, so an agent of any version can store and forward it without knowing the text.
 """
 
 from __future__ import annotations
@@ -9,9 +9,12 @@ from collections.abc import Sequence
 from typing import Any, NewType
 
 Phrase = NewType("Phrase", dict[str, Any])
-Words = Phrase | str  # a string is a name, or what a kit or the system said: it is shown as it is
+Words = Phrase | str  # a string (a name, or output of a kit or the system) is shown untranslated
 
 
 def say(id_: str, /, **facts: Words | int | Sequence[Words]) -> Phrase:
-    """Return a message with its values. tests/i18n checks each call against the catalogues."""
+    """Return the translatable message with the catalogue id `id_` and the given placeholder values.
+
+    tests/i18n checks each call against the catalogues.
+    """
     return Phrase({"id": id_, **facts})

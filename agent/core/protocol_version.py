@@ -1,17 +1,21 @@
-"""What nodes may say to each other while agents of two versions work in one cluster.
+"""Protocol version negotiation, which lets agents of different releases work in one cluster.
 
-A cluster is upgraded node by node, and an agent can't know what a word means that came after it. So each
-says on its heartbeats which vocabulary it speaks. Keeps:
-- the cluster's vocabulary is the smallest that any of its nodes was last heard to speak: a node that is down
-  counts by what it spoke last, one that was never heard as one of the first release;
-- a word or a field of a later vocabulary isn't said: in its place stands the nearest older word, or the
-  field's default; a message or command isn't sent to a node that doesn't know it;
-- a register is told whole, for nodes compare it. Whoever sets a later field of it asks first whether all
-  nodes know it (`NodeContext.vocabulary`), and its default must be harmless: a node that doesn't know it
-  drops it.
+A cluster is upgraded one node at a time, and an agent cannot interpret values that were added after its
+release. Each agent therefore announces its protocol version (the field `vocabulary`) in its heartbeats.
 
-Whoever adds something that peers hear enters it below, with NEWEST, which rises with the first addition after
-a release. `tests/released/test_vocabulary.py` fails for what isn't entered.
+Invariants:
+- The cluster's version is the lowest version that any node last announced. A node that is down counts with
+  its last known version, and a node that has never been reached counts as the first release.
+- An enum value or field of a newer version is not sent. It is replaced by the closest older value or by the
+  field's default.
+- A message or command is not sent to a node that does not know its type.
+- A register is always sent unchanged, because nodes compare registers. Code that sets a newer field of a
+  register must first check that all nodes know it (`NodeContext.protocol_version`). The field's default must
+  be safe, because a node that does not know the field drops it.
+
+Register every addition that peers can receive in the tables below, under `CURRENT_VERSION`. Increment that
+constant with the first addition after a release. `tests/released/test_vocabulary.py` fails if an addition is
+not registered.
 """
 
 from __future__ import annotations
@@ -35,22 +39,25 @@ from agent.core.messages import (
     TrustReplica,
 )
 
-FIRST = 1  # of the first release, whose heartbeats don't say it
-NEWEST = 2  # of this version
-MAINTENANCE = 2  # the first that knows of it
-LONG_VOTES = 2  # the first that reads the arbiter's record of an owner that is alone (`authority.alone`)
-VOTER_LISTS = 2  # the first that minds by which voters that record is (`authority.voter_list`)
+FIRST = 1  # the version of the first release, whose heartbeats announce none
+NEWEST = 2  # the version of this agent
+MAINTENANCE = 2  # the first version that supports maintenance
+# The first version that reads an extended lease from the arbiter's record (`authority.extended_lease`).
+LONG_VOTES = 2
+# The first version that checks the voter list in the arbiter's record (`authority.membership`).
+VOTER_LISTS = 2
 
 _T = TypeVar("_T")
-_PLAIN: Final = frozenset({bool, int, str})  # most of a report: the same in every vocabulary
+# Types that are the same in every version; they make up most of a report.
+_PLAIN: Final = frozenset({bool, int, str})
 
 
 @dataclass(frozen=True)
 class Word:
-    """A later member of an enum that peers hear."""
+    """The protocol version that introduced an enum member, and the member to send to older peers instead."""
 
-    since: int  # vocabulary
-    before: Enum | None  # what says it best in an older one; None: its field is optional, and says nothing
+    since: int  # protocol version
+    before: Enum | None  # the closest older member; None leaves the optional field empty
 
 
 WORDS: dict[Enum, Word] = {
@@ -60,8 +67,8 @@ WORDS: dict[Enum, Word] = {
     Reason.CAMPAIGNING: Word(since=2, before=None),
     Reason.MAINTENANCE: Word(since=2, before=None),
 }
-# Later fields of what peers hear: from which vocabulary of the cluster on they are said. FIRST: always; an
-# agent that doesn't know them passes over them, and must miss nothing.
+# Fields added after the first release, with the lowest cluster version in which they are sent. A field with
+# `FIRST_VERSION` is always sent, so it must be safe for an older agent to ignore it.
 FIELDS: dict[tuple[type, str], int] = {
     (HierarchyReport, "touches"): FIRST,
     (HierarchyReport, "copies"): FIRST,
@@ -70,56 +77,63 @@ FIELDS: dict[tuple[type, str], int] = {
     (HierarchyReport, "yielded"): FIRST,
     (TrustReplica, "lose_writes_of"): FIRST,
     (Forward, "user"): FIRST,
-    (Report, "maintenance"): FIRST,  # it is begun only where all know it, and may be ended by those who do
-    (Report, "voter_list"): FIRST,  # it changes while agents run only where all know it
+    # Maintenance starts only if all nodes support it, but any node that supports it may end it.
+    (Report, "maintenance"): FIRST,
+    (Report, "voter_list"): FIRST,  # The list changes at run time only if all nodes support it.
     (Report, "lacks_arbiter"): FIRST,
 }
+# Message and command types added after the first release, with the version that introduced them.
 KINDS: dict[type, int] = {
     Question: 2,
     Told: 2,
     Maintain: MAINTENANCE,
-}  # later messages and commands: since which vocabulary
+}
 
-# What a word of a later vocabulary is heard as, by its field. Senders avoid such words, but an agent that was
-# put back to an older version may hear some until its own first heartbeat has arrived. None moves a service:
+# The replacement for an unknown enum value in a received report, by field name. Senders avoid such values,
+# but a downgraded agent may receive some until its first heartbeat has reached them. No replacement can cause
+# a service to move.
 HEARD: Mapping[str, tuple[type[Enum], Enum | None]] = {
-    "phase": (Phase, Phase.PROBING),  # only shown; neither stopped, running nor stuck. `probed` is told apart
-    "state": (ResourceState, ResourceState.UNKNOWN),  # it says neither that it runs there nor that it failed
-    "action": (Action, None),  # only shown
-    "waits_for": (Reason, None),  # only shown: what a node waits for is its own business
+    # Only displayed. PROBING implies neither stopped, running nor stuck, and `probed` is a separate field.
+    "phase": (Phase, Phase.PROBING),
+    "state": (ResourceState, ResourceState.UNKNOWN),  # implies neither running nor failed
+    "action": (Action, None),  # only displayed
+    "waits_for": (Reason, None),  # only displayed; no peer acts on it
     "holds": (Holds, Holds.UNKNOWN),
 }
 
 
 def common(speaks: int, others: list[int]) -> int:
-    """What every node of a cluster knows, of which these were last heard to speak so."""
+    """Return the highest protocol version that this node and all its peers support."""
     return min([speaks, *others])
 
 
 def said_in(vocabulary: int, value: _T) -> _T:
-    """The same in the words of that vocabulary; the very same object if it lacks none."""
+    """Return `value` converted to an older protocol version, or the same object if nothing has to change."""
     return cast(_T, _said_in(vocabulary, value)) if vocabulary < NEWEST else value
 
 
 def said_to(vocabulary: int, message: Message) -> Message | None:
-    """The message for an agent that speaks so; None if it has no words for it.
+    """Return `message` converted to a peer's protocol version, or None if that version cannot express it.
 
-    A command is said as it is or not at all: the nearest older words could mean something else.
+    A command is sent unchanged or not at all, because the closest older values could change its meaning.
     """
     command = message.command if isinstance(message, Forward) else None
-    if any(KINDS.get(type(each), FIRST) > vocabulary for each in (message, command)):
+    if any(KINDS.get(type(part), FIRST) > vocabulary for part in (message, command)):
         return None
-    said = said_in(vocabulary, message)
-    return said if said is message or command is None else None
+    converted = said_in(vocabulary, message)
+    return converted if converted is message or command is None else None
 
 
 def understood(content: Any) -> Any:
-    """A report as it came in, decoded to dicts and lists, with each unknown word as `HEARD` has it."""
+    """Replace unknown enum values in a received report with those from `UNKNOWN_VALUE_FALLBACKS`.
+
+    `content` is the report decoded to dicts and lists.
+    """
     match content:
         case dict():
             return {name: _understood(name, value) for name, value in content.items()}
         case list():
-            return [understood(each) for each in content]
+            return [understood(item) for item in content]
         case _:
             return content
 
@@ -127,34 +141,41 @@ def understood(content: Any) -> Any:
 def _understood(name: Any, value: Any) -> Any:
     if not isinstance(value, str) or name not in HEARD:
         return understood(value)
-    words, instead = HEARD[name]
-    if any(value == word.value for word in words):
+    enum_type, fallback = HEARD[name]
+    if any(value == member.value for member in enum_type):
         return value
-    return instead.value if instead is not None else None
+    return fallback.value if fallback is not None else None
 
 
 def _said_in(vocabulary: int, value: Any) -> Any:
     if value is None or type(value) in _PLAIN:
         return value
     if isinstance(value, Enum):
-        word = WORDS.get(value)
-        return value if word is None or word.since <= vocabulary else _said_in(vocabulary, word.before)
+        addition = WORDS.get(value)
+        return (
+            value
+            if addition is None or addition.since <= vocabulary
+            else _said_in(vocabulary, addition.before)
+        )
     if isinstance(value, tuple):
-        said = tuple(_said_in(vocabulary, each) for each in value)
-        return value if all(one is other for one, other in zip(said, value, strict=True)) else said
+        converted = tuple(_said_in(vocabulary, item) for item in value)
+        return value if all(new is old for new, old in zip(converted, value, strict=True)) else converted
     if isinstance(value, Register):
         return value
     changed = dict[str, Any]()
     for field in _fields(value.__class__):
-        now = getattr(value, field.name)
-        known = FIELDS.get((type(value), field.name), FIRST) <= vocabulary
-        then: Any = _said_in(vocabulary, now) if known else field.default
-        if then is not now and then != now:
-            changed[field.name] = then
+        current = getattr(value, field.name)
+        is_supported = FIELDS.get((type(value), field.name), FIRST) <= vocabulary
+        downgraded: Any = _said_in(vocabulary, current) if is_supported else field.default
+        if downgraded is not current and downgraded != current:
+            changed[field.name] = downgraded
     return replace(cast(Any, value), **changed) if changed else value
 
 
 @cache
 def _fields(kind: type) -> tuple[Field[Any], ...]:
-    """Of a dataclass; what is none has none. Each report is gone through, for as long as an upgrade takes."""
+    """Return the fields of a dataclass, or () for any other type.
+
+    The result is cached because every report is traversed for as long as an upgrade lasts.
+    """
     return fields(kind) if is_dataclass(kind) else ()

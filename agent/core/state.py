@@ -1,7 +1,7 @@
-"""Everything a node knows, as plain data.
+"""The complete state of one node, as plain data.
 
-The whole of it can be written down, copied and compared: the journal begins with it, a replay
-resumes from it, a search over small worlds hashes it.
+The state can be serialized, copied and compared. A journal starts with it, a replay resumes from it, and the
+model checker in the tests hashes it. Field names are therefore part of the journal format.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from agent.core.protocol_version import FIRST, NEWEST
 
 @dataclass
 class PathLife:
-    """One comm path to one peer."""
+    """The state of one comm path to one peer, and when its last heartbeat arrived."""
 
     heard_at: Instant
     state: PathState = PathState.DOWN
@@ -37,24 +37,24 @@ class PathLife:
 
 @dataclass
 class PeerLife:
-    """One peer."""
+    """This node's view of one peer: its liveness, its latest report and its protocol version."""
 
     paths: dict[PathId, PathLife]
     standing: PeerStanding = PeerStanding.NEVER_HEARD
-    since: Instant = NEVER  # of this standing
+    since: Instant = NEVER  # when `standing` last changed
     incarnation: int = 0
-    met_at: Instant = NEVER  # when that life of its agent was first heard
+    met_at: Instant = NEVER  # when this incarnation of the peer's agent was first seen
     report: Report | None = None
-    has_alone: tuple[HierarchyReport, ...] = ()  # hierarchies that this node's configuration hasn't got
-    lacks: tuple[HierarchyId, ...] = ()  # the other way round
-    unlike: tuple[HierarchyId, ...] = ()  # those that its configuration makes something else of
-    vocabulary: int = FIRST  # last heard, if only by an earlier life of this agent
-    runs_ms: int = 0  # the longest that it may still run something by a grant, by its own word …
-    runs_until: Instant = NEVER  # … which holds until then
+    has_alone: tuple[HierarchyReport, ...] = ()  # hierarchies that only the peer has configured
+    lacks: tuple[HierarchyId, ...] = ()  # hierarchies that only this node has configured
+    unlike: tuple[HierarchyId, ...] = ()  # hierarchies that the peer defines differently
+    vocabulary: int = FIRST  # last announced protocol version, possibly stored by a previous run
+    runs_ms: int = 0  # the longest `Cluster.runs_ms` that the peer announced and may still rely on
+    runs_until: Instant = NEVER  # until when `runs_ms` applies
 
 
 class Activity(Enum):
-    """Whether a resource runs here. UNKNOWN counts as running wherever that is the safe thing to think."""
+    """Whether a resource runs on this node. UNKNOWN is treated as running wherever that is safer."""
 
     UNKNOWN = "unknown"
     ACTIVE = "active"
@@ -63,69 +63,71 @@ class Activity(Enum):
 
 @dataclass
 class RunningAction:
-    """A kit's action in progress."""
+    """A recovery kit action that is in progress."""
 
     id: ActionId
     action: Action
     since: Instant
     cancelled: bool = False
-    started_before: bool | None = None  # what `ResourceLife.started` was
-    outdated: bool = False  # its parameters or limit aren't in force any more
+    started_before: bool | None = None  # the value of `ResourceRecord.started` before this action
+    outdated: bool = False  # whether a reload has since changed the resource's parameters or timeouts
 
 
 @dataclass(slots=True)
 class ResourceLife:
-    """One resource on this node."""
+    """The runtime state of one resource on this node: activity, current action, failures and timers."""
 
     activity: Activity = Activity.UNKNOWN
     running: RunningAction | None = None
-    probed: bool = False  # looked at once since the agent started
-    failed_why: str = ""  # not empty: it failed here and nothing has fixed it yet
-    unknown_why: str = ""  # not empty: the last check couldn't tell
+    probed: bool = False  # whether it has been checked at least once since the agent started
+    failed_why: str = ""  # the reason for a failure that has not been repaired yet, or ""
+    unknown_why: str = ""  # the reason why the last check was inconclusive, or ""
     needs_recovery: bool = False
     check_at: Instant = NEVER  # when the next check is due
-    # What rests on it failed then, or it was changed: a check begun since must say how it is.
+    # When its state became doubtful, for example because a dependent resource failed or its configuration
+    # changed. Only a check that starts at or after this instant clears the doubt.
     doubted_at: Instant | None = None
-    retry_at: Instant = NEVER  # an action that nobody answered isn't tried before this
+    retry_at: Instant = NEVER  # the earliest retry of an action whose result was unknown
     retries: int = 0
-    timeouts: int = 0  # checks out of time in a row
-    reassert_at: tuple[Instant, ...] = ()  # when it is to be said once more; the next first
-    recoveries: list[Instant] = field(default_factory=list)  # local recoveries within the window
-    # May it have been started here since the machine booted? None: by an earlier agent, perhaps. What never
-    # was needs no remove, so that a mistake in a new resource can't keep a hierarchy from ending.
+    timeouts: int = 0  # consecutive check timeouts
+    reassert_at: tuple[Instant, ...] = ()  # when to repeat the restore's change, earliest first
+    recoveries: list[Instant] = field(default_factory=list)  # times of the local recoveries within the window
+    # Whether it may have been started on this host since boot; None if a previous agent may have started it.
+    # A resource that was never started need not be removed successfully, so a misconfigured new resource
+    # cannot prevent its hierarchy from stopping.
     started: bool | None = False
-    added: bool = False  # or changed, by a reload, and not seen to work yet
-    retiring: bool = False  # a new configuration changes it, or hasn't got it: it goes out of service
-    stopped: bool = False  # by an operator, who lets the rest of the hierarchy run
+    added: bool = False  # added or changed by a reload, and not seen to work yet
+    retiring: bool = False  # being stopped because a pending configuration changes or removes it
+    stopped: bool = False  # stopped by an operator while the rest of the hierarchy keeps running
 
     @property
     def is_out(self) -> bool:
-        """Is it to be out of service though its hierarchy isn't?"""
+        """Return whether the resource must be stopped even though its hierarchy is in service."""
         return self.retiring or self.stopped
 
 
 class Goal(Enum):
-    """What this node wants of a hierarchy here."""
+    """The target state of a hierarchy on this node."""
 
-    PROBE = "probe"  # know first
+    PROBE = "probe"  # only find out which resources are running
     UP = "up"
     DOWN = "down"
 
 
 @dataclass
 class Trouble:
-    """A failure that couldn't be fixed in place."""
+    """A resource failure that local recovery could not repair, and that may cause a failover."""
 
     tag: Tag
     why: str
-    told: bool = False  # people know that there is nowhere to go
+    told: bool = False  # whether the alarm that no failover is possible has been raised
     retry_at: Instant = NEVER
     fault: Fault = Fault.HERE
 
 
 @dataclass
 class Leaving:
-    """A running hierarchy is being stopped here: who gets it."""
+    """The release to perform once a hierarchy has stopped: its successor, or a hold out of service."""
 
     successor: NodeId | None = None
     held: bool = False
@@ -133,7 +135,7 @@ class Leaving:
 
 @dataclass
 class Confirming:
-    """An operator was asked whether it shall be taken from a lost owner."""
+    """A failover from a lost owner that is waiting for, or has received, an operator's confirmation."""
 
     owner: NodeId
     since: Instant
@@ -142,7 +144,7 @@ class Confirming:
 
 @dataclass
 class Trusting:
-    """An operator's word that this node's copy of the data may be used; good until then."""
+    """An operator's override that lets this node use its replica of the data, valid until `until`."""
 
     trust: Trust
     until: Instant
@@ -150,88 +152,95 @@ class Trusting:
 
 @dataclass
 class Candidacy:
-    """What speaks for and against this node's taking a hierarchy; begun anew whenever somebody runs it."""
+    """The state of this node's attempt to take over a hierarchy. It is reset whenever a node runs it."""
 
-    free_since: Instant | None = None  # since when this node could take it, were it its turn
-    wanted_until: Instant | None = None  # an operator wants it here: seek it until then
+    free_since: Instant | None = None  # since when this node could take over if it were first in line
+    wanted_until: Instant | None = None  # until when to keep trying after an operator requested this node
     trusting: Trusting | None = None
-    vouched_off: tuple[NodeId, ...] = ()  # an operator's word that these machines run nothing any more
-    vouched_term: int = 0  # of the register when the newest such word was given
+    vouched_off: tuple[NodeId, ...] = ()  # nodes whose hosts an operator confirmed to be running nothing
+    vouched_term: int = 0  # the register's term at the latest such confirmation
     confirming: Confirming | None = None
-    waits_for: Reason | None = None  # what keeps this node, whose turn it is, from taking or starting it
+    waits_for: Reason | None = None  # why this node, although first in line, does not take over or start it
 
 
 @dataclass
 class Unremoved:
-    """A resource that can't be removed here, not even by force."""
+    """A resource that could not be stopped on this node, even by a forced remove."""
 
     tag: Tag
     why: str
     since: Instant
-    serial: int | None = None  # of the record of it; when that is on disk the node ends itself
-    stays: bool = False  # the node isn't reset for it: it is left to an operator
+    # Serial of the `Persist` that records it; the node self-fences once that is on disk.
+    serial: int | None = None
+    stays: bool = False  # True if the node does not self-fence and leaves the resource to an operator
 
 
 @dataclass
 class Past:
-    """What may be left of a hierarchy from before, and how sure that is."""
+    """Facts about earlier runs of a hierarchy, used to judge whether parts of it may still be running."""
 
-    untried: bool = False  # as far as this node knows, it has never been in service anywhere
-    in_part: bool = False  # an earlier agent ran it: a check that fails doesn't prove that nothing is left
-    was_up: bool = False  # an agent has brought it up here since the machine booted, or begun to
-    unknown: bool = False  # this node's memory is gone: one may have, though nothing tells
+    untried: bool = False  # as far as this node knows, it has never been in service on any node
+    # A previous agent ran it, so a failed check does not prove that it is fully stopped.
+    in_part: bool = False
+    was_up: bool = False  # an agent has started it, or begun to, on this host since boot
+    unknown: bool = False  # this node lost its state, so an agent may have started it without a record
 
 
 @dataclass
 class HierarchyLife:
-    """One hierarchy on this node."""
+    """The runtime state of one hierarchy on this node."""
 
     resources: dict[Tag, ResourceLife]
     goal: Goal = Goal.PROBE
     goal_since: Instant = NEVER
-    arrived: bool = False  # the goal was reached once
-    hands_off: bool = False  # it is in maintenance
+    arrived: bool = False  # whether the current goal has been reached once
+    hands_off: bool = False  # whether the hierarchy is in maintenance
     past: Past = field(default_factory=Past)
     unremoved: Unremoved | None = None
-    ending: bool = False  # this node was told to end itself for it
+    ending: bool = False  # whether self-fencing has been ordered because of this hierarchy
     trouble: Trouble | None = None
-    tries: int = 0  # local tries with nowhere to go, since the last arrival or hour of calm
+    # Local retries while no failover was possible; reset once in service or after a quiet hour.
+    tries: int = 0
     tried_at: Instant = NEVER
     leaving: Leaving | None = None
-    begun: Instant = NEVER  # when this node began to look after it
-    settled_at: Instant | None = None  # when every peer's word on it was heard, or the grace for that ended
-    told_at: Instant = NEVER  # when a peer last told a newer register
+    begun: Instant = NEVER  # when this agent started to manage the hierarchy
+    settled_at: Instant | None = None  # when every peer had reported on it, or the startup grace period ended
+    told_at: Instant = NEVER  # when a peer last sent a newer register
     candidacy: Candidacy = field(default_factory=Candidacy)
-    better_since: Instant | None = None  # since when a node of higher priority is fit
-    reach: Reach | None = None  # as kits here found it last
-    outreached: dict[NodeId, Instant] = field(default_factory=dict)  # which fit nodes reach more, since when
-    harmless_by: Instant | None = None  # without authority: everything must be down here by then
-    replicas: dict[Tag, tuple[NodeId, ...]] = field(default_factory=dict)  # as kits here last said
-    awaited: dict[NodeId, Instant] = field(default_factory=dict)  # until when their copies may be not in sync
-    copies: dict[Tag, CopyReport] = field(default_factory=dict)  # this node's, as kits here found them last
+    better_since: Instant | None = None  # since when a node of higher priority has been eligible
+    reach: Reach | None = None  # the latest count of reachable targets from the local kits
+    # Eligible nodes that reach more targets than this node, and since when.
+    outreached: dict[NodeId, Instant] = field(default_factory=dict)
+    harmless_by: Instant | None = None  # after authority is lost: the deadline for stopping all its resources
+    # The in-sync nodes of each resource, as last reported by the local kits.
+    replicas: dict[Tag, tuple[NodeId, ...]] = field(default_factory=dict)
+    # Until when each node's replica may be out of sync without an alarm.
+    awaited: dict[NodeId, Instant] = field(default_factory=dict)
+    # This node's replicas, as last reported by the local kits.
+    copies: dict[Tag, CopyReport] = field(default_factory=dict)
 
     @property
     def settled(self) -> bool:
-        """Is no peer's word on it waited for?"""
+        """Return whether the node has stopped waiting for its peers' first reports on this hierarchy."""
         return self.settled_at is not None
 
     @property
     def stuck(self) -> bool:
-        """Something of it can't be removed here, or not in time."""
+        """Return whether a resource of the hierarchy could not be stopped on this node, or not in time."""
         return self.ending or self.unremoved is not None
 
 
 @dataclass
 class Pending:
-    """A takeover on its way to the disk."""
+    """A takeover whose new register has not been written to disk yet."""
 
-    serial: int  # of the first Persist that holds it
+    serial: int  # serial of the first `Persist` that contains the register
     register: Register
 
 
 @dataclass(frozen=True)
 class Former:
-    """What was known of a hierarchy when it left the configuration."""
+    """The last register and vote of a hierarchy that was removed from the configuration."""
 
     register: Register
     vote: VoteRecord
@@ -239,42 +248,42 @@ class Former:
 
 @dataclass
 class OwnershipLife:
-    """Authority in mode `none`."""
+    """The registers (ownership records) of all hierarchies, and the progress of writing them to disk."""
 
     registers: dict[HierarchyId, Register]
-    # A file without a hierarchy may be a mistake. When it is back, it is held as it was, no other copies
-    # count than did before, and a promise to vote still binds.
+    # A hierarchy may have been removed from the file by mistake. If it is added again, its out-of-service
+    # hold and its in-sync set are unchanged, and this node's vote is still binding.
     former: dict[HierarchyId, Former] = field(default_factory=dict)
     pending: dict[HierarchyId, Pending] = field(default_factory=dict)
-    serial: int = 0  # of the newest Persist
-    durable_serial: int = 0  # of the newest Persist that is done
-    store_failed: str = ""  # why the newest record isn't on disk
+    serial: int = 0  # serial of the latest `Persist`
+    durable_serial: int = 0  # serial of the latest completed `Persist`
+    store_failed: str = ""  # why the latest write to disk failed, or ""
     store_retry_at: Instant = NEVER
 
 
 @dataclass
 class OutsideLife:
-    """What is known of `isolation_check`."""
+    """The state of the isolation check, which probes the external addresses in `isolation_check`."""
 
-    asked_at: Instant | None = None  # a probe is under way
+    asked_at: Instant | None = None  # when the probe in progress started; None if there is none
     answered_at: Instant | None = None
-    cut_off: bool = False  # fewer than half answered
-    was_cut_off: bool = False  # by the answer before that
+    cut_off: bool = False  # whether fewer than half of the addresses responded
+    was_cut_off: bool = False  # the value of `cut_off` after the previous probe
 
 
 @dataclass
 class FenceLife:
-    """What is known of making one lost peer harmless."""
+    """The progress of fencing one lost peer."""
 
     under_way: bool = False
-    evidence: str = ""  # not empty: it is harmless, and hasn't been heard since
+    evidence: str = ""  # not empty if the peer is fenced and has sent no heartbeat since
     failed_why: str = ""
     retry_at: Instant = NEVER
 
 
 @dataclass
 class ForwardedCommand:
-    """A command handed to a peer; its answer must come by `until`."""
+    """An operator's command that was forwarded to a peer, whose reply must arrive by `until`."""
 
     to: NodeId
     until: Instant
@@ -282,26 +291,26 @@ class ForwardedCommand:
 
 @dataclass
 class RemedyLife:
-    """For how long this node remembers that it ended itself."""
+    """A record of a recent self-fence of this node, retained until `until` to prevent a reboot loop."""
 
     remedy: Remedy
     until: Instant
-    told: bool = False
-    forgiven: bool = False  # an operator fixed it: this node may take the hierarchy from another again
+    told: bool = False  # whether the alarm about the self-fence has been raised
+    forgiven: bool = False  # an operator cleared the failure, so this node may take over the hierarchy again
 
 
 @dataclass(frozen=True)
 class AskedKit:
-    """What a kit here was asked, and the node whose operator waits for the answer."""
+    """A command that a local kit is executing, and the node on which the operator awaits the response."""
 
     by: NodeId
     command: AskKit
-    user: str = ""  # who it was
+    user: str = ""  # the operator's name
 
 
 @dataclass
 class NodeState:
-    """All that one node knows."""
+    """The complete, serializable state of one node's core."""
 
     me: NodeId
     cluster: Cluster
@@ -309,7 +318,7 @@ class NodeState:
     peers: dict[NodeId, PeerLife]
     hierarchies: dict[HierarchyId, HierarchyLife]
     ownership: OwnershipLife
-    speaks: int = NEWEST  # vocabulary of this agent
+    speaks: int = NEWEST  # the protocol version of this agent
     quorum: QuorumLife = field(default_factory=QuorumLife)
     outside: OutsideLife = field(default_factory=OutsideLife)
     fences: dict[NodeId, FenceLife] = field(default_factory=dict)
@@ -319,14 +328,17 @@ class NodeState:
     asked_kits: dict[RequestId, AskedKit] = field(default_factory=dict)
     next_action: int = 1
     published: Report | None = None
-    machine: str = ""  # this one's id
-    watchdog_ms: int = 0  # its watchdog can't be told to fire sooner; 0: it has none
-    first_instant: Instant = NEVER  # for a guardian that had none at this start: `NodeContext.harmless_by`
-    left_alone: tuple[HierarchyId, ...] = ()  # they need no grants: `departure.come_back`
-    maintenance: list[Maintenance] = field(default_factory=list)  # the newest word on each thing, over or not
-    epoch_ms: int | None = None  # the wall clock's time at the instant 0, as it was last read
-    addressed: bool = True  # it has an address of this node's on a comm path
-    departing: bool = False  # the machine is about to stop
+    machine: str = ""  # the machine id of this host
+    watchdog_ms: int = 0  # the watchdog's minimum timeout; 0 if there is no watchdog
+    # The deadline for a guardian that had none at startup; see `NodeContext.self_fence_deadline`.
+    first_instant: Instant = NEVER
+    # Unattended hierarchies that need no lease; see `policy.shutdown`.
+    left_alone: tuple[HierarchyId, ...] = ()
+    # The latest record for each hierarchy and node, including ended ones.
+    maintenance: list[Maintenance] = field(default_factory=list)
+    epoch_ms: int | None = None  # Unix time in milliseconds at instant 0, from the latest clock reading
+    addressed: bool = True  # whether this host has one of the node's comm path addresses
+    departing: bool = False  # whether the host is shutting down
     stopping: bool = False
-    stopped_at: Instant = NEVER  # when it was asked to
+    stopped_at: Instant = NEVER  # when the agent was asked to exit
     said_goodbye: bool = False

@@ -1,1 +1,1 @@
-"""What would happen if: the same core, on copies of the nodes' states, in virtual time."""
+"""The what-if simulation behind `kage plan`, which runs the core on copies of node states in virtual time."""

@@ -1,4 +1,4 @@
-"""What may be asked about: things that can happen to a cluster."""
+"""The incidents and operations whose consequences `kage plan` can simulate."""
 
 from __future__ import annotations
 
@@ -11,46 +11,46 @@ from agent.core.model import Cluster
 
 @dataclass(frozen=True)
 class NodeLost:
-    """A machine loses its power."""
+    """A simulated incident in which a node's host loses power."""
 
     node: NodeId
 
 
 @dataclass(frozen=True)
 class PathLost:
-    """Nothing is heard on a comm path any more, between any nodes."""
+    """A simulated incident in which a comm path fails between all nodes."""
 
     path: PathId
 
 
 @dataclass(frozen=True)
 class ResourceFailed:
-    """A resource stops working where it runs, and can't be repaired there."""
+    """A simulated incident in which a resource fails and cannot be recovered on its current node."""
 
     tag: Tag
 
 
 @dataclass(frozen=True)
 class NodeLeaves:
-    """A machine is about to stop, cleanly."""
+    """A simulated clean shutdown of a node's host."""
 
     node: NodeId
 
 
 @dataclass(frozen=True)
 class AgentStops:
-    """An agent ends cleanly, as when its package is upgraded; what it runs goes on."""
+    """A simulated clean stop of an agent, as in a package upgrade. The node's services keep running."""
 
     node: NodeId
 
 
 @dataclass(frozen=True, kw_only=True)
 class ConfigReplaced:
-    """Every node puts another configuration in force."""
+    """A simulated activation of a new configuration on every node."""
 
     cluster: Cluster
-    replaced: tuple[Tag, ...]  # taken out of service, and started with other parameters
-    removed: tuple[Tag, ...]  # taken out of service, and forgotten
+    replaced: tuple[Tag, ...]  # stopped, then started with new parameters
+    removed: tuple[Tag, ...]  # stopped and no longer managed
     grown: tuple[Tag, ...]
     altered: tuple[Tag, ...]
 

@@ -1,7 +1,8 @@
-"""A cluster of copies in virtual time. Each node decides by `Node.step`, as ever; nothing outside is touched.
+"""A discrete-event simulation of the cluster, started from snapshots of the nodes' states.
 
-What the nodes want done goes as it is known to go: kits take as long as before; disks, the arbiter and fences
-work, unless the copies say that one of them doesn't.
+Each simulated node makes its decisions with the real `Node.step`, and nothing outside the simulation is
+changed. Kit actions take as long as they did in the past. Disks, the arbiter and fencing work, unless a
+snapshot shows that one of them is failing.
 """
 
 from __future__ import annotations
@@ -63,67 +64,68 @@ from agent.plan.incidents import (
 )
 
 WAY_MS, DISK_MS, ARBITER_MS, PROBE_MS = 1, 5, 20, 20
-LOOK_MS = 50  # until a node sees that what a new configuration changes is out of service
+LOOK_MS = 50  # how often a node polls whether the resources that a new configuration changes have stopped
 REQUEST = RequestId("plan")
-UNMENDABLE = (
-    Action.CHECK,
-    Action.RESTORE,
-    Action.RECOVER,
-)  # what fails of a resource that is broken for good
+# The actions that fail on a permanently broken resource.
+UNMENDABLE = (Action.CHECK, Action.RESTORE, Action.RECOVER)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Snapshot:
-    """All that one node knew at one moment."""
+    """A copy of one node's complete state at one instant."""
 
     state: NodeState
-    at: Instant  # by its clock
-    incarnation: int  # of its agent
+    at: Instant  # on that node's clock
+    incarnation: int  # the incarnation of that node's agent
 
 
 @dataclass(eq=False)
 class SimulatedNode:
-    """One node's copy, as it goes on."""
+    """One node in the simulation: its core, its clock offset and its simulated resources."""
 
     name: NodeId
     node: Node
     incarnation: int
-    began: Instant  # its clock when the rehearsal begins
+    began: Instant  # the node's clock at the start of the simulation
     working: set[Tag]
-    deaf_to: frozenset[tuple[PathId, NodeId]]  # paths from peers that are down already
+    deaf_to: frozenset[tuple[PathId, NodeId]]  # the (path, peer) pairs that were already down in the snapshot
     spoke_at: int = 0
-    due: int = 0  # its next tick
+    due: int = 0  # the simulation time of its next tick
     actions: dict[ActionId, tuple[Tag, Action]] = field(default_factory=dict)
 
     def clock(self, now: int) -> Instant:
-        """CLOCK_BOOTTIME there."""
+        """Convert the simulation time `now` to this node's CLOCK_BOOTTIME."""
         return later(self.began, now)
 
 
 class Rehearsal:
-    """See the top of this file. Times are milliseconds since its beginning."""
+    """A simulated cluster that delivers events to each node's core and emulates the resulting effects.
+
+    Times are milliseconds since the start of the simulation.
+    """
 
     def __init__(self, snapshots: Mapping[NodeId, Snapshot], lengths: Lengths) -> None:
-        """The states are used up."""
+        """Start the simulation from `snapshots`, whose states it modifies in place."""
         self.now, self._lengths = 0, lengths
         self._agenda: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self._sequence = 0
-        self.nodes = {name: _understudy(name, each) for name, each in snapshots.items()}
-        self.left = dict[NodeId, SimulatedNode]()  # whose agents have ended cleanly; what they ran goes on
+        self.nodes = {name: _understudy(name, snapshot) for name, snapshot in snapshots.items()}
+        # Nodes whose agent stopped cleanly; their services keep running.
+        self.left = dict[NodeId, SimulatedNode]()
         self.notices: list[tuple[int, NodeId, Notice]] = []
-        self.refused = ""  # why a command was
+        self.refused = ""  # the reason why the simulated command was rejected, or ""
         self.news_at = 0
-        self.behind = set[NodeId]()  # which have an earlier configuration in force than the one to come
+        self.behind = set[NodeId]()  # nodes that have not activated the new configuration yet
         self._told = set[tuple[object, ...]]()
         self.broken: set[tuple[NodeId, Tag]] = set()
         self._cut: set[PathId] = set()
         self._store = _known_records(self.nodes.values())
-        for each in self.nodes.values():
-            self._take_up(each)
-            self._beat(each)
+        for simulated in self.nodes.values():
+            self._take_up(simulated)
+            self._beat(simulated)
 
     def begin(self, incident: Incident, asked: NodeId) -> None:
-        """It happens now; a command is given to the node `asked`."""
+        """Inject an incident at the current time. An operator's command is delivered to node `receiver`."""
         match incident:
             case NodeLost(node):
                 self.nodes.pop(node, None)
@@ -137,25 +139,27 @@ class Rehearsal:
                 self._tell(self.nodes[node], Stopping)
             case ConfigReplaced():
                 self.behind = set(self.nodes)
-                for each in list(self.nodes.values()):
-                    self._tell(each, Retiring, (*incident.replaced, *incident.removed))
-                    self._replace(each, incident)
+                for simulated in list(self.nodes.values()):
+                    self._tell(simulated, Retiring, (*incident.replaced, *incident.removed))
+                    self._replace(simulated, incident)
             case _:
                 self._tell(self.nodes[asked], CommandGiven, REQUEST, incident)
 
     @property
     def is_busy(self) -> bool:
-        """Does any kit start or stop something?"""
-        looks = (Action.CHECK, Action.REASSERT)
-        return any(kind not in looks for each in self.nodes.values() for _, kind in each.actions.values())
+        """Return whether any node is starting, stopping or recovering a resource."""
+        routine = (Action.CHECK, Action.REASSERT)
+        return any(
+            kind not in routine for simulated in self.nodes.values() for _, kind in simulated.actions.values()
+        )
 
     def play(self) -> Iterator[None]:
-        """Go on for as long as somebody asks, an event at a time."""
+        """Process one event per iteration, until the caller stops iterating or no node is left."""
         while self.nodes:
-            first = min(self.nodes.values(), key=lambda each: each.due)
+            first = min(self.nodes.values(), key=lambda simulated: simulated.due)
             if self._agenda[0][0] <= first.due:
-                self.now, _, what, args = heapq.heappop(self._agenda)
-                what(*args)
+                self.now, _, callback, args = heapq.heappop(self._agenda)
+                callback(*args)
             else:
                 self.now = first.due
                 self._tell(first, Tick)
@@ -171,7 +175,7 @@ class Rehearsal:
         self._later(ms, self._tell, to, kind, *args)
 
     def _tell(self, to: SimulatedNode, kind: Callable[..., Event], *args: Any) -> None:
-        """Nothing reaches a node that is dead."""
+        """Deliver an event to a node, if it is still running, and emulate the resulting effects."""
         if self.nodes.get(to.name) is not to:
             return
         for effect in to.node.step(kind(to.clock(self.now), *args)):
@@ -181,8 +185,8 @@ class Rehearsal:
     def _carry_out(self, by: SimulatedNode, effect: Effect) -> None:  # noqa: C901, PLR0912 (one case each)
         match effect:
             case Persist(serial):
-                if why := by.node.state.ownership.store_failed:
-                    self._answer(DISK_MS, by, PersistFailed, serial, why)
+                if error := by.node.state.ownership.store_failed:
+                    self._answer(DISK_MS, by, PersistFailed, serial, error)
                 else:
                     self._answer(DISK_MS, by, Persisted, serial)
             case Publish():
@@ -210,17 +214,17 @@ class Rehearsal:
             case Notify(notice):
                 self._note(by.name, notice)
             case _:
-                pass  # nobody asks a kit here
+                pass  # The simulation sends no commands to kits.
 
     def _note(self, by: NodeId, notice: Notice) -> None:
-        """What is told again and again is no news."""
+        """Record a notice. Only the first of several similar notices counts as progress."""
         self.notices.append((self.now, by, notice))
-        about = by, notice.kind, notice.hierarchy, notice.tag, notice.peer, notice.action
-        if about not in self._told:
-            self._told.add(about)
+        key = by, notice.kind, notice.hierarchy, notice.tag, notice.peer, notice.action
+        if key not in self._told:
+            self._told.add(key)
             self.news_at = self.now
 
-    # Between nodes
+    # Network
 
     def _beat(self, by: SimulatedNode) -> None:
         if self.nodes.get(by.name) is by:
@@ -239,29 +243,30 @@ class Rehearsal:
         return [path for path in paths if path not in self._cut and (path, by.name) not in to.deaf_to]
 
     def _hear(self, by: SimulatedNode, sender: SimulatedNode, path: PathId, answers: Instant) -> None:
+        """Deliver a heartbeat from `sender`, followed by its report if the receiver lacks that revision."""
         state = sender.node.state
-        said, life = state.published, sender.incarnation
-        revision = said.revision if said is not None else None
-        spoken = state.speaks, state.cluster.runs_ms
-        self._tell(by, HeartbeatHeard, sender.name, path, life, answers, revision, *spoken)
-        known = by.node.state.peers[sender.name].report
-        if said is not None and (known is None or known.revision < said.revision):
-            self._tell(by, ReportHeard, sender.name, life, said)
+        report, incarnation = state.published, sender.incarnation
+        revision = report.revision if report is not None else None
+        announced = state.speaks, state.cluster.runs_ms
+        self._tell(by, HeartbeatHeard, sender.name, path, incarnation, answers, revision, *announced)
+        known_report = by.node.state.peers[sender.name].report
+        if report is not None and (known_report is None or known_report.revision < report.revision):
+            self._tell(by, ReportHeard, sender.name, incarnation, report)
 
     def _send(self, by: SimulatedNode, to: NodeId, message: Message) -> None:
         peer = self.nodes.get(to)
         if peer is not None and self._ways(by, peer):
             self._answer(WAY_MS, peer, MessageHeard, by.name, message)
 
-    # Outside
+    # Arbiter, isolation check and fencing
 
     def _ask_arbiter(self, by: SimulatedNode, asked: AskArbiter) -> None:
-        """A store that replaces a record only on condition."""
-        seat = by.node.state.quorum.seats[asked.hierarchy]
-        if seat.arbiter.trouble:
-            within_ms = by.node.state.cluster.heartbeat.dead_after_ms // 3
-            unanswered = ArbiterOutcome.UNANSWERED, None, None, seat.arbiter.trouble
-            self._answer(within_ms, by, ArbiterAnswered, asked.request, *unanswered)
+        """Emulate the arbiter as a compare-and-swap store, unless it was already failing for this node."""
+        election = by.node.state.quorum.seats[asked.hierarchy]
+        if election.arbiter.trouble:
+            timeout_ms = by.node.state.cluster.heartbeat.dead_after_ms // 3
+            unanswered = ArbiterOutcome.UNANSWERED, None, None, election.arbiter.trouble
+            self._answer(timeout_ms, by, ArbiterAnswered, asked.request, *unanswered)
             return
         record, version = self._store.get(asked.hierarchy, (None, None))
         outcome = ArbiterOutcome.OK
@@ -278,7 +283,7 @@ class Rehearsal:
 
     def _fence(self, by: SimulatedNode, node: NodeId) -> None:
         self.nodes.pop(node, None)
-        self._tell(by, FencingEnded, node, True, "it is off")
+        self._tell(by, FencingEnded, node, True, "the node is powered off")
 
     # Kits
 
@@ -295,61 +300,70 @@ class Rehearsal:
         outcome = outcome or self._outcome(by, tag, kind)
         if outcome is Outcome.OK and kind in (Action.RESTORE, Action.RECOVER):
             by.working.add(tag)
-        why = "as planned" if outcome is Outcome.FAILED else ""
-        self._tell(by, ActionFinished, action, outcome, why)
+        detail = "simulated failure" if outcome is Outcome.FAILED else ""
+        self._tell(by, ActionFinished, action, outcome, detail)
 
     def _outcome(self, by: SimulatedNode, tag: Tag, action: Action) -> Outcome:
-        """Well, but for what is broken; a check that couldn't tell can't tell now."""
+        """Return the simulated result of an action.
+
+        Actions succeed unless the resource is broken. A check fails if the resource is not running, and stays
+        inconclusive if it was inconclusive before.
+        """
         if (by.name, tag) in self.broken and action in UNMENDABLE:
             return Outcome.FAILED
         if action is not Action.CHECK:
             return Outcome.OK
-        lives = (each.resources.get(tag) for each in by.node.state.hierarchies.values())
-        if any(life is not None and life.unknown_why for life in lives):
+        records = (hierarchy.resources.get(tag) for hierarchy in by.node.state.hierarchies.values())
+        if any(record is not None and record.unknown_why for record in records):
             return Outcome.UNKNOWN
         return Outcome.OK if tag in by.working else Outcome.FAILED
 
     def _break(self, tag: Tag) -> None:
-        """Half an interval before its next check: on average it is found so late."""
-        for each in self.nodes.values():
-            if tag not in each.working:
+        """Break a resource half an interval before its next check, which is the average detection delay."""
+        for simulated in self.nodes.values():
+            if tag not in simulated.working:
                 continue
-            each.working.discard(tag)
-            self.broken.add((each.name, tag))
-            for machine in each.node.parts.machines.values():
-                if (life := machine.life.resources.get(tag)) is not None:
+            simulated.working.discard(tag)
+            self.broken.add((simulated.name, tag))
+            for machine in simulated.node.parts.machines.values():
+                if (record := machine.life.resources.get(tag)) is not None:
                     interval_ms = machine.spec_of(tag).check_interval_ms
-                    life.check_at = later(each.began, self.now + interval_ms // 2)
+                    record.check_at = later(simulated.began, self.now + interval_ms // 2)
 
     def _replace(self, by: SimulatedNode, new: ConfigReplaced) -> None:
-        """Once nobody runs any more what another configuration changes."""
-        gone = (*new.replaced, *new.removed)
-        if any(each.node.parts.resource_is_active(tag) for each in self.nodes.values() for tag in gone):
+        """Activate the new configuration on a node once no node runs a replaced or removed resource."""
+        affected = (*new.replaced, *new.removed)
+        if any(
+            simulated.node.parts.resource_is_active(tag)
+            for simulated in self.nodes.values()
+            for tag in affected
+        ):
             self._later(LOOK_MS, self._replace, by, new)
             return
         self._tell(by, ConfigLoaded, new.cluster, new.replaced, new.grown, new.altered)
         self.behind.discard(by.name)
 
-    # The beginning
+    # Initialization
 
     def _take_up(self, by: SimulatedNode) -> None:
-        """What was under way when the copy was made ends here, too."""
+        """Schedule the completion of every operation that was in progress when the snapshot was taken."""
         state = by.node.state
         if state.ownership.durable_serial < state.ownership.serial and not state.ownership.store_failed:
             self._answer(DISK_MS, by, Persisted, state.ownership.serial)
-        for name, seat in state.quorum.seats.items():
-            if seat.arbiter.asked:  # nobody knows what became of it: it is asked anew
-                held = self._store.get(name, (None, None))
+        for name, election in state.quorum.seats.items():
+            # The result of the request is unknown, so a conflict makes the node repeat it.
+            if election.arbiter.asked:
+                stored = self._store.get(name, (None, None))
                 self._answer(
-                    ARBITER_MS, by, ArbiterAnswered, seat.arbiter.asked, ArbiterOutcome.CONFLICT, *held
+                    ARBITER_MS, by, ArbiterAnswered, election.arbiter.asked, ArbiterOutcome.CONFLICT, *stored
                 )
         if state.outside.asked_at is not None:
             self._probe(by)
         for node, fence in state.fences.items():
             if fence.under_way:
                 self._later(self._lengths.fence.ms, self._fence, by, node)
-        for life in state.hierarchies.values():
-            for tag, resource in life.resources.items():
+        for hierarchy in state.hierarchies.values():
+            for tag, resource in hierarchy.resources.items():
                 if resource.running is not None:
                     self._go_on(by, tag, resource.running)
 
@@ -360,18 +374,23 @@ class Rehearsal:
 
 
 def _understudy(name: NodeId, copy: Snapshot) -> SimulatedNode:
-    lives = [life for each in copy.state.hierarchies.values() for life in each.resources.items()]
+    """Create a simulated node from a snapshot of a real node."""
+    records = [
+        entry for hierarchy in copy.state.hierarchies.values() for entry in hierarchy.resources.items()
+    ]
     return SimulatedNode(
         name,
         Node(copy.state),
         copy.incarnation,
         began=max(copy.at, copy.state.stepped_at),
-        working={tag for tag, life in lives if life.activity is Activity.ACTIVE and not life.failed_why},
+        working={
+            tag for tag, record in records if record.activity is Activity.ACTIVE and not record.failed_why
+        },
         deaf_to=frozenset(
             (path, peer)
-            for peer, life in copy.state.peers.items()
-            for path, way in life.paths.items()
-            if way.state is PathState.DOWN
+            for peer, peer_state in copy.state.peers.items()
+            for path, path_record in peer_state.paths.items()
+            if path_record.state is PathState.DOWN
         ),
     )
 
@@ -380,13 +399,13 @@ Held = tuple[ArbiterRecord, str] | tuple[None, None]
 
 
 def _known_records(nodes: Iterable[SimulatedNode]) -> dict[HierarchyId, Held]:
-    """What the arbiter holds, as the node knows that read it last."""
-    found = dict[HierarchyId, tuple[int, Held]]()
-    for each in nodes:
-        for name, seat in each.node.state.quorum.seats.items():
-            life = seat.arbiter
-            if life.read and life.record is not None and life.version is not None:
-                age_ms = each.began - life.known_at
-                if name not in found or age_ms < found[name][0]:
-                    found[name] = age_ms, (life.record, life.version)
-    return {name: held for name, (_, held) in found.items()}
+    """Return the arbiter's record for each hierarchy, taken from the node that read it most recently."""
+    newest = dict[HierarchyId, tuple[int, Held]]()
+    for simulated in nodes:
+        for name, election in simulated.node.state.quorum.seats.items():
+            arbiter = election.arbiter
+            if arbiter.read and arbiter.record is not None and arbiter.version is not None:
+                age_ms = simulated.began - arbiter.known_at
+                if name not in newest or age_ms < newest[name][0]:
+                    newest[name] = age_ms, (arbiter.record, arbiter.version)
+    return {name: stored for name, (_, stored) in newest.items()}

@@ -1,4 +1,5 @@
-"""Pools that the cluster runs: on which nodes their instances belong. Pure, as the core is.
+"""Pure planning logic that decides on which nodes the instances of a managed pool run.
 
-Not a word of it is about ownership: an instance too many harms nobody, so none needs a majority's grant.
+Like the core, this package performs no I/O. Pools have no ownership: a surplus instance does no harm, so an
+instance needs no lease from a majority.
 """

@@ -1,7 +1,9 @@
-"""When something that passes its checks is better begun anew: it is old or slow, or its memory grows.
+"""Health policies, which restart a service that passes its checks but is too old, slow or large.
 
-Keeps: what nobody can tell is no breach; nothing is begun anew more often than the file allows, nor for
-ever if that doesn't help.
+Invariants:
+- An unknown metric never violates a policy.
+- A service is not restarted more often than the policy allows.
+- Restarts stop if they repeatedly fail to help.
 """
 
 from __future__ import annotations
@@ -14,83 +16,85 @@ from agent.core.phrases import Phrase, say
 
 
 class PolicyMode(Enum):
-    """What becomes of a breach."""
+    """The response to a violation of a health policy."""
 
-    MONITOR = "monitor"  # people are told
-    SUPERVISED = "supervised"  # an operator is asked
-    AUTOMATIC = "automatic"  # it is begun anew
+    MONITOR = "monitor"  # only emit a notice
+    SUPERVISED = "supervised"  # ask an operator to approve a restart
+    AUTOMATIC = "automatic"  # restart without approval
 
 
 class Reaction(Enum):
-    """How a hierarchy begins anew; an instance of a pool always starts where it was."""
+    """The way a health policy restarts a hierarchy. A pool instance always restarts on the same node."""
 
     SWITCH_OVER = "switch-over"  # on another node
-    RESTART = "restart"  # where it is
+    RESTART = "restart"  # on the same node
 
 
 @dataclass(frozen=True, kw_only=True)
 class Policy:
-    """[health.NAME]"""
+    """The settings of one health policy, from a `[health.NAME]` table of the configuration."""
 
     name: str
-    of: tuple[HierarchyId, ...]  # pools and hierarchies
+    of: tuple[HierarchyId, ...]  # the pools and hierarchies that the policy applies to
     older_than_ms: int | None = None
     requests_above: int | None = None
-    memory_above: int | None = None  # percent of what it may have
+    memory_above: int | None = None  # percent of the memory limit
     slower_than_ms: int | None = None
-    lasting_ms: int = 300_000  # of the two before this
+    lasting_ms: int = 300_000  # how long the memory or response time threshold must be exceeded
     mode: PolicyMode = PolicyMode.MONITOR
     reaction: Reaction = Reaction.SWITCH_OVER
-    restarts_most: int = 3  # in a row that don't help: it isn't well for `restart_every_ms` after any of them
-    restart_every_ms: int = 3_600_000  # between two
+    # The maximum number of consecutive restarts that do not help. A restart has helped if the service then
+    # stays healthy for `restart_every_ms`.
+    restarts_most: int = 3
+    restart_every_ms: int = 3_600_000  # the minimum interval between two restarts
 
 
 @dataclass(frozen=True, kw_only=True)
 class Figures:
-    """Of one instance, or of a hierarchy in service; None: unknown."""
+    """The health metrics of one pool instance or one running hierarchy. None means unknown."""
 
     age_ms: int | None = None
-    memory: float | None = None  # percent
-    requests: int | None = None  # that it got since it began
-    answer_ms: int | None = None  # until it answers, on average
+    memory: float | None = None  # percent of the memory limit
+    requests: int | None = None  # requests received since it started
+    answer_ms: int | None = None  # average response time
 
 
 @dataclass(frozen=True, kw_only=True)
 class HealthRecord:
-    """What is known of one policy and one thing that it is about."""
+    """The history of one pool instance or hierarchy under one health policy. Times are Unix milliseconds."""
 
-    full_since_ms: int | None = None  # it has had too much memory
-    slow_since_ms: int | None = None
-    unwell_ms: int = 0  # since 1970: when it last had too much, was slow, or nobody could tell
-    restarted_ms: int = 0  # the same of its new start; 0: never
-    in_a_row: int = 0
+    full_since_ms: int | None = None  # since when memory use has exceeded the threshold
+    slow_since_ms: int | None = None  # since when the response time has exceeded the threshold
+    unwell_ms: int = 0  # when memory use or response time was last too high or unknown
+    restarted_ms: int = 0  # when the policy last restarted it; 0 if never
+    in_a_row: int = 0  # consecutive restarts that have not helped
 
 
 def seen(policy: Policy, record: HealthRecord, figures: Figures, at_ms: int) -> HealthRecord:
-    """With the newest figures."""
+    """Return `record` updated with the latest metrics."""
     is_full = _exceeds(figures.memory, policy.memory_above)
     is_slow = _exceeds(figures.answer_ms, policy.slower_than_ms)
-    is_well = _is_within(figures.memory, policy.memory_above) and _is_within(
+    is_healthy = _is_within(figures.memory, policy.memory_above) and _is_within(
         figures.answer_ms, policy.slower_than_ms
     )
-    unwell_ms = record.unwell_ms if is_well else at_ms
-    helped = at_ms - max(unwell_ms, record.restarted_ms) >= policy.restart_every_ms
+    unhealthy_ms = record.unwell_ms if is_healthy else at_ms
+    helped = at_ms - max(unhealthy_ms, record.restarted_ms) >= policy.restart_every_ms
     return replace(
         record,
         full_since_ms=(record.full_since_ms or at_ms) if is_full else None,
         slow_since_ms=(record.slow_since_ms or at_ms) if is_slow else None,
-        unwell_ms=unwell_ms,
+        unwell_ms=unhealthy_ms,
         in_a_row=0 if helped else record.in_a_row,
     )
 
 
 def breach(policy: Policy, record: HealthRecord, figures: Figures, at_ms: int) -> Phrase | None:
-    """What is wrong by a policy, if anything is."""
-    lasting_ms = policy.lasting_ms
-    if record.full_since_ms is not None and at_ms - record.full_since_ms >= lasting_ms:
-        return say("breach-memory", percent=policy.memory_above or 0, seconds=lasting_ms // 1_000)
-    if record.slow_since_ms is not None and at_ms - record.slow_since_ms >= lasting_ms:
-        return say("breach-slow", ms=policy.slower_than_ms or 0, seconds=lasting_ms // 1_000)
+    """Return a message that describes how the policy is violated, or None if it is not."""
+    duration_ms = policy.lasting_ms
+    if record.full_since_ms is not None and at_ms - record.full_since_ms >= duration_ms:
+        return say("breach-memory", percent=policy.memory_above or 0, seconds=duration_ms // 1_000)
+    if record.slow_since_ms is not None and at_ms - record.slow_since_ms >= duration_ms:
+        return say("breach-slow", ms=policy.slower_than_ms or 0, seconds=duration_ms // 1_000)
     if _exceeds(figures.requests, policy.requests_above):
         return say("breach-requests", count=policy.requests_above or 0)
     if policy.older_than_ms is not None and _exceeds(figures.age_ms, policy.older_than_ms):
@@ -103,21 +107,25 @@ def _exceeds(figure: float | None, most: float | None) -> bool:
 
 
 def _is_within(figure: float | None, most: float | None) -> bool:
-    """Is it certain?"""
+    """Return whether there is no threshold, or the value is known and does not exceed it."""
     return most is None or (figure is not None and figure <= most)
 
 
 def is_due(policy: Policy, record: HealthRecord, at_ms: int) -> bool:
-    """Has it had its time since the last new start?"""
+    """Return whether the policy's minimum interval since the last restart has passed."""
     return not record.restarted_ms or at_ms - record.restarted_ms >= policy.restart_every_ms
 
 
 def is_hopeless(policy: Policy, record: HealthRecord) -> bool:
-    """New starts don't help it."""
+    """Return whether the policy's maximum number of consecutive unsuccessful restarts has been reached."""
     return record.in_a_row >= policy.restarts_most
 
 
 def restarted(record: HealthRecord, at_ms: int) -> HealthRecord:
-    """It is being begun anew; for its age or its requests that needn't help."""
-    was_unwell = record.full_since_ms is not None or record.slow_since_ms is not None
-    return HealthRecord(restarted_ms=at_ms, in_a_row=record.in_a_row + was_unwell)
+    """Return a new record for a service that is being restarted.
+
+    Only a restart for memory use or response time counts toward the restart limit. A restart for age or
+    request count does not.
+    """
+    was_unhealthy = record.full_since_ms is not None or record.slow_since_ms is not None
+    return HealthRecord(restarted_ms=at_ms, in_a_row=record.in_a_row + was_unhealthy)

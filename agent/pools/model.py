@@ -1,4 +1,4 @@
-"""What a pool is configured to be, and what is known of the nodes that could run it."""
+"""The configuration of a managed pool, and the reported state of the nodes that can run its instances."""
 
 from __future__ import annotations
 
@@ -11,60 +11,63 @@ from agent.core.model import Hierarchy
 
 
 class Mode(Enum):
-    """Who decides where instances run."""
+    """The placement mode of a pool, which determines who decides where its instances run."""
 
-    AUTOMATIC = "automatic"  # the coordinator
-    SUPERVISED = "supervised"  # it proposes, an operator decides
-    MANUAL = "manual"  # an operator
+    AUTOMATIC = "automatic"  # the coordinator decides
+    SUPERVISED = "supervised"  # the coordinator proposes and an operator approves
+    MANUAL = "manual"  # an operator decides
 
 
 @dataclass(frozen=True, kw_only=True)
 class PoolSpec:
-    """[pool.NAME] of a pool that the cluster runs."""
+    """The settings of a managed pool, from a `[pool.NAME]` table of the configuration."""
 
-    hierarchy: Hierarchy  # what one instance consists of; `nodes` are those that may run one
-    least: int = 1  # instances
-    most: int = 1
+    hierarchy: Hierarchy  # the resources of one instance; its `nodes` are those that may run an instance
+    least: int = 1  # the minimum number of instances
+    most: int = 1  # the maximum number of instances
     mode: Mode = Mode.AUTOMATIC
-    memory_mib: int = 0  # that one instance needs
-    after: tuple[HierarchyId, ...] = ()  # started only while these are in service
-    change_every_ms: int | None = None  # between two changes that the load asks for; None: as starts take
-    answer_within_ms: int = 900_000  # a proposal that nobody answers is refused then
+    memory_mib: int = 0  # the memory that one instance needs
+    after: tuple[HierarchyId, ...] = ()  # instances start only while these hierarchies are in service
+    # The minimum interval between load-driven changes; None derives it from the start time.
+    change_every_ms: int | None = None
+    answer_within_ms: int = 900_000  # a proposal without a response is rejected after this time
 
     @property
     def name(self) -> HierarchyId:
-        """Its instance goes by the same name on each node."""
+        """Return the pool's name, which is also the name of its instance's hierarchy on each node."""
         return self.hierarchy.name
 
     @property
     def nodes(self) -> tuple[NodeId, ...]:
-        """Those that may run an instance, in the order of the file."""
+        """Return the nodes that may run an instance, in configuration order."""
         return self.hierarchy.nodes
 
 
 class InstanceState(Enum):
-    """What has become of an instance on one node."""
+    """The state of a pool's instance on one node."""
 
     UP = "up"
     STARTING = "starting"
     STOPPING = "stopping"
     DOWN = "down"
-    FAILED = "failed"  # and it couldn't be repaired there
-    UNKNOWN = "unknown"  # its agent has yet to look, or hasn't that pool in its configuration
+    FAILED = "failed"  # failed, and local recovery did not help
+    UNKNOWN = "unknown"  # the agent has not checked it yet, or does not have the pool configured
 
 
 @dataclass(frozen=True, kw_only=True)
 class Worker:
-    """A node that may run instances, by its own last word."""
+    """The last reported state of a node that may run pool instances."""
 
     node: NodeId
-    heard: bool = True  # lately
-    silent_ms: int = 0  # since it was heard last
-    zone: str = ""  # availability zone; "": unknown
-    cpu: float | None = None  # of all its cores, 0 to 1, on average over a minute; None: unknown
-    shares: Mapping[HierarchyId, float] = field(default_factory=dict)  # of that, by pool, as far as known
+    heard: bool = True  # whether the node has reported recently
+    silent_ms: int = 0  # time since its last report
+    zone: str = ""  # availability zone; "" if unknown
+    cpu: float | None = None  # one-minute average load of all cores, from 0 to 1; None if unknown
+    # Each pool's part of `cpu`, where known.
+    shares: Mapping[HierarchyId, float] = field(default_factory=dict)
     memory_free_mib: int | None = None
-    resting: bool = False  # in maintenance: it gets no instance, and keeps those that it has
+    resting: bool = False  # in maintenance: it gets no new instances and keeps its existing ones
     instances: Mapping[HierarchyId, InstanceState] = field(default_factory=dict)
-    why: Mapping[HierarchyId, str] = field(default_factory=dict)  # one failed
-    starts_ms: Mapping[HierarchyId, int] = field(default_factory=dict)  # how long the last one took to start
+    why: Mapping[HierarchyId, str] = field(default_factory=dict)  # the reason for each failed instance
+    # The duration of each pool's last start.
+    starts_ms: Mapping[HierarchyId, int] = field(default_factory=dict)

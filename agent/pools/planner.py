@@ -1,11 +1,12 @@
-"""Where instances belong: what to start and stop next, from what the nodes tell of themselves.
+"""The pool planner, which decides from the workers' reports which instances to start and stop next.
 
-Keeps:
-- an instance that was lost, or is missing, is replaced at once; what the load asks for waits its time, one
-  change of a pool after the other;
-- nothing is stopped if fewer than `least` would be left, nor before what takes its place works;
-- where it failed lately it starts only if fewer than `least` were there otherwise, and nothing else is free;
-- what isn't known moves nothing: a load that nobody can tell is neither high nor low.
+Invariants:
+- A lost or missing instance is replaced immediately. Load-driven changes are rate-limited and are made one at
+  a time in each pool.
+- No instance is stopped if that would leave fewer than the pool's minimum, or before its replacement works.
+- An instance starts on a node where it recently failed only if the pool would otherwise be below its minimum
+  and no other node is free.
+- Unknown values cause no change: an unknown load is neither high nor low.
 """
 
 from __future__ import annotations
@@ -21,17 +22,19 @@ from agent.core.phrases import Phrase, Words, say
 from agent.pools.model import InstanceState, Mode, PoolSpec, Worker
 from agent.pools.state import PoolState
 
-BUSY, BUSY_FOR_MS = 0.8, 60_000  # of what the instances can do
-IDLE, IDLE_FOR_MS = 0.6, 600_000  # that they would have with one fewer
-CHANGE_AFTER_STARTS = 20  # times as long as a start takes
-CHANGE_EVERY_MS, CHANGE_WITHIN_MS = 60_000, 600_000  # the least of that, and the most: a start may have hung
-WORTH = 0.05  # of the busiest node's load: what a move from it has to save
+BUSY, BUSY_FOR_MS = 0.8, 60_000  # scale out after the load exceeds this share of capacity for this long
+# Scale in after the load with one instance fewer would stay below this for this long.
+IDLE, IDLE_FOR_MS = 0.6, 600_000
+CHANGE_AFTER_STARTS = 20  # the default interval between changes, as a multiple of an instance's start time
+# Bounds of that interval; the upper one matters if a start hung.
+CHANGE_EVERY_MS, CHANGE_WITHIN_MS = 60_000, 600_000
+WORTH = 0.05  # a move must reduce the busiest node's load by at least this fraction
 _UNKNOWN_CPU = 0.5
 _RUNS = (InstanceState.UP, InstanceState.STARTING, InstanceState.STOPPING)
 
 
 class Why(Enum):
-    """What a change is for; its text is `pool-for-VALUE` in agent/i18n."""
+    """The reason for a change to a pool. Its display text is `pool-for-VALUE` in agent/i18n."""
 
     MISSING = "missing"
     LOST = "lost"
@@ -44,31 +47,37 @@ class Why(Enum):
 
 @dataclass(frozen=True)
 class Change:
-    """One instance more, one fewer, or one in another's place."""
+    """A planned change to a pool: start an instance, stop one, or move one to another node."""
 
     pool: HierarchyId
     why: Why
     start: NodeId | None = None
     stop: NodeId | None = None
-    not_again_until_ms: int = 0  # it failed where it stops
-    because: Words = field(default="", compare=False)  # more than `why` says
+    not_again_until_ms: int = 0  # if the instance failed: until when the node in `stop` is avoided
+    because: Words = field(default="", compare=False)  # a more specific reason than `why`
 
     @property
     def matter(self) -> str:
-        """Who refuses this has refused what else is of the same; each loss is one of its own."""
+        """Return the key under which an operator's rejection of this change is stored.
+
+        A rejection applies to all changes with the same key. Each lost instance has its own key.
+        """
         return f"{self.why.name} {self.stop}" if self.why is Why.LOST else self.why.name
 
 
 @dataclass(frozen=True, kw_only=True)
 class Trend:
-    """Since when a pool's load asks for a change."""
+    """The times since which a pool has been continuously overloaded or underloaded."""
 
     busy_since_ms: int | None = None
     idle_since_ms: int | None = None
     is_late: bool = False
 
     def after(self, load: float | None, count: int, at_ms: int, *, is_late: bool = False) -> Trend:
-        """With the load that its `count` instances have now; `is_late`: requests miss a goal of theirs."""
+        """Return the trend updated with the current `load` of the pool's `count` instances.
+
+        `is_late` is true if requests miss their response time goal, which counts as overload.
+        """
         busy = is_late or (load is not None and load > BUSY)
         idle = not busy and load is not None and count > 1 and load * count / (count - 1) < IDLE
         return Trend(
@@ -80,69 +89,75 @@ class Trend:
 
 @dataclass(frozen=True, kw_only=True)
 class View:
-    """All that a plan rests on."""
+    """The planner's inputs: the time, the workers' reports, the running hierarchies and the pools' loads."""
 
-    at_ms: int  # since 1970
+    at_ms: int  # Unix time
     workers: Mapping[NodeId, Worker]
     in_service: frozenset[HierarchyId] = frozenset()
-    loads: Mapping[HierarchyId, float] = field(
-        default_factory=dict
-    )  # of those that are known, 0 to 1 and more
+    # The load of each pool for which it is known, as a fraction of capacity. It can exceed 1.
+    loads: Mapping[HierarchyId, float] = field(default_factory=dict)
     trends: Mapping[HierarchyId, Trend] = field(default_factory=dict)
 
 
 def changes(specs: Sequence[PoolSpec], pages: Mapping[HierarchyId, PoolState], view: View) -> list[Change]:
-    """What to change now, by the file's order; whoever is to agree has yet to be asked."""
-    promised = Counter[NodeId]()  # memory in MiB, to what hasn't started yet
+    """Return the changes to make to all pools now, in configuration order.
+
+    The caller must still obtain an operator's approval for changes to supervised pools.
+    """
+    reserved_mib = Counter[NodeId]()  # memory reserved for instances that are not up yet
     for spec in specs:
         for node in pages.get(spec.name, PoolState()).runs:
             worker = view.workers.get(node)
             if worker is not None and worker.instances.get(spec.name) is not InstanceState.UP:
-                promised[node] += spec.memory_mib
-    found = list[Change]()
-    moving = any(page.leaving in page.runs for page in pages.values())
+                reserved_mib[node] += spec.memory_mib
+    planned = list[Change]()
+    moving = any(pool_state.leaving in pool_state.runs for pool_state in pages.values())
     for spec in specs:
-        page = pages.get(spec.name, PoolState())
-        refused = {matter for matter, until_ms in page.denied if view.at_ms < until_ms}
-        for change in _Pool(spec, page, view, promised).changes():
-            if change.matter in refused:
+        pool_state = pages.get(spec.name, PoolState())
+        rejected = {key for key, until_ms in pool_state.denied if view.at_ms < until_ms}
+        for change in _Pool(spec, pool_state, view, reserved_mib).changes():
+            if change.matter in rejected:
                 continue
             if change.why is Why.BALANCE and change.start is not None:
                 if moving:
-                    continue  # each changes what the next one rests on
+                    continue  # Move one instance at a time, because each move changes the loads.
                 moving = True
-            found.append(change)
+            planned.append(change)
             if change.start is not None:
-                promised[change.start] += spec.memory_mib or 1  # the next pool rather looks elsewhere
-    return found
+                reserved_mib[change.start] += spec.memory_mib or 1  # Make the next pool prefer another node.
+    return planned
 
 
 def free_nodes(spec: PoolSpec, page: PoolState, view: View) -> list[NodeId]:
-    """Those that could take an instance more, the best first."""
+    """Return the nodes that could run an additional instance of the pool, best first."""
     return _Pool(spec, page, view, Counter()).free()
 
 
 def shortage(spec: PoolSpec, page: PoolState, view: View) -> Phrase | None:
-    """Why too few instances are there, though nothing is to change; None: enough are, or soon will be."""
+    """Return a message if the pool has too few instances and the planner cannot add any, or else None."""
     pool, is_manual = _Pool(spec, page, view, Counter()), page.mode_at(spec, view.at_ms) is Mode.MANUAL
-    least, there = len(page.runs) if is_manual else spec.least, len(pool.working)
-    if page.stopped or there >= least or set(spec.after).difference(view.in_service):
+    minimum, running = len(page.runs) if is_manual else spec.least, len(pool.working)
+    if page.stopped or running >= minimum or set(spec.after).difference(view.in_service):
         return None
     if not is_manual and any(pool.urgent()):
         return None
-    why = say("pool-is-manual" if is_manual else "no-worker-free")
+    reason = say("pool-is-manual" if is_manual else "no-worker-free")
     return say(
-        "pool-has-one" if there == 1 else "pool-has", pool=spec.name, count=there, least=least, why=why
+        "pool-has-one" if running == 1 else "pool-has",
+        pool=spec.name,
+        count=running,
+        least=minimum,
+        why=reason,
     )
 
 
 def lost(spec: PoolSpec, page: PoolState, view: View) -> list[NodeId]:
-    """Where an instance belongs and is none, nor about to be."""
+    """Return the nodes that are assigned an instance but neither run it nor are about to."""
     return [*_Pool(spec, page, view, Counter()).broken]
 
 
 def meet(spec: PoolSpec, page: PoolState, workers: Mapping[NodeId, Worker]) -> PoolState:
-    """With what ran on workers before they were first heard of it: it goes on."""
+    """Return the pool state with the instances adopted that newly reporting workers already run."""
     states = {
         node: workers[node].instances.get(spec.name, InstanceState.UNKNOWN)
         for node in spec.nodes
@@ -150,23 +165,24 @@ def meet(spec: PoolSpec, page: PoolState, workers: Mapping[NodeId, Worker]) -> P
     }
     new = [node for node, state in states.items() if state is not InstanceState.UNKNOWN]
     up = (InstanceState.UP, InstanceState.STARTING)
-    run = [node for node in new if states[node] in up and node not in (*page.runs, *page.not_on)]
-    return replace(page, met=(*page.met, *new), runs=page.runs if page.stopped else (*page.runs, *run))
+    adopted = [node for node in new if states[node] in up and node not in (*page.runs, *page.not_on)]
+    return replace(page, met=(*page.met, *new), runs=page.runs if page.stopped else (*page.runs, *adopted))
 
 
 def still_needed(
     spec: PoolSpec, page: PoolState, workers: Mapping[NodeId, Worker], as_served: Callable[[Worker], Worker]
 ) -> list[NodeId]:
-    """Where one is up that has been replaced, and goes on until enough others have clients.
+    """Return the nodes whose unassigned instance must keep running until enough others serve clients.
 
-    Its agent may only have been away for a moment, or be new. `as_served`: a worker, with what has no
-    clients yet as starting.
+    Such an instance may have been replaced because its agent was briefly unreachable, or it may be on a
+    worker that is new to the pool. `as_served` returns a worker's state in which instances that receive no
+    client traffic yet count as starting.
     """
-    ends = {*page.runs, *page.not_on, page.roll.now if page.roll is not None else None}
+    excluded = {*page.runs, *page.not_on, page.roll.now if page.roll is not None else None}
     others = [
         node
         for node in spec.nodes
-        if node not in ends and workers[node].instances.get(spec.name) is InstanceState.UP
+        if node not in excluded and workers[node].instances.get(spec.name) is InstanceState.UP
     ]
     if page.stopped or not others:
         return []
@@ -179,14 +195,15 @@ def _is_up(spec: PoolSpec, worker: Worker) -> bool:
 
 
 def denied(page: PoolState, change: Change, until_ms: int) -> PoolState:
-    """The page without that change: until then nobody is asked about it again."""
-    others = (each for each in page.denied if each[0] != change.matter)
+    """Return the pool state with a rejection of `change`, which is not proposed again until `until_ms`."""
+    others = (entry for entry in page.denied if entry[0] != change.matter)
     return replace(page, denied=(*others, (change.matter, until_ms)))
 
 
 def carried_out(page: PoolState, change: Change, at_ms: int) -> PoolState:
-    """The page with that change."""
-    moves = change.why is Why.BALANCE and change.start is not None  # the old one goes once the new one is up
+    """Return the pool state with `change` applied."""
+    # The old instance stops once the new one is up.
+    moves = change.why is Why.BALANCE and change.start is not None
     runs = [node for node in page.runs if moves or node != change.stop]
     if change.start is not None and change.start not in runs:
         runs.append(change.start)
@@ -197,7 +214,7 @@ def carried_out(page: PoolState, change: Change, at_ms: int) -> PoolState:
         leaving=change.stop if moves else page.leaving if page.leaving in runs else None,
         changed_ms=at_ms if by_load else page.changed_ms,
         failed_on=(
-            *(each for each in page.failed_on if each[0] != change.stop),
+            *(entry for entry in page.failed_on if entry[0] != change.stop),
             (change.stop, change.not_again_until_ms),
         )
         if change.stop is not None and change.not_again_until_ms
@@ -206,30 +223,30 @@ def carried_out(page: PoolState, change: Change, at_ms: int) -> PoolState:
 
 
 class _Pool:
-    """One pool, and the nodes as they are for it."""
+    """The placement calculation for one pool, given the current state of the workers."""
 
     def __init__(self, spec: PoolSpec, page: PoolState, view: View, promised: Mapping[NodeId, int]) -> None:
         self._spec, self._page, self._view, self._promised = spec, page, view, promised
         self._placed = [node for node in page.runs if node in spec.nodes]
-        self.broken = {node: why for node in self._placed if (why := self._why_lost(node))}
+        self.broken = {node: reason for node in self._placed if (reason := self._why_lost(node))}
         self.working = [node for node in self._placed if node not in self.broken]
 
     def changes(self) -> Iterator[Change]:
-        spec, page, at_ms = self._spec, self._page, self._view.at_ms
-        if page.stopped or page.mode_at(spec, at_ms) is Mode.MANUAL:
+        spec, pool_state, at_ms = self._spec, self._page, self._view.at_ms
+        if pool_state.stopped or pool_state.mode_at(spec, at_ms) is Mode.MANUAL:
             return
         if set(spec.after).difference(self._view.in_service):
-            return  # what runs goes on
+            return  # Running instances keep running.
         urgent = list(self.urgent())
         yield from urgent
-        if urgent or page.is_rolling or not self._is_settled():
+        if urgent or pool_state.is_rolling or not self._is_settled():
             return
-        if page.leaving in self._placed and len(self._placed) > spec.least:
-            yield Change(spec.name, Why.BALANCE, stop=page.leaving)
+        if pool_state.leaving in self._placed and len(self._placed) > spec.least:
+            yield Change(spec.name, Why.BALANCE, stop=pool_state.leaving)
             return
         if len(self._placed) > spec.most:
             yield Change(spec.name, Why.MOST, stop=self._least_needed())
-        if len(self._placed) > spec.most or at_ms - page.changed_ms < self._change_every_ms():
+        if len(self._placed) > spec.most or at_ms - pool_state.changed_ms < self._change_every_ms():
             return
         free, trend = self.free(), self._view.trends.get(spec.name, Trend())
         if _lasts(trend.busy_since_ms, BUSY_FOR_MS, at_ms) and len(self._placed) < spec.most and free:
@@ -240,7 +257,11 @@ class _Pool:
             yield Change(spec.name, Why.BALANCE, start=move[1], stop=move[0])
 
     def _change_every_ms(self) -> int:
-        """What a change did has to show before the next one: an instance starts first, and then warms up."""
+        """Return the minimum interval between load-driven changes.
+
+        By default it grows with the start time, because an instance must start and warm up before its effect
+        on the load is visible.
+        """
         if self._spec.change_every_ms is not None:
             return self._spec.change_every_ms
         starts_ms = (worker.starts_ms.get(self._spec.name, 0) for worker in self._view.workers.values())
@@ -248,12 +269,13 @@ class _Pool:
         return min(max(CHANGE_EVERY_MS, after_ms), CHANGE_WITHIN_MS)
 
     def urgent(self) -> Iterator[Change]:
-        """Replace what is lost; then have as many as there must be."""
-        free, rest, at_ms = self.free(), self._free_after_failure(), self._view.at_ms
+        """Yield the changes that replace lost instances and then raise the pool to its minimum size."""
+        free, recently_failed, at_ms = self.free(), self._free_after_failure(), self._view.at_ms
         missing = self._spec.least - len(self.working)
-        for node, why in self.broken.items():
-            has_failed = self._state_on(node) is InstanceState.FAILED  # there it is tried again, too
-            if places := free or (rest if missing > 0 and not has_failed else []):
+        for node, reason in self.broken.items():
+            # A failed instance is also retried on its own node.
+            has_failed = self._state_on(node) is InstanceState.FAILED
+            if places := free or (recently_failed if missing > 0 and not has_failed else []):
                 missing -= 1
                 yield Change(
                     self._spec.name,
@@ -261,14 +283,14 @@ class _Pool:
                     start=places.pop(0),
                     stop=node,
                     not_again_until_ms=at_ms + self._spec.hierarchy.failure_timeout_ms if has_failed else 0,
-                    because=why,
+                    because=reason,
                 )
         for _ in range(self._spec.least - len(self._placed)):
-            if places := free or rest:
+            if places := free or recently_failed:
                 yield Change(self._spec.name, Why.MISSING, start=places.pop(0))
 
     def _why_lost(self, node: NodeId) -> Words:
-        """Why it isn't there, nor about to be; "": it is."""
+        """Return why the instance assigned to `node` is lost, or "" if it runs or is about to."""
         worker, state = self._view.workers.get(node), self._state_on(node)
         if worker is None or not worker.heard:
             return say("instance-unheard", node=node)
@@ -289,7 +311,7 @@ class _Pool:
         return worker.instances.get(self._spec.name) if worker is not None and worker.heard else None
 
     def _is_settled(self) -> bool:
-        """Is the change before this one over?"""
+        """Return whether the last change is complete: all assigned instances are up and no others run."""
         states = {
             node: worker.instances.get(self._spec.name)
             for node, worker in self._view.workers.items()
@@ -300,7 +322,7 @@ class _Pool:
         )
 
     def free(self) -> list[NodeId]:
-        """Nodes that could take an instance, the best first."""
+        """Return the nodes that could run an instance and have had no recent failure, best first."""
         failed_on = dict(self._page.failed_on)
         able = filter(self._could_take, self._spec.nodes)
         return sorted(
@@ -308,10 +330,10 @@ class _Pool:
         )
 
     def _free_after_failure(self) -> list[NodeId]:
-        """Those that could, but for a failure; that which is longest ago first."""
+        """Return the nodes that could run an instance except for a recent failure, oldest failure first."""
         return [
             node
-            for node, _ in sorted(self._page.failed_on, key=lambda each: each[1])
+            for node, _ in sorted(self._page.failed_on, key=lambda entry: entry[1])
             if node in self._spec.nodes and self._could_take(node)
         ]
 
@@ -331,31 +353,44 @@ class _Pool:
         )
 
     def _zones(self) -> Counter[str]:
-        """How many instances work in each."""
-        return Counter(self._view.workers[each].zone for each in self.working)
+        """Count the working instances in each availability zone."""
+        return Counter(self._view.workers[node].zone for node in self.working)
 
     def _order(self, zones: Counter[str], node: NodeId) -> tuple[bool, int, int, float, int]:
-        """Where one runs yet, the zone with the fewest instances, what is promised least, the least busy."""
+        """Return the sort key of a node as a place for a new instance.
+
+        Prefer, in this order: a node that already runs an instance, the zone with the fewest instances, the
+        least reserved memory, the lowest CPU load, and the configuration order.
+        """
         worker = self._view.workers[node]
         zone = zones[worker.zone]
         cpu = _UNKNOWN_CPU if worker.cpu is None else round(worker.cpu, 1)
         return not _is_up(self._spec, worker), zone, self._promised[node], cpu, self._spec.nodes.index(node)
 
     def _better_place(self, free: list[NodeId]) -> tuple[NodeId, NodeId] | None:
-        """From the busiest node of all, if it runs one of these, to where the busiest is less busy then."""
-        known = {node: each.cpu for node, each in self._view.workers.items() if each.cpu is not None}
-        busiest = max(known, key=lambda node: known[node], default=None)
+        """Return a (source, target) move that lowers the peak CPU load enough, or None if there is none.
+
+        The source is the busiest node of all, and only if it runs an instance of this pool.
+        """
+        cpu_loads = {
+            node: worker.cpu for node, worker in self._view.workers.items() if worker.cpu is not None
+        }
+        busiest = max(cpu_loads, key=lambda node: cpu_loads[node], default=None)
         share = self._view.workers[busiest].shares.get(self._spec.name) if busiest in self._placed else None
         if busiest is None or share is None:
             return None
-        after = {node: max(known[node] + share, known[busiest] - share) for node in free if node in known}
-        best = min(after, key=lambda node: after[node], default=None)
-        if best is None or after[best] > known[busiest] * (1 - WORTH):
+        peak_after = {
+            node: max(cpu_loads[node] + share, cpu_loads[busiest] - share)
+            for node in free
+            if node in cpu_loads
+        }
+        best = min(peak_after, key=lambda node: peak_after[node], default=None)
+        if best is None or peak_after[best] > cpu_loads[busiest] * (1 - WORTH):
             return None
         return busiest, best
 
     def _least_needed(self) -> NodeId:
-        """The opposite of the best place."""
+        """Return the node whose instance to stop first: the busiest in the zone with the most instances."""
         zones = self._zones()
 
         def order(node: NodeId) -> tuple[int, float, int]:

@@ -1,4 +1,4 @@
-"""What people see of pools that the cluster runs, and what they order."""
+"""The API's status reports on managed pools and health policies, and the operator's pool commands."""
 
 from __future__ import annotations
 
@@ -6,61 +6,63 @@ import msgspec
 
 
 class InstanceView(msgspec.Struct, frozen=True, kw_only=True):
-    """One node that may run an instance."""
+    """The status of a pool's instance on one of the nodes that may run it."""
 
     node: str
-    belongs: bool  # an instance belongs there
-    state: str  # "up", "starting", "stopping", "down", "failed"; "lost": the node isn't heard
-    stopped: bool = False  # there alone, by an operator
-    why: str = ""  # it failed
+    belongs: bool  # whether an instance is assigned to this node
+    state: str  # "up", "starting", "stopping", "down", "failed", or "lost" if the node is unreachable
+    stopped: bool = False  # whether an operator stopped the instance on this node only
+    why: str = ""  # the reason for a failure
     cpu: float | None = None
     memory_free_mib: int | None = None
-    member: str = ""  # what load balancers call it; "": none has it
+    member: str = ""  # its backend name in the load balancers; "" if it is in none
 
 
 class PoolShown(msgspec.Struct, frozen=True, kw_only=True):
-    """A pool that the cluster runs."""
+    """The status of a managed pool and its instances, as returned by the API."""
 
     name: str
     mode: str  # "automatic", "supervised", "manual"
     least: int
     most: int
     instances: list[InstanceView]
-    stopped: bool = False  # by an operator
-    load: float | None = None  # of what its instances can do; None: unknown
-    rolling: str = ""  # how far a rolling change is, or where it halted
-    left: int = 0  # nodes that it has yet to go through
+    stopped: bool = False  # whether an operator stopped the pool
+    load: float | None = None  # as a fraction of the instances' capacity; None if unknown
+    rolling: str = ""  # the progress of a rolling update, or why it halted
+    left: int = 0  # the number of nodes that the rolling update has yet to process
     halted: bool = False
-    planned_by: str = ""  # "": nobody plans now, and all goes on as it is
+    planned_by: str = ""  # the coordinator node; "" if there is none, in which case nothing is changed
 
 
 class PolicyShown(msgspec.Struct, frozen=True, kw_only=True):
-    """What a health policy says of one thing that it is about."""
+    """The status of one pool instance or hierarchy under one health policy."""
 
     policy: str
-    name: str  # of a pool or a hierarchy
+    name: str  # the name of the pool or hierarchy
     node: str
     breached: bool
-    restarts: int  # for it, since this node began to look
+    restarts: int  # restarts by this policy since this node started to monitor it
 
 
 class Watched(msgspec.Struct, frozen=True, kw_only=True):
-    """What one node looks after itself."""
+    """The status of the pools and health policies that one node monitors itself."""
 
-    pools: list[PoolShown] = []  # where it plans them
+    pools: list[PoolShown] = []  # empty unless this node is the coordinator
     policies: list[PolicyShown] = []
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
-    """An operator's word on a pool."""
+    """An operator's command for a managed pool."""
 
     pool: str
-    do: str  # "start", "stop", "mode", "roll", "end-roll"; "hierarchy-out": `pool` is one that stops with all
-    node: str | None = None  # one instance alone
+    # "start", "stop", "mode", "roll" or "end-roll". With "hierarchy-out", `pool` names a hierarchy that `kage
+    # out-of-service --all` stops.
+    do: str
+    node: str | None = None  # restricts the command to the instance on this node
     mode: str | None = None
     for_s: float | None = None
-    program: str = ""  # of a rolling change: what is run between an instance's end and its next start
-    settle_s: float = 60.0  # of a rolling change: how long each new instance has to be up
-    with_all: bool = False  # it stops as everything does: `kage in-service --all` starts it again
-    term: int = 0  # of a hierarchy that stops with all: as it is once it has stopped
-    user: str = ""  # whose word it is; "": nobody said
+    program: str = ""  # for a rolling update: the program to run between stopping and starting an instance
+    settle_s: float = 60.0  # for a rolling update: how long each restarted instance must stay up
+    with_all: bool = False  # part of `kage out-of-service --all`, so `kage in-service --all` starts it again
+    term: int = 0  # for "hierarchy-out": the hierarchy's term once it has stopped
+    user: str = ""  # the operator's name; "" if unknown

@@ -1,7 +1,7 @@
-"""The order in which everything is started, and stopped.
+"""Computes the order in which all hierarchies and pools are started and stopped together.
 
-A hierarchy or pool starts once what it is `after` is in service, and stops before that. A load balancer stops
-as late as that allows: meanwhile clients get its sorry page.
+A hierarchy or pool starts once everything in its `after` list is in service, and stops before those do. A
+load balancer stops as late as this allows, so that clients get its error page in the meantime.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ import msgspec
 
 
 class Together(msgspec.Struct, frozen=True, kw_only=True):
-    """One hierarchy or pool, among all."""
+    """The ordering constraints of one hierarchy or pool when the whole cluster is started or stopped."""
 
     name: str
     is_pool: bool = False
     starts_after: list[str] = []
     stops_after: list[str] = []
-    stopped_with_all: bool = False  # by `kage out-of-service --all`, and nobody has started it since
+    stopped_with_all: bool = False  # stopped by `kage out-of-service --all`, and not started since
 
 
 def in_order(
@@ -28,17 +28,21 @@ def in_order(
     balancers: Collection[str],
     stopped_with_all: Collection[str],
 ) -> list[Together]:
-    """All of them; `after`: for each hierarchy and pool what it waits for."""
-    needed = set(_all_below(after, balancers))  # a balancer that waited for these would wait for itself
+    """Return the start and stop constraints of every hierarchy and pool.
+
+    `after` maps each name to the hierarchies and pools that must be in service before it starts.
+    """
+    # A balancer must not wait for its own dependencies to stop, because they wait for the balancer.
+    needed = set(_all_below(after, balancers))
     return [
         Together(
             name=name,
             is_pool=name in pools,
             starts_after=sorted(after[name]),
             stops_after=[
-                each
-                for each in after
-                if name in after[each] or (name in balancers and each not in {*needed, *balancers})
+                other
+                for other in after
+                if name in after[other] or (name in balancers and other not in {*needed, *balancers})
             ],
             stopped_with_all=name in stopped_with_all,
         )
@@ -47,7 +51,7 @@ def in_order(
 
 
 def _all_below(after: Mapping[str, Collection[str]], names: Iterable[str]) -> Iterator[str]:
-    """What these wait for, and what that waits for."""
+    """Yield the direct and indirect start dependencies of `names`."""
     for name in names:
         yield from after[name]
         yield from _all_below(after, after[name])

@@ -1,4 +1,4 @@
-"""What is agreed about one pool: where its instances belong, and what operators have said of it."""
+"""The replicated desired state of a managed pool: instance placement and operator overrides."""
 
 from __future__ import annotations
 
@@ -11,51 +11,55 @@ from agent.pools.model import Mode, PoolSpec
 
 
 class Step(Enum):
-    """What the node whose turn it is does."""
+    """The stage that a rolling update has reached on the node that it is currently updating."""
 
     STOP = "stop"
-    RUN = "run"  # the program
+    RUN = "run"  # run the update program
     START = "start"
     SETTLE = "settle"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Roll:
-    """Under way, or halted."""
+    """The progress of a pool's rolling update, which is either running or halted."""
 
-    number: int  # of the roll: a worker runs its program once
-    left: tuple[NodeId, ...]
+    number: int  # identifies the update, so that a worker runs its program only once
+    left: tuple[NodeId, ...]  # the nodes that have yet to be updated
     program: str = ""
     settle_ms: int = 60_000
-    now: NodeId | None = None  # whose turn it is
-    is_spare: bool = False  # no instance belongs there: the program runs, and that is all
+    now: NodeId | None = None  # the node that is being updated
+    is_spare: bool = False  # whether that node has no instance assigned, so that only the program runs
     step: Step = Step.STOP
-    since_ms: int = 0  # it is at that step
-    extra: NodeId | None = None  # runs one meanwhile, and not afterwards
-    halted: str = ""  # why
+    since_ms: int = 0  # when the current step started
+    extra: NodeId | None = None  # the node that runs a temporary extra instance during the update
+    halted: str = ""  # the reason why the update halted, or ""
 
 
 @dataclass(frozen=True, kw_only=True)
 class PoolState:
-    """What is agreed about one pool; of two pages the newer book's holds."""
+    """The replicated desired state of one pool.
 
-    runs: tuple[NodeId, ...] = ()  # where its instances belong
-    leaving: NodeId | None = None  # of those: its instance goes once all others are up
-    changed_ms: int = 0  # since 1970: when the load last changed that
-    mode: Mode | None = None  # by an operator's word; None: as the file says
-    mode_until_ms: int = 0  # 0: until another word
-    stopped: bool = False  # by an operator's word: it runs nowhere
-    resumes_on: tuple[NodeId, ...] | None = (
-        None  # stopped with everything else, it ran there; None: it wasn't
-    )
-    met: tuple[NodeId, ...] = ()  # these have told of it: what ran there before belongs there, too
-    not_on: tuple[NodeId, ...] = ()  # the same of single nodes
-    failed_on: tuple[tuple[NodeId, int], ...] = ()  # where it isn't tried again, and until when
-    denied: tuple[tuple[str, int], ...] = ()  # what operators refused (`Change.matter`), and until when
-    roll: Roll | None = None  # a change that goes through it
+    If two nodes disagree, the state from the newer version of the desired state of all pools is valid.
+    """
+
+    runs: tuple[NodeId, ...] = ()  # the nodes that are assigned an instance
+    leaving: NodeId | None = None  # the node in `runs` whose instance stops once all the others are up
+    changed_ms: int = 0  # Unix time of the last load-driven change
+    mode: Mode | None = None  # an operator's override; None uses the configured mode
+    mode_until_ms: int = 0  # when the override expires; 0 if it lasts until the next command
+    stopped: bool = False  # whether an operator stopped the pool on all nodes
+    # The nodes on which the pool ran before `kage out-of-service --all`; None if it was not stopped that way.
+    resumes_on: tuple[NodeId, ...] | None = None
+    # Nodes that have reported on the pool, and whose existing instance was adopted.
+    met: tuple[NodeId, ...] = ()
+    not_on: tuple[NodeId, ...] = ()  # nodes on which an operator stopped the instance
+    failed_on: tuple[tuple[NodeId, int], ...] = ()  # nodes to avoid after a failure, and until when
+    # Changes that operators rejected (`Change.rejection_key`), and until when.
+    denied: tuple[tuple[str, int], ...] = ()
+    roll: Roll | None = None  # the current rolling update
 
     def within(self, nodes: Collection[NodeId], at_ms: int) -> PoolState:
-        """Without what is over, and without nodes that may run it no more."""
+        """Return a copy without expired entries and without references to nodes that are not in `nodes`."""
         roll = self.roll
         if roll is not None and not {*roll.left} <= {*nodes}:
             now = roll.now if roll.now in nodes else None
@@ -68,17 +72,17 @@ class PoolState:
             resumes_on=self.resumes_on and tuple(node for node in self.resumes_on if node in nodes),
             met=tuple(node for node in self.met if node in nodes),
             not_on=tuple(node for node in self.not_on if node in nodes),
-            failed_on=tuple(each for each in self.failed_on if each[0] in nodes and each[1] > at_ms),
-            denied=tuple(each for each in self.denied if each[1] > at_ms),
+            failed_on=tuple(entry for entry in self.failed_on if entry[0] in nodes and entry[1] > at_ms),
+            denied=tuple(entry for entry in self.denied if entry[1] > at_ms),
             roll=roll,
         )
 
     @property
     def is_rolling(self) -> bool:
-        """Does a change go through it now?"""
+        """Return whether a rolling update of the pool is in progress and has not halted."""
         return self.roll is not None and not self.roll.halted
 
     def mode_at(self, spec: PoolSpec, at_ms: int) -> Mode:
-        """Who decides now."""
-        holds = self.mode is not None and (not self.mode_until_ms or at_ms < self.mode_until_ms)
-        return self.mode if holds and self.mode is not None else spec.mode
+        """Return the placement mode at `at_ms`: an unexpired operator override, or the configured mode."""
+        is_overridden = self.mode is not None and (not self.mode_until_ms or at_ms < self.mode_until_ms)
+        return self.mode if is_overridden and self.mode is not None else spec.mode

@@ -1,6 +1,6 @@
-"""Commands of operators: carried out here, or handed to the node that can.
+"""Routes each operator command to the node that can execute it, and routes the response back.
 
-Keeps: a command is answered once, by the node that got it, within `FORWARD_LIMIT_MS`.
+Invariant: the node that received a command responds to it exactly once, within `FORWARD_TIMEOUT_MS`.
 """
 
 from __future__ import annotations
@@ -36,68 +36,77 @@ _VERBS: dict[type[Command], str] = {
     AskKit: "kit",
     Maintain: "maintenance",
 }
-DETAILS = "details"  # what every kit can be asked: nothing is done, so nothing is told
-PLACED = "placed"  # where a pool's instances are up: whoever plans says it all the time
+DETAILS = "details"  # a read-only query that every kit supports, so no notice is emitted for it
+PLACED = "placed"  # the coordinator's periodic list of a pool's running instances, too frequent for a notice
 
 
 def given(parts: NodeContext, event: CommandGiven) -> list[Effect]:
-    """A command came in here from an operator."""
+    """Execute, delegate or forward a command that an operator sent to this node."""
     request, command, user, at = event.request, event.command, event.user, event.at
     match carry_out(parts, command, at):
         case Decision(accepted, text, effects):
             return [*effects, *_told(command, text, at, user), Answer(request, accepted, text)]
-        case LetKitAnswer(asked):
-            return [_let_answer(parts, request, AskedKit(parts.state.me, asked, user))]
+        case LetKitAnswer(kit_command):
+            return [_let_answer(parts, request, AskedKit(parts.state.me, kit_command, user))]
         case HandOn(to):
-            onwards = Forward(request=request, command=command, user=user)
-            its = parts.state.peers[to].vocabulary
-            if said_to(its, onwards) is None:
-                text = f"only {to} can do this, and its agent is an older version that can't "
-                text += f"(vocabulary {its}, here {parts.state.speaks}): upgrade it first"
+            forward = Forward(request=request, command=command, user=user)
+            peer_version = parts.state.peers[to].vocabulary
+            if said_to(peer_version, forward) is None:
+                text = f"this command must run on {to}, whose agent is too old (protocol version "
+                text += f"{peer_version}; this node has {parts.state.speaks}). Upgrade that agent first"
                 return [Answer(request, accepted=False, text=text)]
             parts.state.forwarded[request] = ForwardedCommand(to=to, until=later(at, FORWARD_LIMIT_MS))
-            return [Send(to, onwards)]
+            return [Send(to, forward)]
 
 
 def forwarded(parts: NodeContext, sender: NodeId, message: Forward, at: Instant) -> list[Effect]:
-    """A peer handed a command on to this node; it isn't handed on again."""
+    """Execute a command that a peer forwarded to this node. A command is never forwarded a second time."""
     match carry_out(parts, message.command, at):
         case Decision(accepted, text, effects):
             reply = Reply(request=message.request, accepted=accepted, text=text)
             return [*effects, *_told(message.command, text, at, message.user), Send(sender, reply)]
-        case LetKitAnswer(asked):
-            return [_let_answer(parts, message.request, AskedKit(sender, asked, message.user))]
+        case LetKitAnswer(kit_command):
+            return [_let_answer(parts, message.request, AskedKit(sender, kit_command, message.user))]
         case HandOn(to):
-            text = f"{parts.state.me} expects {to} to do this; try again in a moment"
+            text = (
+                f"the command was forwarded to {parts.state.me}, which expects {to} to execute it. "
+                "Retry in a moment"
+            )
             return [Send(sender, Reply(request=message.request, accepted=False, text=text))]
 
 
 def kit_answered(parts: NodeContext, event: KitAnswered) -> list[Effect]:
-    """A kit here answered an operator of this node, or of another."""
-    asked = parts.state.asked_kits.pop(event.request)
-    command, accepted, text = asked.command, event.accepted, event.text
-    told = _told(command, f"{command.verb} {command.tag}: {text}", event.at, asked.user)
-    if asked.by == parts.state.me:
-        return [*told, Answer(event.request, accepted, text)]
-    return [*told, Send(asked.by, Reply(request=event.request, accepted=accepted, text=text))]
+    """Deliver a local kit's response to the operator, directly or through the node that forwarded it."""
+    pending = parts.state.asked_kits.pop(event.request)
+    command, accepted, text = pending.command, event.accepted, event.text
+    notices = _told(command, f"{command.verb} {command.tag}: {text}", event.at, pending.user)
+    if pending.by == parts.state.me:
+        return [*notices, Answer(event.request, accepted, text)]
+    return [*notices, Send(pending.by, Reply(request=event.request, accepted=accepted, text=text))]
 
 
 def replied(parts: NodeContext, message: Reply) -> list[Effect]:
-    """A peer answered; a second answer, or a late one, is nobody's any more."""
+    """Deliver a peer's reply to the waiting operator. Ignore a duplicate or late reply."""
     if parts.state.forwarded.pop(message.request, None) is None:
         return []
     return [Answer(message.request, message.accepted, message.text)]
 
 
 def expire(parts: NodeContext, at: Instant) -> list[Effect]:
-    """Answer for peers that didn't."""
-    forwarded, deadlines = parts.state.forwarded, parts.deadlines
-    late = [(request, each.to) for request, each in forwarded.items() if deadlines.passed(each.until, at)]
-    for request, _ in late:
-        del forwarded[request]
+    """Respond with an error to each forwarded command whose reply has timed out."""
+    pending, deadlines = parts.state.forwarded, parts.deadlines
+    timed_out = [
+        (request, command.to) for request, command in pending.items() if deadlines.passed(command.until, at)
+    ]
+    for request, _ in timed_out:
+        del pending[request]
     return [
-        Answer(request, accepted=False, text=f"{to} didn't answer; see `kage status`, then try again")
-        for request, to in late
+        Answer(
+            request,
+            accepted=False,
+            text=f"timed out waiting for {to} to respond. Check `kage status`, then retry",
+        )
+        for request, to in timed_out
     ]
 
 
@@ -107,12 +116,13 @@ def _let_answer(parts: NodeContext, request: RequestId, asked: AskedKit) -> Effe
 
 
 def _told(command: Command, text: str, at: Instant, user: str) -> list[Effect]:
+    """Return the notice that records an operator's command in the event log, if the command needs one."""
     if isinstance(command, AskKit) and command.verb in {DETAILS, PLACED}:
         return []
     is_maintenance = isinstance(command, Maintain)
-    what = text if is_maintenance else _VERBS[type(command)]
-    asked: Words = say("asked-by", what=what, user=user) if user else what
-    if is_maintenance:  # which takes protection away for a time, or gives it back
-        return [notify(at, Kind.MAINTENANCE, Severity.WARNING, asked, hierarchy=command.hierarchy)]
-    told = say("about", what=asked, why=text)
-    return [notify(at, Kind.COMMAND, Severity.INFO, told, hierarchy=command.hierarchy)]
+    subject = text if is_maintenance else _VERBS[type(command)]
+    attributed: Words = say("asked-by", what=subject, user=user) if user else subject
+    if is_maintenance:  # Maintenance suspends or restores protection, so it is a warning.
+        return [notify(at, Kind.MAINTENANCE, Severity.WARNING, attributed, hierarchy=command.hierarchy)]
+    notice_text = say("about", what=attributed, why=text)
+    return [notify(at, Kind.COMMAND, Severity.INFO, notice_text, hierarchy=command.hierarchy)]

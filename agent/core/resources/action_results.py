@@ -1,14 +1,16 @@
-"""What the end of an action means for its resource and its hierarchy.
+"""Applies the result of a finished recovery kit action to its resource and its hierarchy.
 
-Keeps:
-- UNKNOWN never fails a resource: a check that nobody answered is an alarm, a restore or recovery
-  that nobody answered is tried again;
-- a failed check leads to a local recovery first, within the resource's policy, children first: what it
-  rests on is checked before, as it may have failed for that;
-- a remove that fails leads to a forced remove, and that failing to the end of this node (`remedies`);
-- what was asked by parameters that are no longer in force says nothing;
-- a fault that is the same on every node moves nothing; what isn't there to be started wasn't started by this
-  agent, but perhaps by an earlier one, with a script that is gone since.
+Invariants:
+- An UNKNOWN result never marks a resource as failed. An inconclusive check raises an alarm, and an
+  inconclusive restore or recovery is retried.
+- A failed check first leads to a local recovery, as far as the resource's policy allows. The resource's
+  dependencies are checked and recovered before it, because they may have caused the failure.
+- A failed remove leads to a forced remove. If that fails too, `policy.stop_failure` decides whether the node
+  self-fences.
+- A check result or a failure that was obtained with parameters that are no longer active is ignored.
+- A fault that is the same on every node causes no failover.
+- A resource whose program is missing was not started by this attempt. A previous agent may still have started
+  it, with a script that has since been deleted.
 """
 
 from __future__ import annotations
@@ -22,65 +24,74 @@ from agent.core.phrases import say
 from agent.core.resources.machine import REASSERT_AFTER_MS, HierarchyMachine
 from agent.core.state import Activity, Goal, ResourceLife, RunningAction, Trouble, Unremoved
 
-# Between tries of an action that nobody answers. A service may wait for the API alone, so that one that is
-# back is used within five seconds; a try is a few calls, which even an API that throttles can bear.
+# Backoff between retries of an action with an unknown result. A service may be waiting only for an API, so
+# the retry must come within five seconds of the API's return. An attempt makes only a few calls, which even a
+# throttled API tolerates.
 RETRY_FIRST_MS, RETRY_MOST_MS = 1_000, 4_000
 
 
 def finish(machine: HierarchyMachine, tag: Tag, end: ActionFinished) -> list[Effect]:
-    """An action of this resource ended; its effects, without the next steps (`advance` takes them)."""
-    spec, life = machine.spec_of(tag), machine.life.resources[tag]
-    ended = life.running
-    assert ended is not None, tag
-    life.running = None
-    del machine.acting[ended.id]
+    """Apply the result of a resource's action and return the immediate effects.
+
+    `HierarchyMachine.advance` starts the follow-up actions.
+    """
+    spec, record = machine.spec_of(tag), machine.life.resources[tag]
+    finished = record.running
+    assert finished is not None, tag
+    record.running = None
+    del machine.acting[finished.id]
     if end.fault is Fault.MISSING:
-        life.started = ended.started_before  # nothing was begun now; an earlier agent may have started it
-    effects = _tell_end(machine, tag, ended, end)
+        # This attempt started nothing, but a previous agent may have started the resource.
+        record.started = finished.started_before
+    effects = _tell_end(machine, tag, finished, end)
     if machine.life.goal is Goal.DOWN:
-        return effects + _towards_down(machine, spec, ended.action, end)
-    if _counts_no_more(life, ended, end):
-        life.activity = Activity.UNKNOWN if ended.action is Action.RESTORE else life.activity
+        return effects + _towards_down(machine, spec, finished.action, end)
+    if _counts_no_more(record, finished, end):
+        record.activity = Activity.UNKNOWN if finished.action is Action.RESTORE else record.activity
         machine.look_again(tag, end.at)
         return effects
-    match ended.action:
-        case Action.CHECK if not life.probed or machine.life.goal is Goal.PROBE:
-            _probed(life, end)
+    match finished.action:
+        case Action.CHECK if not record.probed or machine.life.goal is Goal.PROBE:
+            _probed(record, end)
             return effects
         case Action.CHECK | Action.REASSERT:
-            answered = end.outcome is not Outcome.TIMED_OUT
-            if life.doubted_at is not None and ended.since >= life.doubted_at and answered:
-                life.doubted_at = None
-            return effects + _checked(machine, spec, life, end)
+            has_result = end.outcome is not Outcome.TIMED_OUT
+            if record.doubted_at is not None and finished.since >= record.doubted_at and has_result:
+                record.doubted_at = None
+            return effects + _checked(machine, spec, record, end)
         case Action.RESTORE:
-            return effects + _restored(machine, spec, life, end)
+            return effects + _restored(machine, spec, record, end)
         case Action.RECOVER:
-            return effects + _recovered(machine, spec, life, end)
-        case Action.REMOVE | Action.FORCE_REMOVE:  # the goal changed to UP meanwhile, or it is retiring
-            _retired(machine, life, end)
+            return effects + _recovered(machine, spec, record, end)
+        # The goal changed to UP in the meantime, or only this resource is being stopped.
+        case Action.REMOVE | Action.FORCE_REMOVE:
+            _retired(machine, record, end)
             return effects
 
 
 def why_it_stays(machine: HierarchyMachine, trouble: Trouble) -> str:
-    """Why a failure moves nothing, wherever others are; empty if it may."""
+    """Return why a failure must not cause a failover even if a standby is ready, or "" if it may."""
     if not machine.spec_of(trouble.tag).failover:
-        return "failover is disabled for it"
+        return "failover is disabled for this resource"
     if trouble.fault is Fault.EVERYWHERE:
-        return "it would fail on every node"
+        return "the resource would fail on every node"
     resources, works = machine.life.resources, machine.life.arrived or machine.life.past.in_part
     if trouble.fault is Fault.MISSING and works:
-        return "the other resources work here"  # it is new, or was taken away: a mistake in a file
-    if works and resources[trouble.tag].added and not all(each.added for each in resources.values()):
-        return "it never worked with this configuration, and the other resources work here"
+        # The resource is new or its program was deleted, which indicates a configuration mistake.
+        return "the other resources of the hierarchy work on this node"
+    if works and resources[trouble.tag].added and not all(record.added for record in resources.values()):
+        return (
+            "the resource has never worked with this configuration, and the other resources work on this node"
+        )
     return ""
 
 
 def _tell_end(machine: HierarchyMachine, tag: Tag, ended: RunningAction, end: ActionFinished) -> list[Effect]:
-    """Every action is worth telling but those that, when all is well, change nothing."""
+    """Return a notice for a finished action, except for checks and reasserts, which are routine."""
     if ended.action in {Action.CHECK, Action.REASSERT}:
         return []
-    ending = say("action-ended", action=ended.action.value, outcome=say(f"outcome-{end.outcome.value}"))
-    text = say("about", what=ending, why=end.detail) if end.detail else ending
+    summary = say("action-ended", action=ended.action.value, outcome=say(f"outcome-{end.outcome.value}"))
+    text = say("about", what=summary, why=end.detail) if end.detail else summary
     severity = Severity.INFO if end.outcome in {Outcome.OK, Outcome.CANCELLED} else Severity.WARNING
     return [
         machine.notify(
@@ -97,11 +108,13 @@ def _tell_end(machine: HierarchyMachine, tag: Tag, ended: RunningAction, end: Ac
 
 
 def _probed(life: ResourceLife, end: ActionFinished) -> None:
+    """Record the result of the initial check that determines whether a resource is already running."""
     match end.outcome:
         case Outcome.OK:
             life.activity, life.probed, life.started = Activity.ACTIVE, True, True
-            life.stopped = False  # it was started since, or never stopped
-        case Outcome.FAILED:  # which doesn't prove that nothing is left of what an earlier agent started
+            life.stopped = False  # The resource has been started again, or it never stopped.
+        case Outcome.FAILED:
+            # A failed check does not prove that nothing remains of what a previous agent started.
             life.activity = Activity.INACTIVE if life.started is False else Activity.UNKNOWN
             life.probed = True
         case Outcome.UNKNOWN | Outcome.TIMED_OUT:
@@ -114,6 +127,7 @@ def _probed(life: ResourceLife, end: ActionFinished) -> None:
 def _checked(
     machine: HierarchyMachine, spec: Resource, life: ResourceLife, end: ActionFinished
 ) -> list[Effect]:
+    """Apply the result of a periodic check or a reassert, and schedule the next check."""
     life.check_at = machine.next_check(spec, end.at)
     match end.outcome:
         case Outcome.OK if end.fault is Fault.IN_PART:
@@ -124,63 +138,69 @@ def _checked(
         case Outcome.CANCELLED:
             return []
         case Outcome.UNKNOWN:
-            if end.fault is Fault.IN_PART and spec.reasserts:  # accepted, and not to be seen
+            # The API accepted the change, but the change is not visible yet.
+            if end.fault is Fault.IN_PART and spec.reasserts:
                 life.reassert_at = (end.at, *life.reassert_at)
-            return _doubted(machine, spec, end.detail or "no answer", end.at)
+            return _doubted(machine, spec, end.detail or "no response", end.at)
         case Outcome.FAILED if end.fault is Fault.EVERYWHERE:
-            return _doubted(machine, spec, f"{end.detail} (the same on every node)", end.at)
+            return _doubted(machine, spec, f"{end.detail} (this affects every node)", end.at)
         case Outcome.TIMED_OUT:
             life.timeouts += 1
             if life.timeouts < spec.check_failures:
                 life.check_at = end.at
                 return []
-            why = f"quick-check timed out {life.timeouts} times (limit {spec.limits.check_ms} ms)"
-            return _broken(machine, spec, why, end.at)
+            reason = f"quick-check timed out {life.timeouts} times (timeout {spec.limits.check_ms} ms)"
+            return _broken(machine, spec, reason, end.at)
         case Outcome.FAILED:
             return _broken(machine, spec, end.detail or "quick-check failed", end.at)
 
 
 def _doubted(machine: HierarchyMachine, spec: Resource, why: str, at: Instant) -> list[Effect]:
-    life = machine.life.resources[spec.tag]
-    life.timeouts = 0
-    known, life.unknown_why = bool(life.unknown_why), why
-    if known:
+    """Mark a resource's health as unknown, and raise an alarm unless it was already unknown."""
+    record = machine.life.resources[spec.tag]
+    record.timeouts = 0
+    was_unknown, record.unknown_why = bool(record.unknown_why), why
+    if was_unknown:
         return []
     text = say("state-unknown", why=why)
     return [machine.notify(at, Kind.RESOURCE_UNKNOWN, Severity.ALARM, text, tag=spec.tag)]
 
 
 def _fine(machine: HierarchyMachine, spec: Resource, life: ResourceLife, at: Instant) -> list[Effect]:
-    ailing = life.failed_why or life.unknown_why
+    """Mark a resource as healthy, and emit a notice if it had failed or its health was unknown."""
+    previous_problem = life.failed_why or life.unknown_why
     life.activity, life.timeouts = Activity.ACTIVE, 0
     life.failed_why, life.unknown_why, life.needs_recovery = "", "", False
-    trouble = machine.life.trouble
-    if trouble is not None and trouble.tag == spec.tag:
+    failure = machine.life.trouble
+    if failure is not None and failure.tag == spec.tag:
         machine.life.trouble = None
-    if not ailing:
+    if not previous_problem:
         return []
-    text = say("works-again", why=ailing)
+    text = say("works-again", why=previous_problem)
     return [machine.notify(at, Kind.RESOURCE_RECOVERED, Severity.INFO, text, tag=spec.tag)]
 
 
 def _broken(machine: HierarchyMachine, spec: Resource, why: str, at: Instant) -> list[Effect]:
-    """It doesn't work: repair it here if the policy lets us, else it is the hierarchy's trouble."""
-    life = machine.life.resources[spec.tag]
+    """Handle a failed check: schedule a local recovery if the policy allows it, or escalate the failure."""
+    record = machine.life.resources[spec.tag]
     if machine.life.hands_off:
         return _shown(machine, spec, why, at)
-    life.failed_why, life.unknown_why, life.timeouts, life.activity = why, "", 0, Activity.UNKNOWN
-    life.doubted_at = None
+    record.failed_why, record.unknown_why, record.timeouts, record.activity = why, "", 0, Activity.UNKNOWN
+    record.doubted_at = None
     effects: list[Effect] = [machine.notify(at, Kind.RESOURCE_FAILED, Severity.ALARM, why, tag=spec.tag)]
-    since = at - spec.recovery_window_ms
-    life.recoveries = [each for each in life.recoveries if each > since]
+    window_start = at - spec.recovery_window_ms
+    record.recoveries = [recovered_at for recovered_at in record.recoveries if recovered_at > window_start]
     if not spec.local_recovery:
         _troubled(machine, spec, why)
-    elif len(life.recoveries) >= spec.max_recoveries:
-        often = f"{why}; {len(life.recoveries)} local recoveries within {spec.recovery_window_ms // 1000} s"
-        _troubled(machine, spec, often)
+    elif len(record.recoveries) >= spec.max_recoveries:
+        exhausted = (
+            f"{why}; the limit of local recoveries is reached "
+            f"({len(record.recoveries)} within {spec.recovery_window_ms // 1000} s)"
+        )
+        _troubled(machine, spec, exhausted)
     else:
-        life.needs_recovery = True
-        life.recoveries.append(at)
+        record.needs_recovery = True
+        record.recoveries.append(at)
         for tag in machine.below(spec.tag):
             if machine.spec_of(tag).check_interval_ms:
                 machine.life.resources[tag].doubted_at = at
@@ -188,11 +208,14 @@ def _broken(machine: HierarchyMachine, spec: Resource, why: str, at: Instant) ->
 
 
 def _shown(machine: HierarchyMachine, spec: Resource, why: str, at: Instant) -> list[Effect]:
-    """In maintenance it may well be stopped: it is told once, and checked on."""
-    life = machine.life.resources[spec.tag]
-    known, life.failed_why, life.unknown_why, life.timeouts = bool(life.failed_why), why, "", 0
+    """Record a failed check during maintenance, when the resource may have been stopped on purpose.
+
+    Emit one notice, attempt no recovery, and keep checking.
+    """
+    record = machine.life.resources[spec.tag]
+    had_failed, record.failed_why, record.unknown_why, record.timeouts = bool(record.failed_why), why, "", 0
     text = say("failed-in-maintenance", why=why, hierarchy=machine.spec.name)
-    return [] if known else [machine.notify(at, Kind.RESOURCE_FAILED, Severity.INFO, text, tag=spec.tag)]
+    return [] if had_failed else [machine.notify(at, Kind.RESOURCE_FAILED, Severity.INFO, text, tag=spec.tag)]
 
 
 def _recovered(
@@ -202,7 +225,8 @@ def _recovered(
         case Outcome.OK:
             effects = _fine(machine, spec, life, end.at)
             life.retries = 0
-            for tag in [spec.tag, *machine.above(spec.tag)]:  # what rests on it may have suffered
+            # Dependent resources may have been affected, so check them too.
+            for tag in [spec.tag, *machine.above(spec.tag)]:
                 machine.life.resources[tag].check_at = end.at
             if end.fault is Fault.IN_PART:
                 effects += _doubted(machine, spec, end.detail, end.at)
@@ -225,13 +249,14 @@ def _restored(
     match end.outcome:
         case Outcome.OK:
             life.retries, life.check_at = 0, machine.next_check(spec, end.at)
-            life.added = life.added and spec.check_interval_ms > 0  # else nothing will say more
+            # Without checks, a successful restore is the only evidence that it works.
+            life.added = life.added and spec.check_interval_ms > 0
             if spec.reasserts:
-                life.reassert_at = tuple(later(end.at, each) for each in REASSERT_AFTER_MS)
-            works = _fine(machine, spec, life, end.at)
+                life.reassert_at = tuple(later(end.at, delay_ms) for delay_ms in REASSERT_AFTER_MS)
+            effects = _fine(machine, spec, life, end.at)
             if end.fault is not Fault.IN_PART:
-                return works
-            return works + _doubted(machine, spec, end.detail, end.at)
+                return effects
+            return effects + _doubted(machine, spec, end.detail, end.at)
         case Outcome.UNKNOWN:
             life.activity = Activity.UNKNOWN
             return _retry_later(machine, spec, end.detail, end.at)
@@ -247,54 +272,63 @@ def _restored(
 
 
 def _troubled(machine: HierarchyMachine, spec: Resource, why: str, fault: Fault = Fault.HERE) -> None:
-    """It can't be fixed here; the first such resource that may move the hierarchy decides about it."""
-    trouble, known = Trouble(tag=spec.tag, why=why, fault=fault), machine.life.trouble
-    if known is None or (why_it_stays(machine, known) and not why_it_stays(machine, trouble)):
-        machine.life.trouble = trouble
+    """Record a failure that cannot be repaired locally as the hierarchy's failure.
+
+    The first failure is retained, unless it cannot cause a failover and the new one can.
+    """
+    failure, existing = Trouble(tag=spec.tag, why=why, fault=fault), machine.life.trouble
+    if existing is None or (why_it_stays(machine, existing) and not why_it_stays(machine, failure)):
+        machine.life.trouble = failure
 
 
 def _retry_later(machine: HierarchyMachine, spec: Resource, detail: str, at: Instant) -> list[Effect]:
-    """Nobody answered: that moves nothing; try again, more slowly each time."""
-    life = machine.life.resources[spec.tag]
-    wait_ms = min(RETRY_FIRST_MS << min(life.retries, 10), RETRY_MOST_MS)
-    life.retries, life.retry_at = life.retries + 1, later(at, wait_ms)
-    life.unknown_why = detail or "no answer"
-    if life.retries > 1:
+    """Schedule a retry with exponential backoff after an unknown result, which never causes a failover."""
+    record = machine.life.resources[spec.tag]
+    wait_ms = min(RETRY_FIRST_MS << min(record.retries, 10), RETRY_MOST_MS)
+    record.retries, record.retry_at = record.retries + 1, later(at, wait_ms)
+    record.unknown_why = detail or "no response"
+    if record.retries > 1:
         return []
-    text = say("no-answer", why=life.unknown_why)
+    text = say("no-answer", why=record.unknown_why)
     return [machine.notify(at, Kind.RESOURCE_UNKNOWN, Severity.ALARM, text, tag=spec.tag)]
 
 
 def _counts_no_more(life: ResourceLife, ended: RunningAction, end: ActionFinished) -> bool:
-    """Was it begun by other parameters, or before an operator stopped the resource? What was done is done."""
+    """Return whether a result is obsolete because of a reload or because an operator stopped the resource.
+
+    A removal, and any successful action other than a check, is never obsolete, because it has taken effect.
+    """
     if ended.action in REMOVALS or not (ended.outdated or (life.stopped and life.probed)):
         return False
     return ended.action is Action.CHECK or end.outcome is not Outcome.OK
 
 
 def _retired(machine: HierarchyMachine, life: ResourceLife, end: ActionFinished) -> None:
+    """Apply the result of a removal while the hierarchy's goal is not DOWN."""
     _removed(life, end)
     if life.activity is Activity.INACTIVE:
         return
     life.stopped = False
     if life.retiring:
-        machine.retire(())  # it can't go: all that was to change stays as it is, and comes back
+        # The resource cannot be stopped, so cancel the change and restart the other resources.
+        machine.retire(())
 
 
 def _towards_down(
     machine: HierarchyMachine, spec: Resource, action: Action, end: ActionFinished
 ) -> list[Effect]:
-    life = machine.life.resources[spec.tag]
-    if action is Action.CHECK and not life.probed:
-        _probed(life, end)
+    """Apply an action's result while the hierarchy is stopping, and escalate a failed remove."""
+    record = machine.life.resources[spec.tag]
+    if action is Action.CHECK and not record.probed:
+        _probed(record, end)
         return []
     if action not in {Action.REMOVE, Action.FORCE_REMOVE}:
-        # Whatever a cut short restore, recovery or check left behind: remove will see.
-        if life.activity is not Activity.INACTIVE or action in {Action.RESTORE, Action.RECOVER}:
-            life.activity = Activity.UNKNOWN
+        # An interrupted restore, recovery or check may have left something running, so a remove must follow.
+        if record.activity is not Activity.INACTIVE or action in {Action.RESTORE, Action.RECOVER}:
+            record.activity = Activity.UNKNOWN
         return []
-    _removed(life, end)
-    if life.activity is Activity.INACTIVE:
+    _removed(record, end)
+    if record.activity is Activity.INACTIVE:
         return []
     if action is Action.REMOVE:
         return [machine.start(spec, Action.FORCE_REMOVE, end.at)]
@@ -303,7 +337,7 @@ def _towards_down(
 
 
 def _removed(life: ResourceLife, end: ActionFinished) -> None:
-    """It is certainly out of service, or nobody can tell; what was never started here needed no remove."""
+    """Mark a resource as stopped if the remove succeeded or it never started, and otherwise as unknown."""
     if end.outcome is Outcome.OK or life.started is False:
         life.activity, life.probed, life.unknown_why, life.started = Activity.INACTIVE, True, "", False
     else:

@@ -1,12 +1,15 @@
-"""One hierarchy on this node: brings its resources up or down in the order of their dependencies.
+"""The state machine that starts, monitors and stops one hierarchy's resources in dependency order.
 
-Keeps:
-- a resource is restored only when everything it rests on is in service;
-- a resource is removed only when all its parents are certainly out of service;
-- one action at a time for each resource; branches that don't depend on each other run in parallel;
-- regular checks are spread over their interval, however many there are: none waits for all others;
-- probing touches nothing.
-It doesn't know other nodes. Whether it may go up is `reconcile`'s question to the authority.
+The machine knows nothing about other nodes. `policy.reconcile` checks that this node has authority before it
+sets the goal UP.
+
+Invariants:
+- A resource is restored only when all its dependencies are in service.
+- A resource is removed only when all resources that depend on it are known to be out of service.
+- Each resource has at most one action in progress. Independent branches run in parallel.
+- Periodic checks are spread over their interval, so no check waits for all the others, however many there
+  are.
+- Probing changes nothing.
 """
 
 from __future__ import annotations
@@ -25,14 +28,14 @@ from agent.core.phrases import Words, say
 from agent.core.resources.reports import ResourceReports
 from agent.core.state import Activity, Goal, HierarchyLife, ResourceLife, RunningAction
 
-TURNS = 32  # into which an interval is divided; at each some checks begin
-REASSERT_AFTER_MS = (1_000, 5_000, 30_000)  # a former owner's last call may be applied as late as that
+TURNS = 32  # the number of slots in a check interval; each resource is checked in one of them
+REASSERT_AFTER_MS = (1_000, 5_000, 30_000)  # a former owner's last API call may take effect this late
 
 _Each = tuple[Resource, ResourceLife]
 
 
 class HierarchyMachine:
-    """Walks one hierarchy towards its goal."""
+    """The state machine that probes, starts and stops one hierarchy's resources on this node."""
 
     def __init__(
         self,
@@ -43,71 +46,88 @@ class HierarchyMachine:
         deadlines: Deadlines,
     ) -> None:
         self.spec, self.life, self._new_action, self._deadlines = spec, life, new_action, deadlines
-        self._specs = {each.tag: each for each in spec.resources}
-        self._each = tuple((each, life.resources[each.tag]) for each in spec.resources)
+        self._specs = {resource.tag: resource for resource in spec.resources}
+        self._each = tuple((resource, life.resources[resource.tag]) for resource in spec.resources)
         self._probed = False
-        # The resource of each action in progress.
-        self.acting = {life.running.id: each.tag for each, life in self._each if life.running is not None}
+        # Maps the id of each action in progress to the tag of its resource.
+        self.acting = {
+            record.running.id: resource.tag for resource, record in self._each if record.running is not None
+        }
         self._reports = ResourceReports(self._each)
-        self._parents: dict[Tag, list[Tag]] = {each.tag: [] for each in spec.resources}
+        self._parents: dict[Tag, list[Tag]] = {resource.tag: [] for resource in spec.resources}
         self._below: dict[Tag, frozenset[Tag]] = {}
-        for each in spec.resources:  # children first
-            for child in each.depends_on:
-                self._parents[child].append(each.tag)
-            deeper = (self._below[child] for child in each.depends_on)
-            self._below[each.tag] = frozenset(each.depends_on).union(*deeper)
+        for resource in spec.resources:  # Dependencies come first.
+            for child in resource.depends_on:
+                self._parents[child].append(resource.tag)
+            indirect = (self._below[child] for child in resource.depends_on)
+            self._below[resource.tag] = frozenset(resource.depends_on).union(*indirect)
 
-    # What it is like now
+    # Current state
 
     @property
     def probed(self) -> bool:
-        """Is it known of every resource whether it runs here, as far as it can be known?"""
-        self._probed = self._probed or all(life.probed for _, life in self._each)  # and so it stays
+        """Return whether the initial check of every resource has finished, conclusively or not."""
+        # Once true, the value stays true.
+        self._probed = self._probed or all(record.probed for _, record in self._each)
         return self._probed
 
     @property
     def all_active(self) -> bool:
-        """Everything runs here that an operator didn't stop alone."""
-        return all(each.activity is Activity.ACTIVE or each.stopped for each in self.life.resources.values())
+        """Return whether every resource is running on this node, except those that an operator stopped."""
+        return all(
+            record.activity is Activity.ACTIVE or record.stopped for record in self.life.resources.values()
+        )
 
     @property
     def some_active(self) -> bool:
-        """Something certainly runs here."""
-        return any(each.activity is Activity.ACTIVE for each in self.life.resources.values())
+        """Return whether at least one resource is known to be running on this node."""
+        return any(record.activity is Activity.ACTIVE for record in self.life.resources.values())
 
     @property
     def application_may_run(self) -> bool:
-        """Something runs here, and it isn't certain that this is only a mount, an address or the like."""
-        lives = self.life.resources
+        """Return whether some resource is running and the hierarchy's application may be running.
+
+        A mount or an address alone does not count if the hierarchy lists its `applications`.
+        """
+        records = self.life.resources
         return self.some_active and any(
-            lives[tag].activity is not Activity.INACTIVE for tag in self.spec.applications or lives
+            records[tag].activity is not Activity.INACTIVE for tag in self.spec.applications or records
         )
 
     @property
     def finds_nothing(self) -> bool:
-        """Each check has answered, and none found anything that runs here; something may be left of it."""
-        lives = self.life.resources.values()
+        """Return whether every initial check was conclusive and none found a running resource.
+
+        Remnants of a resource, such as processes, may still exist.
+        """
+        records = self.life.resources.values()
         return self.probed and all(
-            each.activity is not Activity.ACTIVE and not each.unknown_why for each in lives
+            record.activity is not Activity.ACTIVE and not record.unknown_why for record in records
         )
 
     @property
     def clears_away(self) -> bool:
-        """What an earlier agent brought up is being removed, and may still run until that has worked."""
-        life = self.life
-        return life.goal is Goal.DOWN and not life.arrived and life.past.in_part and life.past.was_up
+        """Return whether resources that a previous agent started are still being removed."""
+        hierarchy = self.life
+        return (
+            hierarchy.goal is Goal.DOWN
+            and not hierarchy.arrived
+            and hierarchy.past.in_part
+            and hierarchy.past.was_up
+        )
 
     @property
     def is_down(self) -> bool:
-        """Nothing runs here, certainly, and nothing is in progress."""
-        for each in self.life.resources.values():  # a loop: this is asked several times in each step
-            if each.activity is not Activity.INACTIVE or each.running is not None:
+        """Return whether every resource is known to be stopped and no action is in progress."""
+        # A plain loop is faster than `all`, and this runs several times per step.
+        for record in self.life.resources.values():
+            if record.activity is not Activity.INACTIVE or record.running is not None:
                 return False
         return True
 
     @property
     def phase(self) -> Phase:
-        """Where it stands, in one word."""
+        """Return the hierarchy's lifecycle phase on this node."""
         if self.life.stuck:
             return Phase.STUCK
         match self.life.goal:
@@ -119,11 +139,11 @@ class HierarchyMachine:
                 return Phase.STOPPED if self.is_down else Phase.STOPPING
 
     def reports(self) -> tuple[ResourceReport, ...]:
-        """Each resource as other nodes and people see it."""
+        """Return the state of each resource as it is reported to peers and operators."""
         return self._reports.of(self.life.goal)
 
     def expects_good(self, action: ActionId) -> bool:
-        """Is it a regular check of a resource in order, in a hierarchy that is in service?"""
+        """Return whether `action` is a periodic check of a healthy resource in a running hierarchy."""
         if self.life.goal is not Goal.UP or not self.life.arrived or self.life.trouble is not None:
             return False
         checked = self.life.resources[self.acting[action]] if action in self.acting else None
@@ -139,22 +159,22 @@ class HierarchyMachine:
             and not (checked.needs_recovery or checked.reassert_at)
         )
 
-    # What it shall become
+    # Changing the goal
 
     def begin(self, goal: Goal, at: Instant) -> list[Effect]:
-        """Set the goal and take the first steps to it."""
+        """Set the hierarchy's goal and start the first actions toward it."""
         if goal is not self.life.goal:
             self.life.goal, self.life.goal_since, self.life.arrived = goal, at, False
             self.life.past.was_up = self.life.past.was_up or goal is Goal.UP
-            for spec, life in self._each:
-                life.check_at = self.next_check(spec, at)
+            for spec, record in self._each:
+                record.check_at = self.next_check(spec, at)
             if goal is Goal.DOWN:
                 self._forget_repairs()
-                self.life.arrived = self.is_down  # nothing to do is no news
+                self.life.arrived = self.is_down  # A hierarchy that is already stopped needs no notice.
         return self.advance(at)
 
     def advance(self, at: Instant) -> list[Effect]:
-        """Start whatever can be started now; nothing is left to be started by chance later."""
+        """Start every action toward the goal that can start now, without deferring any to a later step."""
         match self.life.goal:
             case Goal.PROBE:
                 return self._probe(at)
@@ -170,105 +190,115 @@ class HierarchyMachine:
                 return self._down(at)
 
     def retire(self, tags: Collection[Tag]) -> None:
-        """Take out just these, for as long as they are named; see `events.Retiring`."""
-        for tag, life in self.life.resources.items():
-            life.retiring = tag in tags
+        """Keep exactly the resources in `tags` stopped for a pending configuration change.
+
+        Each call replaces the previous set. See `events.Retiring`.
+        """
+        for tag, record in self.life.resources.items():
+            record.retiring = tag in tags
 
     def restore_again(self, tags: Collection[Tag], at: Instant) -> None:
-        """Have these brought in service once more, while they are."""
+        """Schedule an immediate repeat of the restore for each resource in `tags` that is running."""
         for tag in tags:
-            if (life := self.life.resources.get(tag)) is not None and life.activity is Activity.ACTIVE:
-                life.reassert_at = (at, *life.reassert_at)
+            if (record := self.life.resources.get(tag)) is not None and record.activity is Activity.ACTIVE:
+                record.reassert_at = (at, *record.reassert_at)
 
     def look_again(self, tag: Tag, at: Instant) -> None:
-        """Have a check say at once how it is, before anything is repaired, or started that rests on it."""
-        life = self.life.resources[tag]
-        life.retry_at, life.timeouts = at, 0
+        """Schedule an immediate check of a resource, ahead of any recovery and of starting its dependents."""
+        record = self.life.resources[tag]
+        record.retry_at, record.timeouts = at, 0
         if self.spec_of(tag).check_interval_ms:
-            if life.needs_recovery:
-                life.needs_recovery, life.activity = False, Activity.ACTIVE
-            life.check_at = life.doubted_at = at
+            if record.needs_recovery:
+                record.needs_recovery, record.activity = False, Activity.ACTIVE
+            record.check_at = record.doubted_at = at
 
     def next_check(self, spec: Resource, at: Instant) -> Instant:
-        """When a resource that is in order now is looked at again: at its own turn within the interval.
+        """Return when a healthy resource is checked next, in the slot of the interval that its tag selects.
 
-        Not before half of it is over, so that a check that takes long doesn't follow itself.
+        The check is at least half an interval away, so that slow checks do not run back to back.
         """
         interval_ms = spec.check_interval_ms
         latest = later(at, interval_ms)
         if interval_ms == 0 or latest >= FOREVER:
             return latest
-        turn = zlib.crc32(spec.tag.encode()) % TURNS * interval_ms // TURNS
-        due = max(Instant(latest - (latest - turn) % interval_ms), later(at, interval_ms // 2))
-        self._deadlines.passed(due, at)  # the end of a check that changes nothing is no whole step
+        offset_ms = zlib.crc32(spec.tag.encode()) % TURNS * interval_ms // TURNS
+        due = max(Instant(latest - (latest - offset_ms) % interval_ms), later(at, interval_ms // 2))
+        # Register the deadline now, because a passed routine check does not trigger a full step.
+        self._deadlines.passed(due, at)
         return due
 
-    # The steps
+    # Steps toward the goal
 
     def _probe(self, at: Instant) -> list[Effect]:
         return [
             self.start(spec, Action.CHECK, at)
-            for spec, life in self.each()
-            if not life.probed and life.running is None
+            for spec, record in self.each()
+            if not record.probed and record.running is None
         ]
 
     def _due(self, at: Instant) -> list[_Each]:
-        """Those that may need an action. Of many resources most are in order, and not to be checked yet."""
-        to_come = [life.check_at for _, life in self._each if life.check_at > at and life.running is None]
-        self._deadlines.passed(min(to_come, default=FOREVER), at)  # asked once for all of them
+        """Return the resources that may need an action, skipping healthy ones whose check is not due."""
+        upcoming = [
+            record.check_at for _, record in self._each if record.check_at > at and record.running is None
+        ]
+        # One call registers the earliest of all check deadlines.
+        self._deadlines.passed(min(upcoming, default=FOREVER), at)
         return [
-            each
-            for each in self._each
-            if (life := each[1]).running is None
+            entry
+            for entry in self._each
+            if (record := entry[1]).running is None
             and (
-                life.check_at <= at
-                or life.activity is not Activity.ACTIVE
-                or life.needs_recovery
-                or life.is_out
-                or life.doubted_at is not None
-                or life.reassert_at
-                or not life.probed
+                record.check_at <= at
+                or record.activity is not Activity.ACTIVE
+                or record.needs_recovery
+                or record.is_out
+                or record.doubted_at is not None
+                or record.reassert_at
+                or not record.probed
             )
         ]
 
     def _up(self, due: list[_Each], at: Instant) -> list[Effect]:
+        """Start the removals, recoveries, initial checks and restores that are possible under the goal UP."""
         effects = list[Effect]()
-        for spec, life in due:
-            if life.running is not None or not self._deadlines.passed(life.retry_at, at):
+        for spec, record in due:
+            if record.running is not None or not self._deadlines.passed(record.retry_at, at):
                 continue
-            if life.is_out:
-                if life.activity is not Activity.INACTIVE and self._parents_down(spec.tag):
+            if record.is_out:
+                if record.activity is not Activity.INACTIVE and self._parents_down(spec.tag):
                     effects.append(self.start(spec, Action.REMOVE, at))
-            elif life.needs_recovery:
+            elif record.needs_recovery:
                 if not any(self._may_be_broken(tag) for tag in self.below(spec.tag)):
                     effects.append(self.start(spec, Action.RECOVER, at))
-            elif not life.probed:
-                effects.append(self.start(spec, Action.CHECK, at))  # new by a reload: may run already
-            elif not life.failed_why and life.activity is not Activity.ACTIVE and self._children_up(spec):
+            elif not record.probed:
+                # A reload added the resource, and it may already be running.
+                effects.append(self.start(spec, Action.CHECK, at))
+            elif not record.failed_why and record.activity is not Activity.ACTIVE and self._children_up(spec):
                 effects.append(self.start(spec, Action.RESTORE, at))
         return effects
 
     def _check_due(self, due: list[_Each], at: Instant) -> list[Effect]:
         return [
             self.start(spec, Action.CHECK, at)
-            for spec, life in due
-            if life.running is None
-            and life.activity is Activity.ACTIVE
-            and not life.is_out
+            for spec, record in due
+            if record.running is None
+            and record.activity is Activity.ACTIVE
+            and not record.is_out
             and spec.check_interval_ms
-            and (life.doubted_at is not None or self._deadlines.passed(life.check_at, at))
+            and (record.doubted_at is not None or self._deadlines.passed(record.check_at, at))
         ]
 
     def _reassert_due(self, due: list[_Each], at: Instant) -> list[Effect]:
         effects = list[Effect]()
-        for spec, life in due:
-            idle = life.running is None and life.activity is Activity.ACTIVE and not life.is_out
-            if idle and life.reassert_at and self._deadlines.passed(life.reassert_at[0], at):
-                life.reassert_at = tuple(each for each in life.reassert_at if each > at)
+        for spec, record in due:
+            idle = record.running is None and record.activity is Activity.ACTIVE and not record.is_out
+            if idle and record.reassert_at and self._deadlines.passed(record.reassert_at[0], at):
+                record.reassert_at = tuple(due_at for due_at in record.reassert_at if due_at > at)
                 effects.append(self.start(spec, Action.REASSERT, at))
         return effects
 
     def _arrive(self, at: Instant) -> list[Effect]:
+        """Mark the hierarchy as in service and emit a notice when all its resources are first running."""
         if self.life.arrived or not self.all_active:
             return []
         self.life.arrived, self.life.tries, self.life.trouble = True, 0, None
@@ -276,16 +306,17 @@ class HierarchyMachine:
         return [self.notify(at, Kind.IN_SERVICE, Severity.INFO, say("in-service"), took_ms=took_ms)]
 
     def _down(self, at: Instant) -> list[Effect]:
+        """Cancel unneeded actions and remove resources in reverse dependency order."""
         effects = list[Effect]()
-        for spec, life in self.each():
-            new = not life.probed and life.started is False and self.life.harmless_by is None
-            if life.running is not None:
-                leads_there = (*REMOVALS, Action.CHECK) if new else REMOVALS
-                if life.running.action not in leads_there and not life.running.cancelled:
-                    life.running.cancelled = True
-                    effects.append(CancelAction(life.running.id))
-            elif life.activity is not Activity.INACTIVE and self._parents_down(spec.tag):
-                effects.append(self.start(spec, Action.CHECK if new else Action.REMOVE, at))
+        for spec, record in self.each():
+            needs_probe = not record.probed and record.started is False and self.life.harmless_by is None
+            if record.running is not None:
+                needed_actions = (*REMOVALS, Action.CHECK) if needs_probe else REMOVALS
+                if record.running.action not in needed_actions and not record.running.cancelled:
+                    record.running.cancelled = True
+                    effects.append(CancelAction(record.running.id))
+            elif record.activity is not Activity.INACTIVE and self._parents_down(spec.tag):
+                effects.append(self.start(spec, Action.CHECK if needs_probe else Action.REMOVE, at))
         if self.is_down and not self.life.arrived and not effects:
             self.life.arrived, self.life.past.in_part = True, False
             took_ms = at - self.life.goal_since
@@ -297,32 +328,35 @@ class HierarchyMachine:
     # Shared with agent.core.resources.action_results
 
     def each(self) -> Iterator[_Each]:
-        """Every resource, children first, with its life."""
+        """Iterate over the configuration and runtime state of each resource, dependencies first."""
         return iter(self._each)
 
     def spec_of(self, tag: Tag) -> Resource:
-        """The resource of that tag."""
+        """Return the configuration of the resource with this tag."""
         return self._specs[tag]
 
     def below(self, tag: Tag) -> frozenset[Tag]:
-        """Everything that a resource rests on; its order means nothing."""
+        """Return the direct and indirect dependencies of a resource, in no particular order."""
         return self._below[tag]
 
     def above(self, tag: Tag) -> list[Tag]:
-        """Everything that rests on a resource."""
-        return [each.tag for each in self.spec.resources if tag in self.below(each.tag)]
+        """Return the resources that depend on a resource, directly or indirectly."""
+        return [resource.tag for resource in self.spec.resources if tag in self.below(resource.tag)]
 
     def start(self, spec: Resource, action: Action, at: Instant) -> StartAction:
-        """Start an action; there must be none in progress for this resource."""
-        life = self.life.resources[spec.tag]
-        assert life.running is None, (spec.tag, life.running)
-        life.running = RunningAction(self._new_action(), action, since=at, started_before=life.started)
-        self.acting[life.running.id] = spec.tag
-        life.started = life.started if action in {Action.CHECK, *REMOVALS} else True
+        """Record an action as running and return its effect. The resource must have no action in progress."""
+        record = self.life.resources[spec.tag]
+        assert record.running is None, (spec.tag, record.running)
+        record.running = RunningAction(self._new_action(), action, since=at, started_before=record.started)
+        self.acting[record.running.id] = spec.tag
+        record.started = record.started if action in {Action.CHECK, *REMOVALS} else True
         if action in REMOVALS:
-            life.activity = Activity.UNKNOWN  # nothing may rest on it any more, whatever the goal becomes
-        limit, most = limit_ms(spec.limits, action), most_ms(spec.limits, action)
-        return StartAction(life.running.id, self.spec.name, spec.tag, action, limit_ms=limit, most_ms=most)
+            # No resource may rely on it from now on, even if the goal changes.
+            record.activity = Activity.UNKNOWN
+        timeout, max_total = limit_ms(spec.limits, action), most_ms(spec.limits, action)
+        return StartAction(
+            record.running.id, self.spec.name, spec.tag, action, limit_ms=timeout, most_ms=max_total
+        )
 
     def notify(
         self,
@@ -336,7 +370,7 @@ class HierarchyMachine:
         took_ms: int | None = None,
         outcome: Outcome | None = None,
     ) -> Notify:
-        """Tell people about this hierarchy."""
+        """Build a `Notify` effect for a notice about this hierarchy."""
         return notify(
             at,
             kind,
@@ -350,35 +384,39 @@ class HierarchyMachine:
         )
 
     def _children_up(self, spec: Resource) -> bool:
-        """Is everything below in service? A child may be, e.g. a route, while its own children aren't."""
-        # Its own children first: where they aren't, which is mostly so, the many below them aren't asked.
-        below = (self.life.resources[tag] for tag in chain(spec.depends_on, self.below(spec.tag)))
+        """Return whether all direct and indirect dependencies of a resource are in service and healthy.
+
+        Direct dependencies are not enough: a route, for example, can be active while its own dependencies are
+        not.
+        """
+        # Test the direct dependencies first. They usually fail the test, which skips the many indirect ones.
+        dependencies = (self.life.resources[tag] for tag in chain(spec.depends_on, self.below(spec.tag)))
         return all(
-            each.activity is Activity.ACTIVE and not each.failed_why and each.doubted_at is None
-            for each in below
+            record.activity is Activity.ACTIVE and not record.failed_why and record.doubted_at is None
+            for record in dependencies
         )
 
     def _may_be_broken(self, tag: Tag) -> bool:
-        """Is it to be repaired, or looked at, before anything that rests on it is repaired?"""
-        life = self.life.resources[tag]
-        looked_at = life.activity is Activity.ACTIVE and not life.is_out
-        return life.needs_recovery or (looked_at and life.doubted_at is not None)
+        """Return whether a resource must be recovered or checked before its dependents are recovered."""
+        record = self.life.resources[tag]
+        is_monitored = record.activity is Activity.ACTIVE and not record.is_out
+        return record.needs_recovery or (is_monitored and record.doubted_at is not None)
 
     def _parents_down(self, tag: Tag) -> bool:
         parents = [self.life.resources[parent] for parent in self._parents[tag]]
-        return all(each.activity is Activity.INACTIVE and each.running is None for each in parents)
+        return all(record.activity is Activity.INACTIVE and record.running is None for record in parents)
 
     def _forget_repairs(self) -> None:
         self.life.trouble = None
-        for life in self.life.resources.values():
-            life.needs_recovery, life.timeouts, life.retries = False, 0, 0
-            life.retiring = life.stopped = False  # it starts whole again
-            life.reassert_at, life.doubted_at = (), None
-            life.retry_at = self.life.goal_since
+        for record in self.life.resources.values():
+            record.needs_recovery, record.timeouts, record.retries = False, 0, 0
+            record.retiring = record.stopped = False  # The next start includes every resource.
+            record.reassert_at, record.doubted_at = (), None
+            record.retry_at = self.life.goal_since
 
 
 def limit_ms(limits: Limits, action: Action) -> int:
-    """The time limit of one action."""
+    """Return the timeout of an action in milliseconds."""
     match action:
         case Action.RESTORE:
             return limits.restore_ms
@@ -393,5 +431,8 @@ def limit_ms(limits: Limits, action: Action) -> int:
 
 
 def most_ms(limits: Limits, action: Action) -> int:
-    """How long an action may take that makes progress: a database's recovery begins anew if it is ended."""
+    """Return the maximum total time of an action that reports progress, or 0 if progress does not count.
+
+    Restores and recoveries get extra time because a database's crash recovery starts over if it is killed.
+    """
     return limits.restore_most_ms if action in {Action.RESTORE, Action.RECOVER} else 0

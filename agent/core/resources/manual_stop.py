@@ -1,7 +1,9 @@
-"""Single resources that an operator stops while their hierarchy stays in service.
+"""Lets an operator stop and start single resources while their hierarchy stays in service.
 
-Keeps: nothing that depends on a stopped resource goes on without it; what was stopped stays so, also when the
-agent is restarted, until an operator starts it, or its hierarchy starts anew, here or elsewhere.
+Invariants:
+- No resource keeps running while a resource that it depends on is stopped.
+- A stopped resource stays stopped, even across an agent restart, until an operator starts it or its hierarchy
+  is started again on any node.
 """
 
 from __future__ import annotations
@@ -10,33 +12,36 @@ from agent.core.ids import Tag
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Goal
 
-STOP, START = "stop", "start"  # verbs of `messages.AskKit` that the core answers, and no kit
+STOP, START = "stop", "start"  # the verbs of `messages.AskKit` that the core handles instead of a kit
 
 
 def stop(machine: HierarchyMachine, tag: Tag, *, above: bool) -> str:
-    """Why it can't be stopped alone; empty: it is being stopped. `above`: with what depends on it."""
+    """Mark a resource to be stopped and return "", or return the reason why it cannot be stopped.
+
+    With `above`, also stop the resources that depend on it.
+    """
     name, resources = machine.spec.name, machine.life.resources
     if machine.life.goal is not Goal.UP or not machine.life.arrived:
-        return f"{name} is starting or stopping: try again when it is in service"
-    parents = [each for each in machine.above(tag) if not resources[each].stopped]
+        return f"{name} is starting or stopping. Retry when it is in service"
+    parents = [parent for parent in machine.above(tag) if not resources[parent].stopped]
     if parents and not above:
-        return f"{', '.join(parents)} would have to stop, too; to do that: kage stop {tag} --above"
-    going = {tag, *parents}
-    if all(each in going or life.stopped for each, life in resources.items()):
-        return f"nothing of {name} would be left; to stop all of it: kage out-of-service {name}"
-    for each in going:
-        life = resources[each]
-        life.stopped, life.failed_why, life.unknown_why, life.needs_recovery = True, "", "", False
-    if machine.life.trouble is not None and machine.life.trouble.tag in going:
+        return f"{tag} is needed by {', '.join(parents)}. To stop them all, run: kage stop {tag} --above"
+    to_stop = {tag, *parents}
+    if all(other in to_stop or record.stopped for other, record in resources.items()):
+        return f"this would stop every resource of {name}. To do that, run: kage out-of-service {name}"
+    for other in to_stop:
+        record = resources[other]
+        record.stopped, record.failed_why, record.unknown_why, record.needs_recovery = True, "", "", False
+    if machine.life.trouble is not None and machine.life.trouble.tag in to_stop:
         machine.life.trouble = None
     return ""
 
 
 def start(machine: HierarchyMachine, tag: Tag) -> str:
-    """Why it can't be started; empty: it is, after what it depends on."""
+    """Mark a resource and its dependencies to be started and return "", or return why that is impossible."""
     name, resources = machine.spec.name, machine.life.resources
     if machine.life.goal is not Goal.UP:
-        return f"{name} isn't in service here; to start all of it: kage in-service {name}"
-    for each in (tag, *machine.below(tag)):
-        resources[each].stopped = False
+        return f"{name} is not in service on the target node. To start it, run: kage in-service {name}"
+    for needed in (tag, *machine.below(tag)):
+        resources[needed].stopped = False
     return ""

@@ -1,4 +1,4 @@
-"""What other nodes and people are told of each resource of a hierarchy."""
+"""Derives the state of each resource (ISP, ISU, OSU, OSF or unknown) that peers and operators see."""
 
 from __future__ import annotations
 
@@ -10,52 +10,64 @@ from agent.core.messages import ResourceReport, brief
 from agent.core.model import Resource
 from agent.core.state import Activity, Goal, ResourceLife, RunningAction
 
-STOPPED = "an operator stopped it alone"
+STOPPED = "stopped individually by an operator"
 
 
 class ResourceReports:
-    """Those of one hierarchy. Of hundreds few change in a step: nothing is made anew that says the same."""
+    """A cache of the reports on one hierarchy's resources.
+
+    A hierarchy can have hundreds of resources, few of which change in a step, so only changed reports are
+    rebuilt.
+    """
 
     def __init__(self, resources: Sequence[tuple[Resource, ResourceLife]]) -> None:
         self._resources = resources
-        self._facts: list[tuple[object, ...]] = [()] * len(resources)  # that the reports were made from
+        # The inputs from which each cached report was built.
+        self._facts: list[tuple[object, ...]] = [()] * len(resources)
         self._reports: tuple[ResourceReport, ...] = ()
 
     def of(self, goal: Goal) -> tuple[ResourceReport, ...]:
-        """As they are while the node wants this of the hierarchy."""
-        facts: list[tuple[object, ...]] = [
-            (goal, life.activity, life.failed_why, life.unknown_why, life.stopped, _shown(life.running))
-            for _, life in self._resources
+        """Return the current report on each resource, given the hierarchy's `goal`."""
+        inputs: list[tuple[object, ...]] = [
+            (
+                goal,
+                record.activity,
+                record.failed_why,
+                record.unknown_why,
+                record.stopped,
+                _shown(record.running),
+            )
+            for _, record in self._resources
         ]
-        if facts != self._facts:
-            known = self._reports or (None,) * len(facts)
+        if inputs != self._facts:
+            cached = self._reports or (None,) * len(inputs)
             self._reports = tuple(
-                _report(spec.tag, life, goal) if report is None or now != then else report
-                for (spec, life), now, then, report in zip(
-                    self._resources, facts, self._facts, known, strict=True
+                _report(spec.tag, record, goal) if report is None or current != previous else report
+                for (spec, record), current, previous, report in zip(
+                    self._resources, inputs, self._facts, cached, strict=True
                 )
             )
-            self._facts = facts
+            self._facts = inputs
         return self._reports
 
 
 def _report(tag: Tag, life: ResourceLife, goal: Goal) -> ResourceReport:
     if life.failed_why:
-        state, why = ResourceState.OSF, life.failed_why
+        state, reason = ResourceState.OSF, life.failed_why
     elif life.activity is Activity.ACTIVE:
-        watched = goal is Goal.UP and not life.unknown_why
-        state, why = ResourceState.ISP if watched else ResourceState.ISU, life.unknown_why
+        is_monitored = goal is Goal.UP and not life.unknown_why
+        state, reason = ResourceState.ISP if is_monitored else ResourceState.ISU, life.unknown_why
     elif life.running is not None and life.running.action in REMOVALS:
-        state, why = ResourceState.ISU, life.unknown_why
+        state, reason = ResourceState.ISU, life.unknown_why
     elif life.activity is Activity.INACTIVE:
-        state, why = ResourceState.OSU, STOPPED if life.stopped else ""
+        state, reason = ResourceState.OSU, STOPPED if life.stopped else ""
     else:
-        state, why = ResourceState.UNKNOWN, life.unknown_why
-    return ResourceReport(tag=tag, state=state, action=_shown(life.running), why=brief(why))
+        state, reason = ResourceState.UNKNOWN, life.unknown_why
+    return ResourceReport(tag=tag, state=state, action=_shown(life.running), why=brief(reason))
 
 
 def _shown(running: RunningAction | None) -> Action | None:
-    """The action that people are told of: those that only look change nothing."""
+    """Return the running action to display, or None for checks and reasserts, which are routine."""
     if running is None or running.action in (Action.CHECK, Action.REASSERT):
         return None
     return running.action
