@@ -1,1 +1,1 @@
-"""The console: a web server of its own, without privileges, that shows what the agent reports."""
+"""The web console: an unprivileged web server that shows the agent's reports and forwards commands."""

@@ -1,6 +1,8 @@
-"""A drill that a browser asks for: `kage drill`, run here as an administrator would on a node.
+"""Runs a failover drill requested in the web console, by starting `kage drill` as a subprocess.
 
-Keeps: one at a time; it goes on when the browser has gone, and ends with the console.
+Invariants:
+- Each console runs at most one drill at a time.
+- The subprocess keeps running if the browser disconnects, and is killed when the console stops.
 """
 
 from __future__ import annotations
@@ -19,34 +21,42 @@ KAGE = (sys.executable, *(["-I"] if sys.flags.isolated else []), "-m", "agent.cl
 
 
 class DrillRunner:
-    """Of one console."""
+    """Runs the `kage drill` subprocesses of one web console, one at a time."""
 
     def __init__(self, agent: Path) -> None:
         self._agent = agent
         self._running: asyncio.Task[AnswerReport] | None = None
 
     async def make(self, wanted: PlanWanted, right: str, user: str) -> AnswerReport:
-        """Return when it is over, and was measured."""
+        """Run a drill on behalf of `user`, and return its result when it has finished.
+
+        `admin_token` proves to the agent that an administrator requested the drill. The request is refused if
+        another drill is still running.
+        """
         if self._running is not None and not self._running.done():
-            return AnswerReport(accepted=False, text="a drill is under way here already")
+            return AnswerReport(
+                accepted=False, text="cannot start the drill: this console is already running another drill"
+            )
         self._running = asyncio.create_task(self._run(wanted, right, user), name="drill")
         return await asyncio.shield(self._running)
 
     async def _run(self, wanted: PlanWanted, right: str, user: str) -> AnswerReport:
         options = ("--yes", "--json", "--socket", str(self._agent))
         environment = {**os.environ, "SUDO_USER": user, "KAGE_RIGHT": right}
-        program = await asyncio.create_subprocess_exec(
+        process = await asyncio.create_subprocess_exec(
             *(*KAGE, "drill", wanted.event, *options, "--", wanted.name),
             stdout=PIPE,
             stderr=PIPE,
             env=environment,
         )
         try:
-            report, complaint = await program.communicate()
+            report, stderr = await process.communicate()
         finally:
-            if program.returncode is None:
-                program.kill()
+            if process.returncode is None:
+                process.kill()
         if not report:
-            return AnswerReport(accepted=False, text=complaint.decode(errors="replace").strip())
-        drilled = msgspec.json.decode(report, type=DrillReport).hierarchies
-        return AnswerReport(accepted=program.returncode == 0, text="; ".join(each.text for each in drilled))
+            return AnswerReport(accepted=False, text=stderr.decode(errors="replace").strip())
+        hierarchies = msgspec.json.decode(report, type=DrillReport).hierarchies
+        return AnswerReport(
+            accepted=process.returncode == 0, text="; ".join(hierarchy.text for hierarchy in hierarchies)
+        )

@@ -1,7 +1,10 @@
-"""Who may sign in by a password.
+"""Password authentication for the web console, with rate limiting per client address.
 
-Keeps: after MOST_FAILURES in a minute an address waits, whichever names it tries, also at the same time; a
-name that there isn't costs the time of one that there is; few tries are worked on at once, beside the loop.
+Invariants:
+- After `MAX_FAILURES` failed attempts within a minute, an address is blocked, whichever user names it tries.
+  Concurrent attempts count too.
+- Rejecting an unknown user takes as long as rejecting a wrong password, so timing does not reveal user names.
+- At most `MAX_CONCURRENT_CHECKS` passwords are hashed at a time, in worker threads.
 """
 
 from __future__ import annotations
@@ -23,39 +26,52 @@ LONGEST_PASSWORD = 1_024
 
 
 class Credentials(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of a sign-in."""
+    """The JSON body of a password sign-in request."""
 
     user: str
     password: str
 
 
 class LoginLimiter:
-    """Of one console."""
+    """Verifies passwords for one web console, and blocks client addresses that fail too often."""
 
     def __init__(self) -> None:
         self._failures = defaultdict[str, deque[float]](lambda: deque(maxlen=MOST_FAILURES))
         self._places = asyncio.Semaphore(AT_ONCE)
 
     async def admit(self, given: Credentials, users: Sequence[ConsoleUser], address: str) -> ConsoleUser:
-        """The user; raises HttpError for anybody else."""
+        """Verify the credentials from the client at `address`, and return the matching user.
+
+        Raise HttpError with status 401 if they are wrong, or 429 if the address has failed too often.
+        """
         self._forget()
         if len(self._failures.get(address, ())) == MOST_FAILURES:
-            raise HttpError(429, f"{MOST_FAILURES} failures within a minute", "wait a minute")
-        user = next((each for each in users if each.name == given.user), None)
-        known = user.password if user is not None else passwords.NOBODYS
+            raise HttpError(
+                429,
+                f"too many failed sign-in attempts from this address ({MOST_FAILURES} within a minute)",
+                "wait a minute and try again",
+            )
+        user = next((candidate for candidate in users if candidate.name == given.user), None)
+        password_hash = user.password if user is not None else passwords.NOBODYS
         self._failures[address].append(time.monotonic())
         async with self._places:
-            fits = await asyncio.to_thread(passwords.fits, given.password[:LONGEST_PASSWORD], known)
-        if user is None or not fits:
-            raise HttpError(401, "no user has this name and password", "kage console, on a node, helps")
-        self._failures[address].pop()  # it was none
+            matches = await asyncio.to_thread(
+                passwords.fits, given.password[:LONGEST_PASSWORD], password_hash
+            )
+        if user is None or not matches:
+            raise HttpError(
+                401,
+                "incorrect user name or password",
+                "to sign in without a password, run `kage console` on a node",
+            )
+        self._failures[address].pop()  # The attempt was counted as a failure in advance, but it succeeded.
         return user
 
     def _forget(self) -> None:
-        """Those that are over."""
-        since = time.monotonic() - WITHIN_S
-        for address, failed in list(self._failures.items()):
-            while failed and failed[0] < since:
-                failed.popleft()
-            if not failed:
+        """Discard the failed attempts that are older than the rate-limiting window."""
+        cutoff = time.monotonic() - WITHIN_S
+        for address, failure_times in list(self._failures.items()):
+            while failure_times and failure_times[0] < cutoff:
+                failure_times.popleft()
+            if not failure_times:
                 del self._failures[address]

@@ -1,7 +1,10 @@
-"""The console's web server: its pages, and what they may ask of the agent.
+"""The web console's HTTP server, which serves the static pages and proxies permitted requests to the agent.
 
-Keeps: nothing of the cluster is told, and nothing is passed on, without a token; a guest changes nothing.
-A token travels in the Authorization header alone, so no other site can use a browser that is signed in.
+Invariants:
+- Without a valid token, no cluster data is returned and no request is proxied to the agent.
+- A user with the guest role cannot change anything.
+- Tokens are accepted only in the Authorization header, never in a cookie, which prevents cross-site request
+  forgery.
 """
 
 from __future__ import annotations
@@ -48,26 +51,26 @@ from agent.console.login import Credentials, LoginLimiter
 from agent.console.ports import HOST, port_of
 from agent.console.upstream import Upstream
 
-SETTINGS_EVERY_S = 30.0  # keys are rotated
+SETTINGS_EVERY_S = 30.0  # The settings are refreshed periodically to pick up rotated keys and changed users.
 STATIC = Path(__file__).with_name("static")
-_NEW_LINK = "kage console prints a new one"
+_NEW_LINK = "run `kage console` to get a new sign-in link"
 
 _log = logging.getLogger(__name__)
 
 
 class SignedIn(msgspec.Struct):
-    """The answer to a sign-in."""
+    """The response to a successful sign-in: the session token and the URLs of all nodes' consoles."""
 
     token: str
     user: str
     role: str
     until: float
     node: str
-    consoles: dict[str, str]  # by node, where its console is
+    consoles: dict[str, str]  # Maps each node name to the URL of its console.
 
 
 def address_of(settings: ConsoleReport, node: str) -> str:
-    """What browsers write for a node's console, to the letter: their Origin is compared with it."""
+    """Return the base URL of a node's console, exactly as a browser sends it in the Origin header."""
     if settings.web is None:
         return f"http://{HOST}:{port_of(settings.nodes, node)}"
     host = f"{node}.{settings.web.domain}" if settings.web.domain else node
@@ -75,35 +78,35 @@ def address_of(settings: ConsoleReport, node: str) -> str:
 
 
 class _Right(msgspec.Struct):
-    """The agent's answer to an administrator's password."""
+    """The agent's response to an administrator's credentials. The field `right` is the admin token."""
 
     right: str
 
 
 class _PoolOrder(msgspec.Struct):
-    """As much of it as says who may give it."""
+    """The fields of a pool command that determine which role is required to send it."""
 
     do: str = ""
     node: str | None = None
 
 
 class Console:
-    """One node's."""
+    """The web console application of one node: its routes, sign-in and role-based access control."""
 
     def __init__(self, agent: Upstream, settings: ConsoleReport) -> None:
         self._agent, self._settings, self._live = agent, settings, Live(agent)
         self._doorkeeper, self._drilling = LoginLimiter(), DrillRunner(agent.path)
         self._began = process_began()
-        self._used: dict[str, float] = {}  # one-time tokens, until they are over anyway
+        self._used: dict[str, float] = {}  # Maps the IDs of used sign-in links to their expiry times.
 
     async def run(self) -> None:
-        """Follow the agent until cancelled."""
+        """Relay the agent's event stream and refresh the console's settings periodically, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._live.run(), name="live")
             group.create_task(self._keep_settings(), name="settings")
 
     def end(self) -> None:
-        """Let browsers go: the console ends."""
+        """Close the event streams of all browsers, so that the server can shut down."""
         self._live.end()
 
     async def _keep_settings(self) -> None:
@@ -112,41 +115,41 @@ class Console:
             self._settings = await settings_of(self._agent) or self._settings
 
     def application(self) -> Starlette:
-        """Its routes."""
+        """Build the Starlette application, with each API route restricted to the role that it requires."""
         addresses = list(self._addresses().values())
-        ask = self._passed("guest")
-        change = self._passed("operator")
-        stop = self._passed("administrator")
-        lose = self._passed("administrator", by_right=True)
+        as_guest = self._passed("guest")
+        as_operator = self._passed("operator")
+        as_admin = self._passed("administrator")
+        with_admin_token = self._passed("administrator", by_right=True)
         return Starlette(
             routes=[
                 Route("/v1/session", self.sign_in, methods=["POST"]),
                 Route("/v1/stream", self.stream),
-                Route("/v1/history/events", ask),
-                Route("/v1/history/timelines", ask),
-                Route("/v1/mirrors", ask),
-                Route("/v1/ready", ask),
-                Route("/v1/pools", ask),
-                Route("/v1/pools/drain", change, methods=["POST"]),
-                Route("/v1/instances", ask),
+                Route("/v1/history/events", as_guest),
+                Route("/v1/history/timelines", as_guest),
+                Route("/v1/mirrors", as_guest),
+                Route("/v1/ready", as_guest),
+                Route("/v1/pools", as_guest),
+                Route("/v1/pools/drain", as_operator, methods=["POST"]),
+                Route("/v1/instances", as_guest),
                 Route("/v1/instances/{name}", self.order_pool, methods=["POST"]),
-                Route("/v1/tasks", ask),
-                Route("/v1/tasks/{number}", change, methods=["POST"]),
-                Route("/v1/rules/{name}", change, methods=["POST"]),
-                Route("/v1/plan", change, methods=["POST"]),
-                Route("/v1/drills", ask),
+                Route("/v1/tasks", as_guest),
+                Route("/v1/tasks/{number}", as_operator, methods=["POST"]),
+                Route("/v1/rules/{name}", as_operator, methods=["POST"]),
+                Route("/v1/plan", as_operator, methods=["POST"]),
+                Route("/v1/drills", as_guest),
                 Route("/v1/drills", self.drill, methods=["POST"]),
-                Route("/v1/config", lose),
-                Route("/v1/config/plan", lose, methods=["POST"]),
-                Route("/v1/config/apply", lose, methods=["POST"]),
-                Route("/v1/mirrors/{tag}/force", lose, methods=["POST"]),
-                Route("/v1/mirrors/{tag}/wipe", lose, methods=["POST"]),
-                Route("/v1/mirrors/{tag}/pause", change, methods=["POST"]),
-                Route("/v1/mirrors/{tag}/resume", change, methods=["POST"]),
-                Route("/v1/hierarchies/{name:path}/in-service", change, methods=["POST"]),
-                Route("/v1/hierarchies/{name:path}/out-of-service", stop, methods=["POST"]),
-                Route("/v1/hierarchies/{name:path}/confirm", change, methods=["POST"]),
-                Route("/v1/resources/{tag:path}/recover", change, methods=["POST"]),
+                Route("/v1/config", with_admin_token),
+                Route("/v1/config/plan", with_admin_token, methods=["POST"]),
+                Route("/v1/config/apply", with_admin_token, methods=["POST"]),
+                Route("/v1/mirrors/{tag}/force", with_admin_token, methods=["POST"]),
+                Route("/v1/mirrors/{tag}/wipe", with_admin_token, methods=["POST"]),
+                Route("/v1/mirrors/{tag}/pause", as_operator, methods=["POST"]),
+                Route("/v1/mirrors/{tag}/resume", as_operator, methods=["POST"]),
+                Route("/v1/hierarchies/{name:path}/in-service", as_operator, methods=["POST"]),
+                Route("/v1/hierarchies/{name:path}/out-of-service", as_admin, methods=["POST"]),
+                Route("/v1/hierarchies/{name:path}/confirm", as_operator, methods=["POST"]),
+                Route("/v1/resources/{tag:path}/recover", as_operator, methods=["POST"]),
                 Route("/words/{language}.json", _words),
                 Mount("/", StaticFiles(directory=STATIC, html=True)),
             ],
@@ -163,29 +166,39 @@ class Console:
         )
 
     async def sign_in(self, request: Request) -> Response:
-        """A one-time token, or a name and a password, become a token for some hours."""
+        """Exchange a one-time sign-in link token, or a user name and password, for a session token."""
         if self._users() and "authorization" not in request.headers:
-            given = decode(await read_body(request), Credentials, 'send {"user": "…", "password": "…"}')
+            credentials = decode(await read_body(request), Credentials, 'send {"user": "…", "password": "…"}')
             address = request.client.host if request.client is not None else ""
-            user = await self._doorkeeper.admit(given, self._users(), address)
-            right = await self._right_of(given) if user.role == "administrator" else ""
-            return self._begin(tokens.make("session", user.name, user.role, by_password=True, right=right))
+            user = await self._doorkeeper.admit(credentials, self._users(), address)
+            admin_token = await self._right_of(credentials) if user.role == "administrator" else ""
+            return self._begin(
+                tokens.make("session", user.name, user.role, by_password=True, right=admin_token)
+            )
         link = self._admitted(request, "link")
         if link.node != self._settings.node:
-            raise HttpError(401, f"this address is for {link.node}'s console", _NEW_LINK)
-        if link.id in self._used or link.made < self._began:  # before that, nobody knows
-            raise HttpError(401, "this address was used already, or the console was restarted", _NEW_LINK)
+            raise HttpError(401, f"this sign-in link is valid only for the console of {link.node}", _NEW_LINK)
+        # Used links are tracked only in memory, so a link older than this process may have been used.
+        if link.id in self._used or link.made < self._began:
+            raise HttpError(
+                401,
+                "this sign-in link has already been used, or was created before the console restarted",
+                _NEW_LINK,
+            )
         now = time.time()
         self._used = {id_: until for id_, until in self._used.items() if until > now} | {link.id: link.until}
         return self._begin(tokens.make("session", link.user, link.role, right=link.right))
 
     async def _right_of(self, given: Credentials) -> str:
-        """What the agents want of an administrator; without it he can do what an operator can, and stop."""
+        """Request an admin token from the agent with an administrator's credentials. Return "" on failure.
+
+        Without the token, the administrator can still do everything that an operator can, and stop services.
+        """
         try:
-            answer = await self._agent.ask("POST", "/v1/console/right", msgspec.json.encode(given))
+            response = await self._agent.ask("POST", "/v1/console/right", msgspec.json.encode(given))
         except (OSError, TimeoutError):
             return ""
-        return msgspec.json.decode(answer.body, type=_Right).right if answer.status == 200 else ""
+        return msgspec.json.decode(response.body, type=_Right).right if response.status == 200 else ""
 
     def _begin(self, session: Token) -> Response:
         _log.info("%s signed in as %s", session.user, session.role)
@@ -201,25 +214,32 @@ class Console:
         )
 
     async def stream(self, request: Request) -> Response:
-        """What happens, as the agent tells it."""
-        told = self._live.told(self._admitted(request, "session").until)
-        return StreamingResponse(told, media_type="text/event-stream", headers={"Cache-Control": "no-store"})
+        """Stream the agent's status and events to a signed-in browser as server-sent events."""
+        events = self._live.told(self._admitted(request, "session").until)
+        return StreamingResponse(
+            events, media_type="text/event-stream", headers={"Cache-Control": "no-store"}
+        )
 
     async def drill(self, request: Request) -> Response:
-        """A machine is reset, as an administrator wants; the answer comes when all is over."""
+        """Run a `node-lost` drill (reset a node) for an administrator, and respond when it has finished."""
         token = self._admitted(request, "session", "administrator")
-        wanted = decode(await read_body(request), PlanWanted, 'send {"event": "node-lost", "name": "NODE"}')
-        if wanted.event != "node-lost":
-            raise HttpError(400, f"the console has no drill {wanted.event}", "kage drill, on a node")
-        _log.info("%s: drill %s %s", token.user, wanted.event, wanted.name)
-        return to_answer(await self._drilling.make(wanted, token.right, token.user))
+        drill_request = decode(
+            await read_body(request), PlanWanted, 'send {"event": "node-lost", "name": "NODE"}'
+        )
+        if drill_request.event != "node-lost":
+            raise HttpError(
+                400, f"the console cannot run the drill {drill_request.event}", "run `kage drill` on a node"
+            )
+        _log.info("%s: drill %s %s", token.user, drill_request.event, drill_request.name)
+        return to_answer(await self._drilling.make(drill_request, token.right, token.user))
 
     def _passed(
         self, role: tokens.Role, *, by_right: bool = False
     ) -> Callable[[Request], Awaitable[Response]]:
-        """An endpoint that hands a request on to the agent, for people of that role and above.
+        """Return an endpoint that proxies requests to the agent for users who have at least `role`.
 
-        `by_right`: with what proves to the agent that an administrator wants it.
+        With `with_admin_token`, the endpoint also forwards the session's admin token, which proves to the
+        agent that an administrator made the request, and accepts a body as large as a configuration file.
         """
 
         async def passed(request: Request) -> Response:
@@ -230,11 +250,14 @@ class Console:
         return passed
 
     async def order_pool(self, request: Request) -> Response:
-        """An operator changes instances; only an administrator stops all of them, as he does a hierarchy."""
+        """Proxy a pool command to the agent for an operator.
+
+        Stopping all instances of a pool requires the administrator role, as stopping a hierarchy does.
+        """
         token = self._admitted(request, "session", "operator")
         body = await read_body(request)
-        wanted = decode(body, _PoolOrder, 'send {"do": "start"}')
-        if wanted.do == "stop" and wanted.node is None:
+        command = decode(body, _PoolOrder, 'send {"do": "start"}')
+        if command.do == "stop" and command.node is None:
             token = self._admitted(request, "session", "administrator")
         return await self._pass_on(request, body, token)
 
@@ -245,22 +268,36 @@ class Console:
         if query := request.scope["query_string"].decode("ascii"):
             target = f"{target}?{query}"
         try:
-            answer = await self._agent.ask(request.method, target, body, right=right, user=token.user)
+            response = await self._agent.ask(request.method, target, body, right=right, user=token.user)
         except (OSError, TimeoutError) as error:
-            raise HttpError(502, "this node's agent doesn't answer", "ask another node") from error
-        return Response(answer.body, answer.status, media_type="application/json")
+            raise HttpError(
+                502, "the agent on this console's node is not responding", "use the console of another node"
+            ) from error
+        return Response(response.body, response.status, media_type="application/json")
 
     def _admitted(self, request: Request, kind: tokens.Kind, role: tokens.Role = "guest") -> Token:
         scheme, _, text = request.headers.get("authorization", "").partition(" ")
         token = tokens.read(text, self._secrets()) if scheme == "Bearer" else None
         if token is None or token.kind != kind:
-            raise HttpError(401, "sign in first", "kage console, on a node, prints an address")
+            raise HttpError(
+                401,
+                "not signed in, or the sign-in has expired",
+                "run `kage console` on a node to get a sign-in link",
+            )
         if token.by_password and not any(
-            (each.name, each.role) == (token.user, token.role) for each in self._users()
+            (user.name, user.role) == (token.user, token.role) for user in self._users()
         ):
-            raise HttpError(401, "this user is no longer in the configuration", "sign in again")
+            raise HttpError(
+                401,
+                "this user was removed from the configuration, or now has a different role",
+                "sign in again",
+            )
         if tokens.ROLES.index(token.role) < tokens.ROLES.index(role):
-            raise HttpError(403, f"the role {token.role} isn't enough", f"sign in as {role}")
+            raise HttpError(
+                403,
+                f"the {token.role} role is not permitted to perform this action",
+                f"sign in with the {role} role",
+            )
         return token
 
     def _users(self) -> Sequence[ConsoleUser]:
@@ -274,7 +311,11 @@ class Console:
 
 
 class _Headers:
-    """What browsers may do: run and show only what comes from here, and ask only consoles."""
+    """ASGI middleware that adds security headers to every response.
+
+    The content security policy lets a page load resources only from this console, and connect only to the
+    consoles of the cluster's nodes.
+    """
 
     def __init__(self, app: ASGIApp, consoles: Sequence[str]) -> None:
         self._app = app
@@ -299,7 +340,10 @@ class _Headers:
 
 
 def process_began() -> float:
-    """When this process started, in seconds since the epoch; it takes a second or more until it listens."""
+    """Return the start time of this process, in seconds since the epoch.
+
+    This is a second or more before the console listens, so a sign-in link created during startup stays valid.
+    """
     ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
     return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
 
@@ -307,15 +351,15 @@ def process_began() -> float:
 async def _words(request: Request) -> Response:
     language = request.path_params["language"]
     if language not in i18n.LANGUAGES:
-        raise HttpError(404, "there is no such language")
+        raise HttpError(404, "the console has no translation for the requested language")
     return FileResponse(i18n.file(language), media_type="application/json")
 
 
 async def settings_of(agent: Upstream) -> ConsoleReport | None:
-    """What the agent has the console know; None while it doesn't answer."""
+    """Fetch the console's settings from the agent. Return None if the agent gives no valid response."""
     try:
-        answer = await agent.ask("GET", "/v1/console")
-        return msgspec.json.decode(answer.body, type=ConsoleReport) if answer.status == 200 else None
+        response = await agent.ask("GET", "/v1/console")
+        return msgspec.json.decode(response.body, type=ConsoleReport) if response.status == 200 else None
     except (OSError, TimeoutError, msgspec.DecodeError):
         return None
 
@@ -328,19 +372,24 @@ async def _first_settings(agent: Upstream) -> ConsoleReport:
 
 
 async def serve(socket_path: Path) -> None:
-    """Serve until cancelled; the agent is waited for, since it knows who may come in."""
+    """Run the web console until cancelled.
+
+    The console first waits for the agent, which provides the users and the secrets needed for authentication.
+    """
     agent = Upstream(socket_path)
     settings = await _first_settings(agent)
     console, certificate = Console(agent, settings), _certificate(settings)
     with _listening(settings) as listener:
-        _log.info("the console of %s is at %s", settings.node, address_of(settings, settings.node))
+        _log.info(
+            "The web console of %s is available at %s", settings.node, address_of(settings, settings.node)
+        )
         async with asyncio.TaskGroup() as group:
             group.create_task(console.run(), name="console")
             await run(console.application(), listener, console.end, certificate=certificate)
 
 
 def _listening(settings: ConsoleReport) -> socket.socket:
-    """On this machine alone, or wherever it can be reached by those who have a password."""
+    """Create the listening socket: on all addresses if [console] is configured, and otherwise on loopback."""
     if settings.web is None:
         return socket.create_server((HOST, port_of(settings.nodes, settings.node)))
     if socket.has_dualstack_ipv6():
@@ -349,13 +398,19 @@ def _listening(settings: ConsoleReport) -> socket.socket:
 
 
 def _certificate(settings: ConsoleReport) -> Certificate | None:
-    """Raises SystemExit where it can't be used."""
+    """Validate and return the configured TLS certificate, or return None if [console] is not configured.
+
+    Raise SystemExit if the certificate or its key cannot be loaded.
+    """
     if settings.web is None:
         return None
     files = Certificate(settings.web.certificate, settings.web.certificate_key)
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(*files)
     except OSError as error:
-        why = f"[console]: {files.chain} and {files.key} can't be used: {error.strerror or error}"
-        raise SystemExit(f"{why}; the group kagemusha-console must be able to read them") from error
+        reason = (
+            f"[console]: cannot load the TLS certificate {files.chain} and key {files.key}: "
+            f"{error.strerror or error}"
+        )
+        raise SystemExit(f"{reason}. Check that the group kagemusha-console can read both files.") from error
     return files

@@ -1,7 +1,11 @@
-"""The agent as the console reaches it: in HTTP/1.0, where an answer ends with its connection.
+"""The web console's HTTP client for the local agent.
 
-Keeps: however many browsers ask, the agent works on few requests at a time, and its heartbeats are in time;
-whoever only looks keeps nobody's command waiting.
+The client uses HTTP/1.0 over a Unix socket, so a response ends when the connection closes.
+
+Invariants:
+- The number of concurrent requests to the agent is bounded however many browsers are connected, so that the
+  console cannot delay the agent's heartbeats.
+- Reads and commands have separate limits, so that reads never make a command wait.
 """
 
 from __future__ import annotations
@@ -13,23 +17,23 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote
 
-AT_ONCE = 3  # requests that look, and as many that change something
-ANSWER_WITHIN_S = 15.0  # above the agent's own limit, so that its words arrive
-APPLIED_WITHIN_S = 70.0  # for a configuration, which every node puts in force
-SILENT_S = 5.0  # a stream that says nothing for so long is dead: it has a beat each second
+AT_ONCE = 3  # Applies separately to reads and to commands (POST).
+ANSWER_WITHIN_S = 15.0  # Longer than the agent's own timeout, so that its error message arrives first.
+APPLIED_WITHIN_S = 70.0  # For requests with an admin token, such as applying a configuration on all nodes.
+SILENT_S = 5.0  # The agent sends a keep-alive every second, so a stream that is idle this long is dead.
 LARGEST_ANSWER = 16 * 1024 * 1024
-LONGEST_LINE = 4 * 1024 * 1024  # a status of a large cluster
+LONGEST_LINE = 4 * 1024 * 1024  # The stream sends the status of a large cluster as one line.
 
 
 class UpstreamAnswer(NamedTuple):
-    """What the agent said; status 0: nothing."""
+    """The status code and body of an HTTP response from the agent."""
 
     status: int
     body: bytes
 
 
 class ServerSentEvent(NamedTuple):
-    """One server-sent event as it came."""
+    """One server-sent event from the agent's stream, with its data still encoded."""
 
     kind: str
     id: int
@@ -37,7 +41,7 @@ class ServerSentEvent(NamedTuple):
 
 
 class Upstream:
-    """This node's agent."""
+    """An asynchronous HTTP client for the console socket of the local agent."""
 
     def __init__(self, socket_path: Path) -> None:
         self.path = socket_path
@@ -46,7 +50,11 @@ class Upstream:
     async def ask(
         self, method: str, target: str, body: bytes = b"", *, right: str = "", user: str = ""
     ) -> UpstreamAnswer:
-        """One request, for `user`; raises OSError or TimeoutError where nobody answers."""
+        """Send one request to the agent on behalf of `user`, and return the response.
+
+        `admin_token`, if given, is sent as a bearer token. Raise OSError or TimeoutError if the agent does
+        not respond.
+        """
         headers = f"From: {quote(user, safe='')}\r\n"
         headers += f"Authorization: Bearer {right}\r\n" if right else ""
         async with (
@@ -55,15 +63,18 @@ class Upstream:
             self._request(method, target, body, headers) as reader,
         ):
             status = await _status(reader)
-            answer = await reader.read(LARGEST_ANSWER)
-            while more := await reader.read(LARGEST_ANSWER - len(answer)):
-                answer += more
-            return UpstreamAnswer(status, answer)
+            content = await reader.read(LARGEST_ANSWER)
+            while chunk := await reader.read(LARGEST_ANSWER - len(content)):
+                content += chunk
+            return UpstreamAnswer(status, content)
 
     async def follow(self, after: int) -> AsyncGenerator[ServerSentEvent, None]:
-        """What its stream says, until it breaks off; raises OSError or TimeoutError where nobody answers."""
-        last = f"Last-Event-ID: {after}\r\n" if after else ""
-        async with self._request("GET", "/v1/stream", b"", last) as reader:
+        """Yield the agent's server-sent events until the stream ends, resuming after the event ID `after`.
+
+        Raise OSError or TimeoutError if the agent is unreachable or the stream stalls.
+        """
+        resume_header = f"Last-Event-ID: {after}\r\n" if after else ""
+        async with self._request("GET", "/v1/stream", b"", resume_header) as reader:
             async with asyncio.timeout(SILENT_S):
                 if await _status(reader) != 200:
                     return
@@ -96,11 +107,11 @@ class Upstream:
 
 
 async def _status(reader: asyncio.StreamReader) -> int:
-    """The answer's status, once its head is read."""
-    first = await reader.readline()
+    """Read the status line and headers of an HTTP response, and return the status code."""
+    status_line = await reader.readline()
     while (await reader.readline()).strip():
         pass
-    words = first.split()
-    if len(words) < 2 or not words[1].isdigit():
-        raise ConnectionError("no HTTP")
-    return int(words[1])
+    fields = status_line.split()
+    if len(fields) < 2 or not fields[1].isdigit():
+        raise ConnectionError("the agent did not send a valid HTTP status line")
+    return int(fields[1])

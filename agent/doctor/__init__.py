@@ -1,1 +1,1 @@
-"""Whether the account and the host are as the configuration needs them; it only looks."""
+"""Read-only diagnostics for `kage doctor`, which check the host and AWS account against the configuration."""

@@ -1,4 +1,7 @@
-"""Checks of the account's side: pure, from a `Cloud` to verdicts. Each may raise Untold."""
+"""The checks of `kage doctor` that concern the AWS account, as pure functions of a `Cloud` snapshot.
+
+Each check raises FactUnavailableError if AWS data that it needs could not be fetched.
+"""
 
 from __future__ import annotations
 
@@ -11,157 +14,195 @@ from agent.doctor.contract import DoctorVerdict, Untold, ok, problem, told, unkn
 from recovery_kits.route import RouteParameters
 from recovery_kits.route.tables import PrefixListId
 
-_WHICH = "correct the comm path's address; `aws ec2 describe-network-interfaces` lists what there is"
+_WHICH = "correct the address of the comm path; `aws ec2 describe-network-interfaces` lists the existing ENIs"
 
 
 def addresses(config: Config, cloud: Cloud, node: NodeId) -> Iterator[DoctorVerdict]:
-    """Every address of a comm path is an ENI's of one running machine; this node's are this machine's."""
-    found = told(cloud.interfaces)
+    """Check that each node's comm path addresses belong to the ENIs of one running EC2 instance.
+
+    For the local node `node`, also check that this instance is the host on which the check runs.
+    """
+    interfaces = told(cloud.interfaces)
     for name in config.cluster.nodes:
-        own = _addresses_of(config, name)
-        missing = [str(each) for each in own if str(each) not in found]
+        node_addresses = _addresses_of(config, name)
+        missing = [str(address) for address in node_addresses if str(address) not in interfaces]
         if missing:
-            yield problem(f"{name}: no ENI of this account has {', '.join(missing)}", _WHICH)
-            continue
-        machines = {found[str(each)].instance for each in own}
-        if machines == {None} or len(machines) > 1:
-            names = ", ".join(sorted(each or "no instance" for each in machines))
             yield problem(
-                f"{name}: its addresses belong to {names}", "attach all of its ENIs to one instance"
+                f"{name}: no ENI in this AWS account has the comm path address {', '.join(missing)}", _WHICH
             )
-        elif name == node and told(cloud.me) not in machines:
+            continue
+        instance_ids = {interfaces[str(address)].instance for address in node_addresses}
+        if instance_ids == {None} or len(instance_ids) > 1:
+            names = ", ".join(sorted(instance_id or "no instance" for instance_id in instance_ids))
             yield problem(
-                f"{name} is {', '.join(map(str, machines))}, and this machine is {told(cloud.me)}",
-                "run this on the node that --node names, or correct the addresses",
+                f"{name}: its comm path addresses must belong to one EC2 instance, but belong to {names}",
+                "attach all of the node's ENIs to the same instance",
+            )
+        elif name == node and told(cloud.me) not in instance_ids:
+            yield problem(
+                f"the addresses of {name} belong to {', '.join(map(str, instance_ids))}, but this host is "
+                f"{told(cloud.me)}",
+                "run `kage doctor` on the node that --node specifies, or correct the comm path addresses",
             )
         else:
-            yield _running(cloud, name, own[0])
+            yield _running(cloud, name, node_addresses[0])
 
 
 def _running(cloud: Cloud, name: NodeId, address: Address) -> DoctorVerdict:
-    machine = cloud.instance_of(address)
-    if machine.state == "running":
-        return ok(f"{name} is {machine.id} in {machine.zone}")
+    instance = cloud.instance_of(address)
+    if instance.state == "running":
+        return ok(f"{name} is the running instance {instance.id} in {instance.zone}")
     return problem(
-        f"{name}: {machine.id} is {machine.state}", f"aws ec2 start-instances --instance-ids {machine.id}"
+        f"{name}: instance {instance.id} is {instance.state} instead of running",
+        f"aws ec2 start-instances --instance-ids {instance.id}",
     )
 
 
 def zones(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
-    """The nodes of each hierarchy aren't all in one availability zone."""
+    """Check that each hierarchy with several nodes spans more than one availability zone."""
     for hierarchy in config.cluster.hierarchies:
-        where = {cloud.instance_of(_addresses_of(config, node)[0]).zone for node in hierarchy.nodes}
-        if len(where) > 1 or len(hierarchy.nodes) == 1:
-            yield ok(f"{hierarchy.name} may run in {', '.join(sorted(where))}")
+        zone_names = {cloud.instance_of(_addresses_of(config, node)[0]).zone for node in hierarchy.nodes}
+        if len(zone_names) > 1 or len(hierarchy.nodes) == 1:
+            yield ok(f"the nodes of {hierarchy.name} are in {', '.join(sorted(zone_names))}")
         else:
             yield problem(
-                f"all nodes of {hierarchy.name} are in {where.pop()}: the loss of that zone stops it",
+                f"all nodes of {hierarchy.name} are in {zone_names.pop()}, so an outage of that availability "
+                "zone would stop the hierarchy",
                 "launch one of the nodes in a subnet of another availability zone",
             )
 
 
 def metadata(config: Config, cloud: Cloud, *, in_container: bool) -> Iterator[DoctorVerdict]:
-    """IMDS answers the agent: its answers to a container travel one hop more."""
-    needed = 2 if in_container else 1
+    """Check that the instance metadata service (IMDS) is enabled on every node, with a sufficient hop limit.
+
+    A response needs one extra network hop to reach an agent in a container.
+    """
+    min_hop_limit = 2 if in_container else 1
     for name in config.cluster.nodes:
-        machine = cloud.instance_of(_addresses_of(config, name)[0])
-        enable = (
-            f"aws ec2 modify-instance-metadata-options --instance-id {machine.id} --http-endpoint enabled"
+        instance = cloud.instance_of(_addresses_of(config, name)[0])
+        enable_command = (
+            f"aws ec2 modify-instance-metadata-options --instance-id {instance.id} --http-endpoint enabled"
         )
-        if machine.metadata_endpoint is None or machine.hop_limit is None:
-            yield unknown(f"{name}: DescribeInstances doesn't report {machine.id}'s metadata options")
-        elif machine.metadata_endpoint != "enabled":
-            yield problem(f"{name}: IMDS is off on {machine.id}", enable)
-        elif machine.hop_limit < needed:
-            text = (
-                f"{name}: IMDS's hop limit is {machine.hop_limit}, and an agent in a container needs {needed}"
+        if instance.metadata_endpoint is None or instance.hop_limit is None:
+            yield unknown(
+                f"{name}: DescribeInstances did not report the instance metadata options of {instance.id}"
             )
-            yield problem(text, f"{enable} --http-put-response-hop-limit {needed}")
+        elif instance.metadata_endpoint != "enabled":
+            yield problem(
+                f"{name}: the instance metadata service (IMDS) is disabled on {instance.id}", enable_command
+            )
+        elif instance.hop_limit < min_hop_limit:
+            text = (
+                f"{name}: the IMDS hop limit is {instance.hop_limit}, but an agent in a container needs "
+                f"at least {min_hop_limit}"
+            )
+            yield problem(text, f"{enable_command} --http-put-response-hop-limit {min_hop_limit}")
         else:
-            yield ok(f"{name}: IMDS is on, hop limit {machine.hop_limit}")
+            yield ok(f"{name}: IMDS is enabled, with hop limit {instance.hop_limit}")
 
 
 def profiles(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
-    """Every node has a role, which is where its credentials come from."""
+    """Check that every node has an IAM instance profile, from which its agent gets AWS credentials."""
     for name in config.cluster.nodes:
-        machine = cloud.instance_of(_addresses_of(config, name)[0])
-        if machine.has_profile:
-            yield ok(f"{name}: {machine.id} has an instance profile")
+        instance = cloud.instance_of(_addresses_of(config, name)[0])
+        if instance.has_profile:
+            yield ok(f"{name}: {instance.id} has an instance profile")
         else:
             yield problem(
-                f"{name}: {machine.id} has no instance profile, so the agent has no credentials there",
-                "create a role with the policy of `kage iam-policy`, then: aws ec2 "
-                f"associate-iam-instance-profile --instance-id {machine.id} --iam-instance-profile Name=…",
+                f"{name}: {instance.id} has no instance profile, so its agent has no AWS credentials",
+                "create an IAM role with the policy that `kage iam-policy` prints, then run: aws ec2 "
+                f"associate-iam-instance-profile --instance-id {instance.id} --iam-instance-profile "
+                "Name=…",
             )
 
 
 def source_checks(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
-    """Whatever routes lead to takes packets for other addresses than its own, on every node."""
+    """Check that the source/destination check is disabled on every ENI that a route resource can point to.
+
+    Otherwise the ENI drops packets for the virtual address, which is not one of its own addresses.
+    """
     for tag, node, parameters in _routes(config):
-        where = f"{tag} on {node}"
+        subject = f"{tag} on {node}"
         try:
             interface, guessed = _target(config, cloud, node, parameters)
-        except Untold as gap:
-            yield unknown(f"{where}: {gap.why}", gap.step)
+        except Untold as error:
+            yield unknown(f"{subject}: {error.why}", error.step)
             continue
         if guessed:
-            where += f", if {interface.id} is its {parameters.device}"
+            subject += f", assuming that {interface.id} is its {parameters.device}"
         if interface.checks_source:
             yield problem(
-                f"{where}: the source/dest check of {interface.id} is on, so it drops the packets",
+                f"{subject}: the source/destination check is enabled on {interface.id}, so the ENI drops "
+                "packets routed to the virtual address",
                 f"aws ec2 modify-network-interface-attribute --network-interface-id {interface.id} "
                 "--no-source-dest-check",
             )
         else:
-            yield ok(f"{where}: the source/dest check of {interface.id} is off")
+            yield ok(f"{subject}: the source/destination check is disabled on {interface.id}")
 
 
 def devices(config: Config) -> set[str]:
-    """The devices that routes lead to."""
+    """Return the names of the network devices, such as eth0, that route resources point to."""
     return {parameters.device for _, _, parameters in _routes(config)}
 
 
 def virtual_addresses(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
-    """What routes lead to is outside the VPC's range: inside it the VPC's own `local` route counts."""
-    ranges = told(cloud.vpcs)
+    """Check that the destination of each route resource is outside the VPC's CIDR blocks.
+
+    Inside those blocks, the VPC's built-in `local` route applies.
+    """
+    vpc_blocks = told(cloud.vpcs)
     for destination in dict.fromkeys(parameters.destination for _, _, parameters in _routes(config)):
         if isinstance(destination, PrefixListId):
-            yield unknown(f"{destination} is a prefix list, whose entries aren't checked")
+            yield unknown(
+                f"cannot check whether {destination} is outside the VPC's CIDR blocks, because it is a "
+                "prefix list"
+            )
             continue
-        inside = [
-            f"{range_} of {vpc}"
-            for vpc, held in ranges.items()
-            for range_ in held
-            if range_.overlaps(destination)
+        overlapping = [
+            f"{block} of {vpc}"
+            for vpc, blocks in vpc_blocks.items()
+            for block in blocks
+            if block.overlaps(destination)
         ]
-        if inside:
+        if overlapping:
             yield problem(
-                f"{destination} is within {', '.join(inside)}",
-                "choose an address outside the VPC's ranges",
+                f"the route destination {destination} overlaps the CIDR block {', '.join(overlapping)}",
+                "choose a virtual address outside the VPC's CIDR blocks",
             )
         else:
-            yield ok(f"{destination} is outside the VPC's ranges")
+            yield ok(f"the route destination {destination} is outside the VPC's CIDR blocks")
 
 
 def client_routes(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
-    """Every configured route table serves a subnet; which subnets none of them serves is said."""
+    """Check that every configured route table is associated with a subnet.
+
+    Also report which subnets use one of these tables, and so can reach the virtual address, and which do not.
+    """
     tables, subnets = told(cloud.tables), told(cloud.subnets)
     served: set[str] = set()
     routes = [parameters for _, _, parameters in _routes(config)]
-    meant = [table for table in tables.values() if any(_means(each, table) for each in routes)]
+    selected = [table for table in tables.values() if any(_means(route, table) for route in routes)]
     explicit = {subnet for table in tables.values() for subnet in table.subnets}
-    for table in meant:  # one that is named and isn't there is `check`'s finding
-        rest = {each for each, vpc in subnets.items() if vpc == table.vpc} - explicit if table.main else set()
-        if own := {*table.subnets, *rest}:
-            served |= own
+    for table in selected:  # `kage check` reports configured route tables that do not exist.
+        implicit = (
+            {subnet for subnet, vpc in subnets.items() if vpc == table.vpc} - explicit
+            if table.main
+            else set()
+        )
+        if associated := {*table.subnets, *implicit}:
+            served |= associated
         else:
             yield problem(
-                f"no subnet is associated with {table.id}: no client uses its route",
+                f"route table {table.id} is not associated with any subnet, so no client uses its route",
                 f"aws ec2 associate-route-table --route-table-id {table.id} --subnet-id subnet-…",
             )
     if served:
-        left = ", ".join(sorted(subnets.keys() - served)) or "no subnet"
-        yield ok(f"clients in {', '.join(sorted(served))} reach it; those in {left} don't")
+        unserved = ", ".join(sorted(subnets.keys() - served)) or "none"
+        yield ok(
+            f"subnets with a route to the virtual address: {', '.join(sorted(served))}; subnets without "
+            f"one: {unserved}"
+        )
 
 
 def _routes(config: Config) -> Iterator[tuple[str, NodeId, RouteParameters]]:
@@ -172,7 +213,7 @@ def _routes(config: Config) -> Iterator[tuple[str, NodeId, RouteParameters]]:
 
 
 def _means(parameters: RouteParameters, table: SubnetsTable) -> bool:
-    """Whether the parameters name the table, or the kit would find it."""
+    """Return whether a route resource selects `table`: by tag, by an existing route, or by table ID."""
     if parameters.tag:
         key, value = parameters.tag
         return table.tags.get(key) == value
@@ -184,22 +225,28 @@ def _means(parameters: RouteParameters, table: SubnetsTable) -> bool:
 def _target(
     config: Config, cloud: Cloud, node: NodeId, parameters: RouteParameters
 ) -> tuple[PathInterface, bool]:
-    """The ENI that the node's routes lead to, as far as it has a comm path; raises Untold.
+    """Return the ENI that a route resource points to on `node`, and whether that ENI is a guess.
 
-    True: that is a guess. Only a machine itself knows its devices' names, which mostly follow EC2's numbers.
+    Only the node itself knows the names of its devices. For another node, ethN is assumed to be the ENI with
+    device index N, which is usually true. Only ENIs that carry a comm path are known; raise
+    FactUnavailableError for any other.
     """
-    own = [cloud.interface(each) for each in _addresses_of(config, node)]
-    here = any(each.instance == cloud.me for each in own)
-    named = parameters.interface or (cloud.devices.get(parameters.device) if here else None)
-    guess = not here and parameters.interface is None
-    for each in own:
-        if each.id == named or (guess and parameters.device == f"eth{each.index}"):
-            return each, guess
-    wanted = parameters.interface or parameters.device
-    if here:
-        raise Untold(f"{wanted} carries no comm path", "`kage check` looks at it")
+    interfaces = [cloud.interface(address) for address in _addresses_of(config, node)]
+    is_local = any(interface.instance == cloud.me for interface in interfaces)
+    interface_id = parameters.interface or (cloud.devices.get(parameters.device) if is_local else None)
+    is_guess = not is_local and parameters.interface is None
+    for interface in interfaces:
+        if interface.id == interface_id or (is_guess and parameters.device == f"eth{interface.index}"):
+            return interface, is_guess
+    target_name = parameters.interface or parameters.device
+    if is_local:
+        raise Untold(
+            f"cannot identify the ENI of {target_name}, because no comm path uses it",
+            "`kage check` checks this interface",
+        )
     raise Untold(
-        f"{wanted} carries no comm path, so only {node} itself can check it", f"kage check on {node}"
+        f"{target_name} is not used by any comm path, so it can be checked only on {node}",
+        f"run `kage check` on {node}",
     )
 
 

@@ -1,6 +1,9 @@
-"""The table of checks, and the run that looks once and lets each of them decide.
+"""The table of `kage doctor` checks, and the runner that collects the facts once and evaluates each check.
 
-A check that misses a fact is UNKNOWN and says why; it never ends the others, and nothing is changed.
+Invariants:
+- A check that lacks a fact reports UNKNOWN with the reason, and does not prevent the other checks from
+  running.
+- Nothing on the host or in the AWS account is modified.
 """
 
 from __future__ import annotations
@@ -22,19 +25,19 @@ from agent.doctor.contract import DoctorVerdict, Untold, told, unknown
 from agent.doctor.host import Host, read_host
 from recovery_kits.registry import kits
 
-WITHIN_S = 20.0  # each: looking at the host, asking AWS
-_NO_AWS = Untold("nothing in this configuration uses AWS")
+WITHIN_S = 20.0  # Applies separately to inspecting the host and to querying AWS.
+_NO_AWS = Untold("this configuration does not use AWS")
 
 
 @dataclass(frozen=True, kw_only=True)
 class DoctorFacts:
-    """What the checks decide by."""
+    """The inputs of all `kage doctor` checks. A fact that could not be collected holds the error instead."""
 
     config: Config
-    node: NodeId  # this machine
+    node: NodeId  # The local node.
     host: Host | Untold
     cloud: Cloud | Untold
-    role_open_to_all: bool | Untold
+    role_open_to_all: bool | Untold  # Whether unprivileged users can reach IMDS.
 
 
 Decide = Callable[[DoctorFacts], Iterable[DoctorVerdict]]
@@ -42,11 +45,11 @@ Decide = Callable[[DoctorFacts], Iterable[DoctorVerdict]]
 
 @dataclass(frozen=True)
 class DoctorCheck:
-    """One thing that must be so."""
+    """One requirement that `kage doctor` verifies, with the function that evaluates it."""
 
     name: str
     group: str  # "host" | "time limits" | "account"
-    summary: str  # what must be so, for the documentation
+    summary: str  # A statement of the requirement, for the reference manual.
     decide: Decide
 
 
@@ -85,108 +88,126 @@ def _metadata_users(facts: DoctorFacts) -> Iterable[DoctorVerdict]:
 
 ACCOUNT = "account"
 CHECKS = (
-    DoctorCheck("clock", "host", "the clock is synchronised (chrony, NTP)", _on_host(host.clock)),
+    DoctorCheck("clock", "host", "the system clock is synchronised (chrony, NTP)", _on_host(host.clock)),
     DoctorCheck(
         "configuration-file",
         "host",
-        "only root can change cluster.toml and the programs of fencing and notices, which run as root",
+        "only root can modify cluster.toml and the fencing and notification programs, which run as root",
         _on_host(host.configuration_file),
     ),
     DoctorCheck(
-        "last-means", "host", "this node can fence itself at once, and only itself", _on_host(host.last_means)
+        "last-means",
+        "host",
+        "this node can self-fence immediately, without resetting anything but itself",
+        _on_host(host.last_means),
     ),
     DoctorCheck(
-        "watchdog", "host", "the watchdog is there at every boot, and systemd doesn't use it", _watchdog
+        "watchdog",
+        "host",
+        "the watchdog device is available after every boot, and systemd does not use it",
+        _watchdog,
     ),
     DoctorCheck(
         "kept-addresses",
         "host",
-        "systemd-networkd and NetworkManager leave virtual addresses alone",
+        "systemd-networkd and NetworkManager do not remove virtual IP addresses",
         _kept_addresses,
     ),
     DoctorCheck(
         "metadata-users",
         "host",
-        "root, and whom you name, can get the node's role from IMDS, and nobody else here",
+        "only root and explicitly allowed users can get the node's IAM role credentials from IMDS",
         _metadata_users,
     ),
     DoctorCheck(
         "aws-limits",
         "time limits",
-        "no action's limit is shorter than its calls to AWS and what it waits for",
+        "each action's timeout is longer than its AWS calls and configured waits can take",
         _on_limits(limits.aws_limits),
     ),
     DoctorCheck(
         "recovery-windows",
         "time limits",
-        "repeated failures fit into recovery_window",
+        "recovery_window is long enough for repeated failures to cause a failover",
         _on_limits(limits.recovery_windows),
     ),
     DoctorCheck(
         "cold-starts",
         "time limits",
-        'with quorum = "none", startup_grace isn\'t shorter than dead_after',
+        'with quorum = "none", startup_grace is at least as long as dead_after',
         _on_limits(limits.cold_starts),
     ),
     DoctorCheck(
-        "addresses", ACCOUNT, "every comm path's address is an ENI's of the node's one instance", _addresses
+        "addresses",
+        ACCOUNT,
+        "all comm path addresses of a node belong to ENIs of one running EC2 instance",
+        _addresses,
     ),
     DoctorCheck(
-        "zones", ACCOUNT, "a hierarchy's nodes are in several availability zones", _on_account(account.zones)
+        "zones",
+        ACCOUNT,
+        "the nodes of each hierarchy span more than one availability zone",
+        _on_account(account.zones),
     ),
-    DoctorCheck("metadata", ACCOUNT, "IMDS is on, its hop limit reaches the agent", _metadata),
-    DoctorCheck("profiles", ACCOUNT, "every node has an instance profile", _on_account(account.profiles)),
+    DoctorCheck(
+        "metadata", ACCOUNT, "IMDS is enabled, and its hop limit is high enough for the agent", _metadata
+    ),
+    DoctorCheck("profiles", ACCOUNT, "every node has an IAM instance profile", _on_account(account.profiles)),
     DoctorCheck(
         "security-groups",
         ACCOUNT,
-        "heartbeats, messages and mirrors get through, out of each node and into each",
+        "the security groups allow heartbeat, peer message and mirror traffic between all nodes, in both "
+        "directions",
         _on_account(networks.security_groups),
     ),
     DoctorCheck(
         "source-checks",
         ACCOUNT,
-        "the source/dest check is off where routes lead, on every node",
+        "the source/destination check is disabled on every ENI that a route resource can point to",
         _on_account(account.source_checks),
     ),
     DoctorCheck(
         "virtual-addresses",
         ACCOUNT,
-        "what routes lead to is outside the VPC's ranges",
+        "the destination of each route resource is outside the VPC's CIDR blocks",
         _on_account(account.virtual_addresses),
     ),
     DoctorCheck(
         "client-routes",
         ACCOUNT,
-        "every configured route table serves a subnet",
+        "every configured route table is associated with a subnet",
         _on_account(account.client_routes),
     ),
 )
 
 
 async def examine(config: Config, node: NodeId) -> list[tuple[DoctorCheck, DoctorVerdict]]:
-    """Look, and decide: all verdicts in the order of the table. `node` is this machine."""
-    wanted = [check for check in CHECKS if check.group != ACCOUNT or calls_aws(config)]
+    """Collect the facts, run the checks, and return all verdicts in the order of `CHECKS`.
+
+    `node` is the local node. The AWS account checks are skipped if the configuration does not use AWS.
+    """
+    applicable = [check for check in CHECKS if check.group != ACCOUNT or calls_aws(config)]
     host_facts, cloud_facts, open_to_all = await asyncio.gather(
         _host(config), _cloud(config), _role_open_to_all(config)
     )
     facts = DoctorFacts(
         config=config, node=node, host=host_facts, cloud=cloud_facts, role_open_to_all=open_to_all
     )
-    return [(check, verdict) for check in wanted for verdict in decide(check, facts)]
+    return [(check, verdict) for check in applicable for verdict in decide(check, facts)]
 
 
 def decide(check: DoctorCheck, facts: DoctorFacts) -> list[DoctorVerdict]:
-    """What one check says; UNKNOWN with the reason where a fact is missing."""
+    """Run one check and return its verdicts. An unavailable fact ends the check with an UNKNOWN verdict."""
     verdicts: list[DoctorVerdict] = []
     try:
         verdicts.extend(check.decide(facts))
-    except Untold as gap:
-        verdicts.append(unknown(gap.why, gap.step))
+    except Untold as error:
+        verdicts.append(unknown(error.why, error.step))
     return verdicts
 
 
 def calls_aws(config: Config) -> bool:
-    """Whether any kit, the arbiter or fencing does; else the account isn't asked about."""
+    """Return whether the configuration uses AWS, through an arbiter, EC2 fencing or a recovery kit."""
     return (
         config.arbiter is not None
         or any(isinstance(level, Ec2Level) for level in config.fencing_levels)
@@ -199,7 +220,10 @@ async def _host(config: Config) -> Host | Untold:
         async with asyncio.timeout(WITHIN_S):
             return await asyncio.to_thread(read_host, config)
     except TimeoutError:
-        return Untold(f"this machine's files could not be read within {WITHIN_S:g} s", "find out what hangs")
+        return Untold(
+            f"timed out after {WITHIN_S:g} s while reading this host's system files",
+            "check for a hung disk or filesystem",
+        )
 
 
 async def _role_open_to_all(config: Config) -> bool | Untold:
@@ -219,4 +243,6 @@ async def _cloud(config: Config) -> Cloud | Untold:
             async with asyncio.timeout(WITHIN_S):
                 return await describe(session, addresses, account.devices(config))
         except TimeoutError:
-            return Untold(f"AWS didn't answer within {WITHIN_S:g} s", "try again when it does")
+            return Untold(
+                f"AWS did not respond within {WITHIN_S:g} s", "run `kage doctor` again when AWS is reachable"
+            )

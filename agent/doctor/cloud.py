@@ -1,6 +1,7 @@
-"""What an account says of the nodes' surroundings, reduced to what is decided by.
+"""A snapshot of the nodes' EC2 and VPC resources, reduced to the fields that `kage doctor` checks.
 
-Each of the answers may be missing by itself (`Untold`); the others stand all the same.
+Each part of the snapshot can be unavailable on its own, in which case it holds a `FactUnavailableError`. The
+other parts remain usable.
 """
 
 from __future__ import annotations
@@ -17,44 +18,47 @@ Network = IPv4Network | IPv6Network
 
 @dataclass(frozen=True, kw_only=True)
 class PathInterface:
-    """An ENI that has an address of a comm path."""
+    """An elastic network interface (ENI) that holds the address of a comm path."""
 
     id: str
     addresses: frozenset[str]
     vpc: str
     groups: tuple[str, ...]
-    checks_source: bool  # its source/dest check is on
+    checks_source: bool  # Whether the source/destination check is enabled.
     instance: str | None
-    index: int | None  # eth0 is 0
+    index: int | None  # The attachment's device index; 0 for eth0.
 
 
 @dataclass(frozen=True, kw_only=True)
 class Instance:
-    """A node's machine."""
+    """The EC2 instance of a node."""
 
     id: str
     state: str
     zone: str
     has_profile: bool
-    metadata_endpoint: str | None  # "enabled"; None: not told
+    metadata_endpoint: str | None  # "enabled" or "disabled"; None if AWS did not report it.
     hop_limit: int | None
 
 
 @dataclass(frozen=True, kw_only=True)
 class SecurityGroupRule:
-    """One rule of a security group. `first` and `last` are ports; None: all."""
+    """An inbound or outbound rule of a security group.
 
-    protocol: str  # "tcp", "udp", "-1": all
+    `from_port` and `to_port` are the inclusive port range. None means all ports.
+    """
+
+    protocol: str  # "tcp", "udp", a protocol number, or "-1" for all protocols.
     first: int | None
     last: int | None
     networks: tuple[Network, ...]
     groups: tuple[str, ...]
-    lists: tuple[str, ...]  # prefix lists, which aren't looked into
+    lists: tuple[str, ...]  # The IDs of prefix lists, whose entries are not fetched.
 
 
 @dataclass(frozen=True, kw_only=True)
 class SecurityGroup:
-    """A security group."""
+    """An EC2 security group with its inbound and outbound rules."""
 
     id: str
     incoming: tuple[SecurityGroupRule, ...]
@@ -63,40 +67,46 @@ class SecurityGroup:
 
 @dataclass(frozen=True, kw_only=True)
 class SubnetsTable:
-    """A route table and the subnets that are associated with it."""
+    """A VPC route table and the subnets that are explicitly associated with it."""
 
     id: str
     vpc: str
     subnets: tuple[str, ...]
-    main: bool  # of those that are associated with none
+    main: bool  # Whether this is the VPC's main table, which serves subnets with no explicit association.
     tags: Mapping[str, str]
-    destinations: frozenset[str]  # what somebody made it a route to, as AWS writes it
+    destinations: frozenset[str]  # The destinations of its non-propagated routes, in AWS notation.
 
 
 @dataclass(frozen=True, kw_only=True)
 class Cloud:
-    """The account as far as it told."""
+    """The AWS resources of the cluster's nodes. A field holds the error if its data could not be fetched."""
 
-    me: str | Untold  # this machine's instance id
-    devices: Mapping[str, str] = field(default_factory=dict)  # this machine's: name -> ENI id
-    interfaces: Mapping[str, PathInterface] | Untold  # by each of their addresses
+    me: str | Untold  # The instance ID of this host.
+    devices: Mapping[str, str] = field(default_factory=dict)  # Maps this host's device names to ENI IDs.
+    interfaces: Mapping[str, PathInterface] | Untold  # Keyed by comm path address.
     instances: Mapping[str, Instance] | Untold
     groups: Mapping[str, SecurityGroup] | Untold
     vpcs: Mapping[str, tuple[Network, ...]] | Untold
     tables: Mapping[str, SubnetsTable] | Untold
-    subnets: Mapping[str, str] | Untold  # of the nodes' VPCs: id -> VPC id
+    subnets: Mapping[str, str] | Untold  # Maps each subnet ID in the nodes' VPCs to its VPC ID.
 
     def interface(self, address: Address) -> PathInterface:
-        """The ENI that has an address; raises Untold."""
+        """Return the ENI that has `address`. Raise FactUnavailableError if no such ENI is known."""
         found = told(self.interfaces).get(str(address))
         if found is None:
-            raise Untold(f"no ENI of this account has the address {address}", "see the check `addresses`")
+            raise Untold(
+                f"no ENI in this AWS account has the address {address}",
+                "see the result of the `addresses` check",
+            )
         return found
 
     def instance_of(self, address: Address) -> Instance:
-        """The machine that an address leads to; raises Untold."""
+        """Return the EC2 instance that has `address`. Raise FactUnavailableError if none is known."""
         interface = self.interface(address)
         found = told(self.instances).get(interface.instance or "")
         if found is None:
-            raise Untold(f"{interface.id} is attached to no instance", "see the check `addresses`")
+            raise Untold(
+                f"{interface.id} is not attached to an EC2 instance",
+                "see the result of the `addresses` check",
+            )
         return found

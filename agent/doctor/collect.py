@@ -1,4 +1,4 @@
-"""Asks AWS for a `Cloud`: one Describe of each kind, which change nothing."""
+"""Builds the `Cloud` snapshot for `kage doctor` from read-only EC2 Describe calls."""
 
 from __future__ import annotations
 
@@ -36,40 +36,52 @@ PERMISSION = Permission(
         "ec2:DescribeVpcs",
     ),
 )
-_STEP = "make sure that AWS can be reached from here (route, security group, VPC endpoint), then try again"
+_STEP = "check that this host can reach the AWS API (route, security group, VPC endpoint), then try again"
 
 
 async def describe(aws: Aws, addresses: Collection[Address], devices: Collection[str] = ()) -> Cloud:
-    """All that is told of whatever has these addresses, and of these devices here; raises nothing."""
-    me = await _me(aws)
-    found = await _interfaces(aws, addresses, None if isinstance(me, Untold) else me)
+    """Fetch the ENIs that have `addresses`, with their instances, security groups, VPCs, routes and subnets.
+
+    `devices` names the local network devices to resolve to ENI IDs. AWS errors are not raised; each is stored
+    in the fields of the result that it affects.
+    """
+    instance_id = await _me(aws)
+    found = await _interfaces(aws, addresses, None if isinstance(instance_id, Untold) else instance_id)
     if isinstance(found, Untold):
         return Cloud(
-            me=me, interfaces=found, instances=found, groups=found, vpcs=found, tables=found, subnets=found
+            me=instance_id,
+            interfaces=found,
+            instances=found,
+            groups=found,
+            vpcs=found,
+            tables=found,
+            subnets=found,
         )
-    interfaces = _by_address(found, addresses, None if isinstance(me, Untold) else me)
+    interfaces = _by_address(found, addresses, None if isinstance(instance_id, Untold) else instance_id)
     used = interfaces.values()
-    vpcs = sorted({each.vpc for each in used})
-    there = [{"Name": "vpc-id", "Values": vpcs}]
-    instances, groups, ranges, tables, subnets = await asyncio.gather(
-        _ask(aws, "describe_instances", _instances, InstanceIds=_ids(each.instance for each in used)),
+    vpcs = sorted({interface.vpc for interface in used})
+    vpc_filter = [{"Name": "vpc-id", "Values": vpcs}]
+    instances, groups, vpc_blocks, tables, subnets = await asyncio.gather(
+        _ask(
+            aws, "describe_instances", _instances, InstanceIds=_ids(interface.instance for interface in used)
+        ),
         _ask(
             aws,
             "describe_security_groups",
             _groups,
-            GroupIds=_ids(id_ for each in used for id_ in each.groups),
+            GroupIds=_ids(group_id for interface in used for group_id in interface.groups),
         ),
         _ask(aws, "describe_vpcs", _vpcs, VpcIds=vpcs),
-        _ask(aws, "describe_route_tables", _tables, Filters=there if vpcs else []),
-        _ask(aws, "describe_subnets", _subnets, Filters=there if vpcs else []),
+        _ask(aws, "describe_route_tables", _tables, Filters=vpc_filter if vpcs else []),
+        _ask(aws, "describe_subnets", _subnets, Filters=vpc_filter if vpcs else []),
     )
     return Cloud(
-        me=me,
+        me=instance_id,
         devices=await _devices(aws, devices),
         interfaces=interfaces,
         instances=instances,
         groups=groups,
-        vpcs=ranges,
+        vpcs=vpc_blocks,
         tables=tables,
         subnets=subnets,
     )
@@ -83,7 +95,7 @@ async def _me(aws: Aws) -> str | Untold:
 
 
 async def _devices(aws: Aws, names: Collection[str]) -> dict[str, str]:
-    """The ENIs behind those of the devices that this machine has."""
+    """Map the local network devices `names` to their ENI IDs, omitting those that cannot be resolved."""
     found = dict[str, str]()
     for name in names:
         with suppress(AwsError):
@@ -94,7 +106,11 @@ async def _devices(aws: Aws, names: Collection[str]) -> dict[str, str]:
 async def _ask(
     aws: Aws, operation: str, parse: Callable[[Mapping[str, Any]], dict[str, T]], **wanted: Any
 ) -> dict[str, T] | Untold:
-    """What AWS answers about `wanted`; nothing where nothing is: AWS would take that for everything."""
+    """Call an EC2 Describe operation and return the parsed response, or the error if the call fails.
+
+    If all `selectors` are empty, return an empty result without calling EC2, which would otherwise describe
+    every resource in the account.
+    """
     if not any(wanted.values()):
         return {}
     try:
@@ -110,60 +126,70 @@ def _untold(error: AwsError) -> Untold:
 async def _interfaces(
     aws: Aws, addresses: Collection[Address], me: str | None
 ) -> list[PathInterface] | Untold:
-    """Every ENI of this machine's VPC that has one of the addresses.
+    """Return the ENIs that have any of `addresses`, searching this host's VPC first.
 
-    Where some aren't there, all of the account's, also those of other VPCs with the same range: with very
-    many interfaces that takes EC2 long.
+    Addresses that are not found there are searched for in the whole account. That search is slow in an
+    account with many ENIs, and can match ENIs of other VPCs that use the same address range.
     """
-    own = [{"Name": "attachment.instance-id", "Values": [me]}] if me else []
-    here = await _ask(aws, "describe_network_interfaces", _parse_interfaces, Filters=own)
-    if isinstance(here, Untold):
-        return here
-    near = [{"Name": "vpc-id", "Values": sorted({each.vpc for each in here.values()})}] if here else []
+    instance_filter = [{"Name": "attachment.instance-id", "Values": [me]}] if me else []
+    local_interfaces = await _ask(
+        aws, "describe_network_interfaces", _parse_interfaces, Filters=instance_filter
+    )
+    if isinstance(local_interfaces, Untold):
+        return local_interfaces
+    vpc_filter = (
+        [{"Name": "vpc-id", "Values": sorted({interface.vpc for interface in local_interfaces.values()})}]
+        if local_interfaces
+        else []
+    )
     found: list[PathInterface] = []
-    for where in (near, []) if near else ([],):
-        known = set[str]().union(*(each.addresses for each in found))
+    for scope in (vpc_filter, []) if vpc_filter else ([],):
+        known = set[str]().union(*(interface.addresses for interface in found))
         for name, version in (("addresses.private-ip-address", 4), ("ipv6-addresses.ipv6-address", 6)):
-            values = [str(each) for each in addresses if each.version == version and str(each) not in known]
-            filters = [*where, {"Name": name, "Values": values}] if values else []
-            answer = await _ask(aws, "describe_network_interfaces", _parse_interfaces, Filters=filters)
-            if isinstance(answer, Untold):
-                return answer
-            found += answer.values()
+            values = [
+                str(address)
+                for address in addresses
+                if address.version == version and str(address) not in known
+            ]
+            filters = [*scope, {"Name": name, "Values": values}] if values else []
+            response = await _ask(aws, "describe_network_interfaces", _parse_interfaces, Filters=filters)
+            if isinstance(response, Untold):
+                return response
+            found += response.values()
     return found
 
 
 def _by_address(
     found: list[PathInterface], addresses: Collection[Address], me: str | None
 ) -> dict[str, PathInterface]:
-    """One ENI for each address; in this machine's VPC where several have it."""
-    home = {each.vpc for each in found if each.instance == me and me is not None}
-    found = sorted(found, key=lambda each: each.vpc not in home)
-    first: dict[str, PathInterface] = {}
+    """Map each address to the ENI that has it, preferring this host's VPC if several ENIs match."""
+    local_vpcs = {interface.vpc for interface in found if interface.instance == me and me is not None}
+    found = sorted(found, key=lambda interface: interface.vpc not in local_vpcs)
+    by_address: dict[str, PathInterface] = {}
     for address in map(str, addresses):
-        for each in found:
-            if address in each.addresses:
-                first.setdefault(address, each)
-    return first
+        for interface in found:
+            if address in interface.addresses:
+                by_address.setdefault(address, interface)
+    return by_address
 
 
 def _ids(ids: Any) -> list[str]:
-    return sorted({each for each in ids if each})
+    return sorted({id_ for id_ in ids if id_})
 
 
 def _parse_interfaces(answer: Mapping[str, Any]) -> dict[str, PathInterface]:
-    return {each["NetworkInterfaceId"]: _interface(each) for each in answer["NetworkInterfaces"]}
+    return {item["NetworkInterfaceId"]: _interface(item) for item in answer["NetworkInterfaces"]}
 
 
 def _interface(said: Mapping[str, Any]) -> PathInterface:
     attachment = said.get("Attachment") or {}
-    addresses = [each["PrivateIpAddress"] for each in said.get("PrivateIpAddresses", ())]
-    addresses += [each["Ipv6Address"] for each in said.get("Ipv6Addresses", ())]
+    addresses = [entry["PrivateIpAddress"] for entry in said.get("PrivateIpAddresses", ())]
+    addresses += [entry["Ipv6Address"] for entry in said.get("Ipv6Addresses", ())]
     return PathInterface(
         id=said["NetworkInterfaceId"],
         addresses=frozenset(addresses),
         vpc=said["VpcId"],
-        groups=tuple(each["GroupId"] for each in said.get("Groups", ())),
+        groups=tuple(entry["GroupId"] for entry in said.get("Groups", ())),
         checks_source=said.get("SourceDestCheck", True),
         instance=attachment.get("InstanceId"),
         index=attachment.get("DeviceIndex"),
@@ -171,8 +197,8 @@ def _interface(said: Mapping[str, Any]) -> PathInterface:
 
 
 def _instances(answer: Mapping[str, Any]) -> dict[str, Instance]:
-    found = (each for reservation in answer["Reservations"] for each in reservation["Instances"])
-    return {each["InstanceId"]: _instance(each) for each in found}
+    found = (item for reservation in answer["Reservations"] for item in reservation["Instances"])
+    return {item["InstanceId"]: _instance(item) for item in found}
 
 
 def _instance(said: Mapping[str, Any]) -> Instance:
@@ -189,44 +215,44 @@ def _instance(said: Mapping[str, Any]) -> Instance:
 
 def _groups(answer: Mapping[str, Any]) -> dict[str, SecurityGroup]:
     return {
-        each["GroupId"]: SecurityGroup(
-            id=each["GroupId"],
-            incoming=tuple(map(_rule, each.get("IpPermissions", ()))),
-            outgoing=tuple(map(_rule, each.get("IpPermissionsEgress", ()))),
+        group["GroupId"]: SecurityGroup(
+            id=group["GroupId"],
+            incoming=tuple(map(_rule, group.get("IpPermissions", ()))),
+            outgoing=tuple(map(_rule, group.get("IpPermissionsEgress", ()))),
         )
-        for each in answer["SecurityGroups"]
+        for group in answer["SecurityGroups"]
     }
 
 
 def _rule(said: Mapping[str, Any]) -> SecurityGroupRule:
-    ranges = [each["CidrIp"] for each in said.get("IpRanges", ())]
-    ranges += [each["CidrIpv6"] for each in said.get("Ipv6Ranges", ())]
+    ranges = [entry["CidrIp"] for entry in said.get("IpRanges", ())]
+    ranges += [entry["CidrIpv6"] for entry in said.get("Ipv6Ranges", ())]
     return SecurityGroupRule(
         protocol=said["IpProtocol"],
         first=said.get("FromPort"),
         last=said.get("ToPort"),
-        networks=tuple(ip_network(each, strict=False) for each in ranges),
-        groups=tuple(each["GroupId"] for each in said.get("UserIdGroupPairs", ()) if "GroupId" in each),
-        lists=tuple(each["PrefixListId"] for each in said.get("PrefixListIds", ())),
+        networks=tuple(ip_network(entry, strict=False) for entry in ranges),
+        groups=tuple(entry["GroupId"] for entry in said.get("UserIdGroupPairs", ()) if "GroupId" in entry),
+        lists=tuple(entry["PrefixListId"] for entry in said.get("PrefixListIds", ())),
     )
 
 
 def _vpcs(answer: Mapping[str, Any]) -> dict[str, tuple[Network, ...]]:
     return {
-        each["VpcId"]: tuple(
+        vpc["VpcId"]: tuple(
             ip_network(block[key])
-            for list_, key in (
+            for set_key, key in (
                 ("CidrBlockAssociationSet", "CidrBlock"),
                 ("Ipv6CidrBlockAssociationSet", "Ipv6CidrBlock"),
             )
-            for block in each.get(list_, ())
+            for block in vpc.get(set_key, ())
         )
-        for each in answer["Vpcs"]
+        for vpc in answer["Vpcs"]
     }
 
 
 def _tables(answer: Mapping[str, Any]) -> dict[str, SubnetsTable]:
-    return {each["RouteTableId"]: _table(each) for each in answer["RouteTables"]}
+    return {item["RouteTableId"]: _table(item) for item in answer["RouteTables"]}
 
 
 def _table(said: Mapping[str, Any]) -> SubnetsTable:
@@ -234,18 +260,18 @@ def _table(said: Mapping[str, Any]) -> SubnetsTable:
     return SubnetsTable(
         id=said["RouteTableId"],
         vpc=said["VpcId"],
-        subnets=tuple(each["SubnetId"] for each in associations if each.get("SubnetId")),
-        main=any(each.get("Main") for each in associations),
-        tags={each["Key"]: each["Value"] for each in said.get("Tags", ())},
+        subnets=tuple(entry["SubnetId"] for entry in associations if entry.get("SubnetId")),
+        main=any(entry.get("Main") for entry in associations),
+        tags={entry["Key"]: entry["Value"] for entry in said.get("Tags", ())},
         destinations=frozenset(
-            each[key]
-            for each in said.get("Routes", ())
-            if each.get("Origin") != PROPAGATED
+            entry[key]
+            for entry in said.get("Routes", ())
+            if entry.get("Origin") != PROPAGATED
             for key in ("DestinationCidrBlock", "DestinationIpv6CidrBlock", "DestinationPrefixListId")
-            if each.get(key)
+            if entry.get(key)
         ),
     )
 
 
 def _subnets(answer: Mapping[str, Any]) -> dict[str, str]:
-    return {each["SubnetId"]: each["VpcId"] for each in answer["Subnets"]}
+    return {subnet["SubnetId"]: subnet["VpcId"] for subnet in answer["Subnets"]}

@@ -1,4 +1,4 @@
-"""What the doctor's checks say, and how they are told that something couldn't be found out."""
+"""The result types of `kage doctor` checks, and the error that represents an unavailable fact."""
 
 from __future__ import annotations
 
@@ -10,24 +10,28 @@ T = TypeVar("T")
 
 
 class DoctorOutcome(Enum):
-    """A check's three answers."""
+    """The outcome of a `kage doctor` check."""
 
     OK = "ok"
     PROBLEM = "problem"
-    UNKNOWN = "unknown"  # nobody could tell
+    UNKNOWN = "unknown"  # The check could not be evaluated.
 
 
 @dataclass(frozen=True, kw_only=True)
 class DoctorVerdict:
-    """What one check says of one thing."""
+    """The result of one `kage doctor` check for one object, such as a node or a route table."""
 
     outcome: DoctorOutcome
-    text: str  # what is so, or why it couldn't be told
-    remedy: str = ""  # the command or console step that fixes it; of an OK: ""
+    text: str  # The finding, or the reason why the outcome is unknown.
+    remedy: str = ""  # The command or step that fixes the problem; empty if the outcome is OK.
 
 
 class Untold(Exception):
-    """Something couldn't be looked at: why, and what the operator can do about that."""
+    """A fact that a check needs could not be collected.
+
+    `reason` gives the cause and `remedy` the operator's next step. An instance is stored in place of the
+    missing fact, and is raised when a check tries to use that fact.
+    """
 
     def __init__(self, why: str, step: str = "") -> None:
         super().__init__(why)
@@ -35,22 +39,25 @@ class Untold(Exception):
 
 
 def told(answer: T | Untold) -> T:
-    """The answer; raises Untold where there is none. The runner makes an UNKNOWN of it."""
+    """Return `fact`, or raise it if it is a FactUnavailableError.
+
+    The check runner converts the exception into an UNKNOWN verdict.
+    """
     if isinstance(answer, Untold):
         raise answer
     return answer
 
 
 def ok(text: str) -> DoctorVerdict:
-    """It is as it should be."""
+    """Return a verdict that the requirement is met."""
     return DoctorVerdict(outcome=DoctorOutcome.OK, text=text)
 
 
 def problem(text: str, remedy: str) -> DoctorVerdict:
-    """It certainly isn't."""
+    """Return a verdict that the requirement is definitely not met, with the `remedy` that fixes it."""
     return DoctorVerdict(outcome=DoctorOutcome.PROBLEM, text=text, remedy=remedy)
 
 
 def unknown(text: str, remedy: str = "") -> DoctorVerdict:
-    """Nobody could tell."""
+    """Return a verdict that the requirement could not be evaluated; `text` gives the reason."""
     return DoctorVerdict(outcome=DoctorOutcome.UNKNOWN, text=text, remedy=remedy)

@@ -1,4 +1,4 @@
-"""What this machine says of itself: read here, and decided about by pure functions below."""
+"""The host checks of `kage doctor`: `read_host` collects the facts, and pure functions evaluate them."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from agent.config.schema.fencing import AgentLevel
 from agent.config.schema.notify import ScriptParameters
 from agent.core.ids import NodeId
 from agent.doctor.contract import DoctorVerdict, Untold, ok, problem, told, unknown
-from agent.fencing import reset_scope as reach
+from agent.fencing import reset_scope
 from agent.fencing.reset_scope import ResetScope
 from agent.fencing.self_fence import SYSRQ
 from agent.system.programs import find_program
 
-_TIME_ERROR = 5  # adjtimex(2)'s answer for a clock that nothing keeps right
+_TIME_ERROR = 5  # The return value of adjtimex(2) for an unsynchronised clock.
 _MODULES = ("/etc/modules", "/etc/modules-load.d", "/usr/lib/modules-load.d", "/run/modules-load.d")
 _SYSTEMD = ("/usr/lib/systemd/system.conf", "/etc/systemd/system.conf", "/etc/systemd/system.conf.d")
 _CONTAINERS = ("/.dockerenv", "/run/.containerenv")
@@ -31,198 +31,235 @@ _SOFTDOG_UNIT = "kagemusha-softdog.service"
 _DENIED = ("/usr/lib/modprobe.d", "/lib/modprobe.d", "/run/modprobe.d", "/etc/modprobe.d")
 _ENABLED = ("/etc/systemd/system", "/usr/lib/systemd/system", "/run/systemd/system")
 _NETWORKS = ("/usr/lib/systemd/network", "/run/systemd/network", "/etc/systemd/network")
-_NETWORKD = Path("/run/systemd/netif/links")  # what it knows of each link that it has seen, by number
+# The state of systemd-networkd, with one file per interface index.
+_NETWORKD = Path("/run/systemd/netif/links")
 _NM = ("/usr/lib/NetworkManager/conf.d", "/etc/NetworkManager/conf.d")
 _KEEPS = frozenset({"yes", "true", "on", "1", "static"})
 
 
 @dataclass(frozen=True, kw_only=True)
 class File:
-    """Who may write to a file or a folder, and run it."""
+    """The owner and mode of a file or directory."""
 
     owner: int
     mode: int
 
     @property
     def safe(self) -> bool:
-        """Only its owner, root or this user, may write to it (or, in a sticky folder, to what is theirs)."""
+        """Return whether only root or the current user can modify this file or directory.
+
+        A sticky directory may be writable by others, because they cannot replace entries that they do not
+        own.
+        """
         sticky = stat.S_ISDIR(self.mode) and self.mode & stat.S_ISVTX
         return self.owner in {0, os.geteuid()} and (not self.mode & 0o022 or bool(sticky))
 
 
 @dataclass(frozen=True, kw_only=True)
 class Host:
-    """This machine as far as the checks need it."""
+    """The facts about the local host that the `kage doctor` checks evaluate."""
 
-    synchronised: bool | Untold  # the clock
-    configuration: Mapping[str, File] | Untold  # by path: see _files
-    last_means: Mapping[str, bool]  # how it ends itself: path -> this process may use it
-    reach: ResetScope  # what else would go down with it
-    watchdogs: Mapping[str, str]  # "watchdog0" -> what the driver calls itself
-    boot_modules: frozenset[str]  # loaded at every boot by configuration
-    systemd_watchdog: str  # RuntimeWatchdogSec; "": not set
+    synchronised: bool | Untold  # Whether the system clock is synchronised.
+    # Keyed by path: the configuration file, its programs and their parent directories.
+    configuration: Mapping[str, File] | Untold
+    # Maps the self-fence command or sysrq file to whether this process may use it.
+    last_means: Mapping[str, bool]
+    reach: ResetScope  # What a self-fence would reset: this node only, or the host of its container.
+    watchdogs: Mapping[str, str]  # Maps a device name such as "watchdog0" to its driver's identity.
+    boot_modules: frozenset[str]  # The kernel modules that are configured to load at every boot.
+    systemd_watchdog: str  # The value of RuntimeWatchdogSec; "" if it is not set.
     in_container: bool
-    networkd: Mapping[str, str] = field(
-        default_factory=dict
-    )  # links that it configures -> KeepConfiguration=
-    network_manager: str = ""  # keep-configuration=; "": not set, which is yes
-    console_open: tuple[str, ...] = ()  # files with the console's secrets that every user can read
+    # Maps each link that systemd-networkd manages to its KeepConfiguration value.
+    networkd: Mapping[str, str] = field(default_factory=dict)
+    network_manager: str = ""  # The value of keep-configuration; "" if it is not set, which means yes.
+    console_open: tuple[str, ...] = ()  # The world-readable files that contain secrets of the web console.
 
 
 def read_host(config: Config) -> Host:
-    """Look; changes nothing, and raises nothing. Touches disks: not for the event loop."""
-    means = Path(config.self_fence.command[0]) if config.self_fence.command else SYSRQ
-    use = os.X_OK if config.self_fence.command else os.W_OK
+    """Collect the facts about the local host, without changing anything or raising errors.
+
+    Performs blocking disk I/O, so it must not run on the event loop.
+    """
+    self_fence_path = Path(config.self_fence.command[0]) if config.self_fence.command else SYSRQ
+    access_mode = os.X_OK if config.self_fence.command else os.W_OK
     return Host(
         synchronised=_clock(),
         configuration=_files(config),
-        last_means={str(means): os.access(means, use)},
-        reach=reach.look(config.self_fence),
+        last_means={str(self_fence_path): os.access(self_fence_path, access_mode)},
+        reach=reset_scope.look(config.self_fence),
         watchdogs={
-            each.parent.name: _text(each).strip() for each in Path("/sys/class/watchdog").glob("*/identity")
+            path.parent.name: _text(path).strip() for path in Path("/sys/class/watchdog").glob("*/identity")
         },
         boot_modules=_boot_modules(map(Path, _MODULES), map(Path, _DENIED), map(Path, _ENABLED)),
         systemd_watchdog=_setting("Manager", "RuntimeWatchdogSec", map(Path, _SYSTEMD)),
-        networkd=_networkd(_NETWORKD, [Path(each) for each in _NETWORKS]),
+        networkd=_networkd(_NETWORKD, [Path(path) for path in _NETWORKS]),
         network_manager=_setting("device*", "keep-configuration", map(Path, _NM)),
-        in_container=any(Path(each).exists() for each in _CONTAINERS),
-        console_open=tuple(str(each) for each in _console_secrets(config) if _open_to_all(each)),
+        in_container=any(Path(path).exists() for path in _CONTAINERS),
+        console_open=tuple(str(path) for path in _console_secrets(config) if _open_to_all(path)),
     )
 
 
 def clock(host: Host) -> Iterator[DoctorVerdict]:
-    """AWS refuses what is signed five minutes off; logs of two nodes are read side by side."""
+    """Check that the system clock is synchronised.
+
+    AWS rejects requests that are signed with a clock error of five minutes, and operators need to correlate
+    the logs of different nodes.
+    """
     if told(host.synchronised):
-        yield ok("the kernel's clock is synchronised")
+        yield ok("the system clock is synchronised")
     else:
         yield problem(
-            "nothing synchronises this machine's clock",
-            "systemctl enable --now chronyd (chrony on Debian), with the server 169.254.169.123 on EC2",
+            "the system clock of this host is not synchronised with a time server",
+            "run `systemctl enable --now chronyd` (chrony on Debian); on EC2, use the time server "
+            "169.254.169.123",
         )
 
 
 def configuration_file(host: Host) -> Iterator[DoctorVerdict]:
-    """Whoever can write to cluster.toml or a program that it names, or replace it, acts as root.
+    """Check that only root can modify cluster.toml, the programs that it names, and their directories.
 
-    With passwords in it, reading it is for root alone, too.
+    A user who can write or replace any of them can run code as root. Also check that the files with the web
+    console's password hashes and TLS key are not world-readable.
     """
     unsafe = False
     for path, file in told(host.configuration).items():
         if not file.safe:
             unsafe = True
             yield problem(
-                f"{path} can be changed by users other than root", f"chown root {path} && chmod go-w {path}"
+                f"{path} can be modified by users other than root", f"chown root {path} && chmod go-w {path}"
             )
-    for each in host.console_open:
+    for secret_path in host.console_open:
         yield problem(
-            f"{each} can be read by every user, and holds the console's secrets", f"chmod o= {each}"
+            f"{secret_path} contains secrets of the web console, but is readable by every user",
+            f"chmod o= {secret_path}",
         )
     if not unsafe:
-        yield ok("only root can change the configuration and the programs of fencing and notices")
+        yield ok("only root can modify the configuration file and the fencing and notification programs")
 
 
 def last_means(host: Host) -> Iterator[DoctorVerdict]:
-    """A node that lost its right to act must be able to end itself, and should end nothing else."""
+    """Check that this node can self-fence (reset itself), and that doing so resets nothing else.
+
+    A node must self-fence when it loses its lease. In a container, that must not reset the container's host.
+    """
     if host.reach.wrong:
         yield problem(
             host.reach.value,
-            "set self_fence.command to a program that ends only the container; with CAP_SYS_BOOT, "
-            "reboot(2) does that",
+            "set self_fence.command to a program that stops only the container, such as one that calls "
+            "reboot(2) with CAP_SYS_BOOT",
         )
         return
     if host.reach is ResetScope.UNKNOWN:
-        yield unknown(host.reach.value, "if it is one, set self_fence.command")
+        yield unknown(host.reach.value, "if this node runs in a container, set self_fence.command")
     for path, usable in host.last_means.items():
         if usable:
-            yield ok(f"{path} can be used")
+            yield ok(f"{path} is available for self-fencing")
         else:
             yield problem(
-                f"{path} can't be used: this node couldn't fence itself",
-                "run this as root; if you are root, find out why the file is missing, or set "
-                "self_fence.command",
+                f"this node cannot self-fence, because {path} is missing or access to it is denied",
+                "run `kage doctor` as root; if you already did, find out why the file is missing, or "
+                "set self_fence.command",
             )
 
 
 def kept_addresses(config: Config, node: NodeId, host: Host) -> Iterator[DoctorVerdict]:
-    """What configures the network leaves a virtual address alone; else clients wait until it is back."""
+    """Check that systemd-networkd and NetworkManager do not remove virtual IP addresses.
+
+    If an address is removed, clients cannot connect until the agent has restored it.
+    """
     devices = {
         setup.parameters[node].device
         for setup in config.resources.values()
         if setup.kit == "ip" and node in setup.parameters
     }
-    taken = False
+    has_problem = False
     for device in sorted(devices & host.networkd.keys()):
         if host.networkd[device].lower() not in _KEEPS:
-            taken = True
+            has_problem = True
             yield problem(
-                f"systemd-networkd removes virtual addresses from {device} each time it configures it",
-                "write KeepConfiguration=static under [Network] in a drop-in of the file that "
-                f"`networkctl status {device}` names, then: networkctl reload",
+                f"systemd-networkd removes virtual IP addresses from {device} whenever it reconfigures "
+                "the device",
+                "set KeepConfiguration=static under [Network] in a drop-in for the file that "
+                f"`networkctl status {device}` shows, then run `networkctl reload`",
             )
     if devices and host.network_manager.lower() in {"no", "false", "0"}:
-        taken = True
+        has_problem = True
         yield problem(
-            "NetworkManager removes virtual addresses when it starts: keep-configuration=no",
-            "delete that line from its configuration",
+            "NetworkManager removes virtual IP addresses when it starts, because keep-configuration=no "
+            "is set",
+            "remove that setting from the NetworkManager configuration",
         )
-    if devices and not taken:
-        yield ok("the network's configuration doesn't remove virtual addresses")
+    if devices and not has_problem:
+        yield ok("the host's network configuration does not remove virtual IP addresses")
 
 
 def watchdog(config: Config, host: Host) -> Iterator[DoctorVerdict]:
-    """The watchdog is there after the next boot as well, and nobody else's."""
+    """Check that the watchdog device will still exist after a reboot, and that systemd does not use it."""
     if config.watchdog is None:
         return
     name = config.watchdog.device.name if config.watchdog.device.name != "watchdog" else "watchdog0"
     identity = host.watchdogs.get(name)
     if identity is None:
         yield unknown(
-            f"/sys/class/watchdog doesn't list {name}", "see what `kage check` says about the watchdog"
+            f"cannot check the watchdog: {name} is not listed in /sys/class/watchdog",
+            "run `kage check` and see its findings about the watchdog",
         )
     elif identity == _SOFTDOG and "softdog" not in host.boot_modules:
         yield problem(
-            f"{name} is a softdog device, and softdog isn't loaded at the next boot",
+            f"{name} is provided by the softdog module, which will not be loaded at the next boot",
             f"systemctl enable --now {_SOFTDOG_UNIT}",
         )
     else:
-        yield ok(f"{name} is there at every boot ({identity})")
+        yield ok(f"{name} ({identity}) is available after every boot")
     if name == "watchdog0" and host.systemd_watchdog.lower() not in _OFF:
         yield problem(
-            f"systemd uses {name}: RuntimeWatchdogSec={host.systemd_watchdog}",
-            "set RuntimeWatchdogSec=off in /etc/systemd/system.conf and restart, or name another device",
+            f"the agent cannot use {name}, because systemd uses it "
+            f"(RuntimeWatchdogSec={host.systemd_watchdog})",
+            "set RuntimeWatchdogSec=off in /etc/systemd/system.conf and reboot, or configure a "
+            "different watchdog device",
         )
 
 
 def _clock() -> bool | Untold:
     libc = ctypes.CDLL(None, use_errno=True)
-    timex = ctypes.create_string_buffer(512)  # larger than struct timex; modes = 0: it only tells
+    # The buffer is larger than struct timex. Its `modes` field is 0, so the call only reads.
+    timex = ctypes.create_string_buffer(512)
     state = libc.adjtimex(timex)
-    return Untold(f"adjtimex: {os.strerror(ctypes.get_errno())}") if state < 0 else state != _TIME_ERROR
+    return (
+        Untold(f"cannot query the clock status: adjtimex: {os.strerror(ctypes.get_errno())}")
+        if state < 0
+        else state != _TIME_ERROR
+    )
 
 
 def _files(config: Config) -> dict[str, File] | Untold:
-    """The configuration, the programs of fencing and notices, and the folders above them."""
+    """Return the owner and mode of the configuration file, the programs it names, and all their parents."""
     try:
-        paths = [config.source.resolve(strict=True), *(each.resolve() for each in _programs(config))]
-        return {str(each): _file(each) for path in paths for each in (path, *path.parents)}
+        paths = [config.source.resolve(strict=True), *(program.resolve() for program in _programs(config))]
+        return {str(entry): _file(entry) for path in paths for entry in (path, *path.parents)}
     except OSError as error:
-        return Untold(f"{config.source}: {error.strerror}")
+        return Untold(f"cannot check the permissions of {config.source} and its programs: {error.strerror}")
 
 
 def _programs(config: Config) -> Iterator[Path]:
-    """Those that are there and that no kit looks at; `kage check` says which are missing."""
-    named = [*(config.self_fence.command or ())[:1]]
-    named += [
-        each.parameters.command[0] for each in config.notify if isinstance(each.parameters, ScriptParameters)
+    """Yield the paths of the configured self-fence, notification and fence agent programs.
+
+    No recovery kit validates these programs. Missing programs are skipped, because `kage check` reports them.
+    """
+    names = [*(config.self_fence.command or ())[:1]]
+    names += [
+        destination.parameters.command[0]
+        for destination in config.notify
+        if isinstance(destination.parameters, ScriptParameters)
     ]
     for level in config.fencing_levels:
         if isinstance(level, AgentLevel):
-            named += [target.agent for target in level.targets.values()]
-    return (Path(found) for name in named if (found := find_program(name)))
+            names += [target.agent for target in level.targets.values()]
+    return (Path(found) for name in names if (found := find_program(name)))
 
 
 def _console_secrets(config: Config) -> Iterator[Path]:
-    """Where guessing at passwords begins, and what its browsers know it by."""
+    """Yield the files with the web console's secrets: the configuration (password hashes) and the TLS key."""
     if config.console is not None:
         yield config.source
         yield config.console.table.certificate_key
@@ -231,7 +268,7 @@ def _console_secrets(config: Config) -> Iterator[Path]:
 def _open_to_all(path: Path) -> bool:
     try:
         return bool(path.stat().st_mode & stat.S_IROTH)
-    except OSError:  # `kage check` says what is missing
+    except OSError:  # `kage check` reports missing files.
         return False
 
 
@@ -241,47 +278,54 @@ def _file(path: Path) -> File:
 
 
 def _boot_modules(places: Iterator[Path], denied: Iterator[Path], units: Iterator[Path]) -> frozenset[str]:
-    """What systemd-modules-load loads, which honours deny lists; softdog also where its unit is enabled."""
+    """Return the names of the kernel modules that are loaded at every boot.
+
+    These are the modules listed for systemd-modules-load, except blacklisted ones, plus softdog if
+    `kagemusha-softdog.service` is enabled.
+    """
     names = {line.split()[0] for line in _lines(places)}
-    words = [line.split() for line in _lines(denied)]
-    names -= {each[1] for each in words if len(each) == 2 and each[0] == "blacklist"}
-    enabled = any(each for place in units for each in place.glob(f"*.wants/{_SOFTDOG_UNIT}"))
+    directives = [line.split() for line in _lines(denied)]
+    names -= {directive[1] for directive in directives if len(directive) == 2 and directive[0] == "blacklist"}
+    enabled = any(link for directory in units for link in directory.glob(f"*.wants/{_SOFTDOG_UNIT}"))
     return frozenset(names | ({"softdog"} if enabled else set()))
 
 
 def _lines(places: Iterator[Path]) -> list[str]:
-    """Without blank ones and comments."""
-    lines = [line.strip() for place in places for file in _confs(place) for line in _text(file).splitlines()]
+    """Return the lines of the given files and `*.conf` directories, without blank lines and comments."""
+    lines = [line.strip() for path in places for file in _confs(path) for line in _text(file).splitlines()]
     return [line for line in lines if line and line[0] not in "#;"]
 
 
 def _networkd(links: Path, places: Sequence[Path]) -> dict[str, str]:
-    """Each link that systemd-networkd configures, and whether it leaves others' addresses there alone."""
+    """Map each link that systemd-networkd manages to its KeepConfiguration value ("" if not set)."""
     found = {}
     for link in links.glob("*"):
-        known = dict(line.partition("=")[::2] for line in _text(link).splitlines())
-        if not (file := known.get("NETWORK_FILE")) or known.get("ADMIN_STATE") == "unmanaged":
+        state = dict(line.partition("=")[::2] for line in _text(link).splitlines())
+        if not (file := state.get("NETWORK_FILE")) or state.get("ADMIN_STATE") == "unmanaged":
             continue
         try:
             name = socket.if_indextoname(int(link.name))
-        except (OSError, ValueError):  # it has gone since
+        except (OSError, ValueError):  # The link has been removed in the meantime.
             continue
-        more = [place / f"{Path(file).name}.d" for place in places]
-        found[name] = _setting("Network", "KeepConfiguration", iter((Path(file), *more)))
+        drop_in_dirs = [directory / f"{Path(file).name}.d" for directory in places]
+        found[name] = _setting("Network", "KeepConfiguration", iter((Path(file), *drop_in_dirs)))
     return found
 
 
 def _setting(section: str, key: str, places: Iterator[Path]) -> str:
-    """The last value that is given in such a section: later files override earlier ones."""
+    """Return the last value of `key` in systemd-style configuration files, or "" if it is not set.
+
+    `section` is a glob pattern for the section name. Later files override earlier ones.
+    """
     value = ""
-    for file in (file for place in places for file in _confs(place)):
-        inside = False
+    for file in (file for path in places for file in _confs(path)):
+        in_section = False
         for line in map(str.strip, _text(file).splitlines()):
-            name, equals, given = line.partition("=")
+            name, equals, raw_value = line.partition("=")
             if line.startswith("["):
-                inside = fnmatchcase(line, f"[[]{section}]")
-            elif inside and equals and name.rstrip() == key:
-                value = given.lstrip()
+                in_section = fnmatchcase(line, f"[[]{section}]")
+            elif in_section and equals and name.rstrip() == key:
+                value = raw_value.lstrip()
     return value
 
 
@@ -293,4 +337,4 @@ def _text(path: Path) -> str:
     try:
         return path.read_text(errors="replace")
     except OSError:
-        return ""  # not there, or not ours to read: it says nothing
+        return ""  # Treat a missing or unreadable file as empty.

@@ -1,4 +1,7 @@
-"""Time limits that can't add up, beyond what the configuration's own checks refuse: pure."""
+"""The checks of `kage doctor` for timeouts that pass validation but are inconsistent with each other.
+
+All checks are pure functions of the configuration.
+"""
 
 from __future__ import annotations
 
@@ -13,52 +16,65 @@ from agent.doctor.contract import DoctorVerdict, ok, problem
 from recovery_kits.aws.retry import TRIES
 from recovery_kits.registry import kits
 
-RESTORE_CALLS = 2 * TRIES  # a change and its reading back, each tried so often
-WAITS = ("wait_ms", "in_sync_within_ms")  # what kits call it
+# A restore makes a change and reads it back, and tries each call up to TRIES times.
+RESTORE_CALLS = 2 * TRIES
+WAITS = ("wait_ms", "in_sync_within_ms")  # The kit parameters that set how long a restore waits.
 
 
 def aws_limits(config: Config) -> Iterator[DoctorVerdict]:
-    """An action may take longer than its calls to AWS: else an outage of AWS looks like its failure."""
+    """Check that the timeout of each resource action exceeds the worst-case duration of its AWS calls.
+
+    Otherwise an AWS outage would be mistaken for a failure of the resource.
+    """
     aws = config.aws
-    uses = [each for each in _resources(config) if kits()[each.kit].aws_services]
+    aws_resources = [resource for resource in _resources(config) if kits()[resource.kit].aws_services]
     call_ms = aws.connect_timeout_ms + aws.read_timeout_ms + round(GRACE_S * 1_000)
-    good = True
-    for resource in uses:
-        for action, limit_ms, calls_ms in (
+    all_ok = True
+    for resource in aws_resources:
+        for action, timeout_ms, calls_ms in (
             ("quick_check", resource.limits.check_ms, call_ms),
             ("restore", resource.limits.restore_ms, RESTORE_CALLS * call_ms + _wait_ms(config, resource)),
         ):
-            if limit_ms <= calls_ms:
-                good = False
+            if timeout_ms <= calls_ms:
+                all_ok = False
                 yield problem(
-                    f"{resource.tag}: {action} may take {format_duration(limit_ms)}, and its calls to AWS "
-                    f"{format_duration(calls_ms)}: while AWS doesn't answer, it fails instead of being "
-                    "unknown",
-                    f"write a longer {action} limit, or shorter times for AWS ([aws], the resource's own)",
+                    f"{resource.tag}: the {action} timeout is {format_duration(timeout_ms)}, but its AWS "
+                    f"calls can take {format_duration(calls_ms)}. During an AWS outage, the action "
+                    "would fail instead of reporting an unknown result.",
+                    f"increase the resource's {action} timeout, or reduce the AWS timeouts in [aws] or "
+                    "in the resource's parameters",
                 )
-    if uses and good:
-        yield ok(f"every action has time for its calls to AWS ({format_duration(call_ms)} each)")
+    if aws_resources and all_ok:
+        yield ok(
+            "the timeout of every action is long enough for its AWS calls (up to "
+            f"{format_duration(call_ms)} each)"
+        )
 
 
 def recovery_windows(config: Config) -> Iterator[DoctorVerdict]:
-    """As many failures as make a failover can happen within the window that they are counted over."""
-    good = True
+    """Check that enough failures to trigger a failover can be detected within each `recovery_window`."""
+    all_ok = True
     for resource in _resources(config):
         needed_ms = resource.max_recoveries * resource.check_interval_ms
         if resource.local_recovery and resource.failover and needed_ms > resource.recovery_window_ms:
-            good = False
+            all_ok = False
             window = format_duration(resource.recovery_window_ms)
             yield problem(
-                f"{resource.tag}: {resource.max_recoveries + 1} failures take {format_duration(needed_ms)} "
-                f"to be noticed, longer than recovery_window ({window}): they never cause a failover",
-                "write a longer recovery_window, a smaller max_recoveries or a shorter check_interval",
+                f"{resource.tag}: repeated failures never cause a failover, because detecting "
+                f"{resource.max_recoveries + 1} failures takes {format_duration(needed_ms)}, which is "
+                f"longer than recovery_window ({window})",
+                "increase recovery_window, or reduce max_recoveries or check_interval",
             )
-    if good:
-        yield ok("repeated failures cause a failover")
+    if all_ok:
+        yield ok("every recovery_window is long enough for repeated failures to cause a failover")
 
 
 def cold_starts(config: Config) -> Iterator[DoctorVerdict]:
-    """Without a quorum a node that has just started must have had the time to hear the others."""
+    """Check that a starting node waits long enough to receive its peers' heartbeats.
+
+    This matters only with `quorum = "none"`, where no vote prevents two nodes from starting the same
+    hierarchy.
+    """
     cluster = config.cluster
     if cluster.quorum is not Quorum.NONE:
         return
@@ -66,18 +82,18 @@ def cold_starts(config: Config) -> Iterator[DoctorVerdict]:
     if cluster.startup_grace_ms < needed_ms:
         yield problem(
             f"startup_grace ({format_duration(cluster.startup_grace_ms)}) is shorter than dead_after "
-            f"({format_duration(needed_ms)}): a node may start a hierarchy before it hears that another "
-            "node runs it",
-            f'write startup_grace = "{format_duration(needed_ms)}" or longer, or quorum = "majority"',
+            f"({format_duration(needed_ms)}), so a starting node may start a hierarchy before it learns "
+            "that a peer already runs it (split-brain)",
+            f'set startup_grace = "{format_duration(needed_ms)}" or longer, or set quorum = "majority"',
         )
     else:
-        yield ok("a node that starts waits long enough to hear the others")
+        yield ok("startup_grace is long enough for a starting node to receive its peers' heartbeats")
 
 
 def _wait_ms(config: Config, resource: Resource) -> int:
-    """How long the resource's own parameters let its restore wait for AWS, where that is longest."""
-    each_node = config.resources[resource.tag].parameters.values()
-    return max((getattr(each, name, 0) for each in each_node for name in WAITS), default=0)
+    """Return the longest time that the resource's kit parameters let a restore wait for AWS on any node."""
+    node_parameters = config.resources[resource.tag].parameters.values()
+    return max((getattr(parameters, name, 0) for parameters in node_parameters for name in WAITS), default=0)
 
 
 def _resources(config: Config) -> Iterator[Resource]:

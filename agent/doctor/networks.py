@@ -1,7 +1,8 @@
-"""Whether security groups let the nodes' own traffic through: pure, from rules to a yes, a no, or neither.
+"""Checks whether security groups allow the traffic between cluster nodes, by evaluating their rules offline.
 
-Source: the VPC user guide, "Security group rules": rules only allow, those of all groups of an ENI add up,
-and a rule that names a group means the private addresses of the ENIs that have it.
+The evaluation follows "Security group rules" in the Amazon VPC user guide: rules can only allow traffic, the
+rules of all groups of an ENI are combined, and a rule that references a group matches the private addresses
+of the ENIs in that group.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ _NUMBERS = {"tcp": "6", "udp": "17"}
 
 @dataclass(frozen=True, kw_only=True)
 class Need:
-    """What one node sends to a port of another."""
+    """A traffic flow that the cluster requires, from one node to a port of another node on one comm path."""
 
-    what: str  # "heartbeats"
-    path: str  # the comm path's name
+    what: str  # The kind of traffic, such as "heartbeats".
+    path: str  # The name of the comm path.
     protocol: str
     port: int
     sender: NodeId
@@ -33,7 +34,7 @@ class Need:
 
 
 def needs(config: Config) -> Iterator[Need]:
-    """All traffic between the nodes, each way by itself."""
+    """Yield every required traffic flow between the nodes, with each direction as a separate flow."""
     mirrors = dict(_mirrors(config))
     for path in config.paths:
         ports = [("heartbeats", "udp", path.port), ("messages", "tcp", path.port)]
@@ -41,14 +42,14 @@ def needs(config: Config) -> Iterator[Need]:
             for receiver, target in path.addresses.items():
                 if sender == receiver:
                     continue
-                copied = [
+                mirror_ports = [
                     (f"mirror {tag}", "tcp", port)
                     for tag, (port, nodes) in mirrors.items()
                     if {sender, receiver} <= nodes
                 ]
-                for what, protocol, port in ports + copied:
+                for purpose, protocol, port in ports + mirror_ports:
                     yield Need(
-                        what=what,
+                        what=purpose,
                         path=path.name,
                         protocol=protocol,
                         port=port,
@@ -67,48 +68,63 @@ def _mirrors(config: Config) -> Iterator[tuple[str, tuple[int, set[NodeId]]]]:
 
 
 def security_groups(config: Config, cloud: Cloud) -> Iterator[DoctorVerdict]:
-    """One verdict for each way that is closed or can't be told, and one for all that are open."""
-    groups, open_ways = told(cloud.groups), 0
-    for need in needs(config):
-        sender, receiver = cloud.interface(need.source), cloud.interface(need.target)
-        closed = list(_closed(need, sender, receiver, groups))
-        open_ways += not closed
-        yield from closed
-    if open_ways:
-        yield ok(f"{open_ways} connections between the nodes are allowed: heartbeats, messages, mirrors")
+    """Check that the security groups allow every required traffic flow between the nodes.
+
+    Yield a verdict for each flow that is blocked or cannot be evaluated, and one summary for all allowed
+    flows.
+    """
+    groups, allowed_count = told(cloud.groups), 0
+    for flow in needs(config):
+        sender, receiver = cloud.interface(flow.source), cloud.interface(flow.target)
+        blockers = list(_closed(flow, sender, receiver, groups))
+        allowed_count += not blockers
+        yield from blockers
+    if allowed_count:
+        yield ok(
+            f"the security groups allow {allowed_count} required traffic flows between the nodes "
+            "(heartbeats, messages, mirrors)"
+        )
 
 
 def _closed(
     need: Need, sender: PathInterface, receiver: PathInterface, groups: Mapping[str, SecurityGroup]
 ) -> Iterator[DoctorVerdict]:
-    """What is in the way on either side."""
-    out = [rule for each in sender.groups if each in groups for rule in groups[each].outgoing]
-    into = [rule for each in receiver.groups if each in groups for rule in groups[each].incoming]
+    """Yield a verdict for each side (sender's egress, receiver's ingress) that blocks or may block `flow`."""
+    egress_rules = [
+        rule for group_id in sender.groups if group_id in groups for rule in groups[group_id].outgoing
+    ]
+    ingress_rules = [
+        rule for group_id in receiver.groups if group_id in groups for rule in groups[group_id].incoming
+    ]
     port = f"{need.protocol.upper()} {need.port}"
-    what = f"{need.what} ({port}) from {need.sender} to {need.receiver} on {need.path}"
-    for way, direction, own, other, address, rules in (
-        ("out of", "egress", sender, receiver, need.target, out),
-        ("into", "ingress", receiver, sender, need.source, into),
+    description = f"{need.what} ({port}) from {need.sender} to {need.receiver} on {need.path}"
+    for preposition, direction, interface, remote, address, rules in (
+        ("out of", "egress", sender, receiver, need.target, egress_rules),
+        ("into", "ingress", receiver, sender, need.source, ingress_rules),
     ):
-        allowed = _allowed(need, other, address, rules)
+        allowed = _allowed(need, remote, address, rules)
         if allowed is None:
-            text = f"{what}: a prefix list may allow them {way} {own.id}"
-            yield unknown(text, f"check the prefix lists of {', '.join(own.groups)}")
+            text = (
+                f"{description}: cannot determine whether this traffic is allowed {preposition} "
+                f"{interface.id}, because that depends on a prefix list"
+            )
+            yield unknown(text, f"check the prefix lists in the rules of {', '.join(interface.groups)}")
         elif not allowed:
-            text = f"{what}: no security group allows them {way} {own.id}"
-            yield problem(text, _remedy(need, direction, own, address))
+            text = f"{description}: no security group allows this traffic {preposition} {interface.id}"
+            yield problem(text, _remedy(need, direction, interface, address))
 
 
 def _allowed(
     need: Need, other: PathInterface, address: Address, rules: list[SecurityGroupRule]
 ) -> bool | None:
-    """Whether any rule allows it; None: it depends on a prefix list."""
-    fitting = [rule for rule in rules if _fits(rule, need)]
-    if any(set(rule.groups) & set(other.groups) for rule in fitting):
+    """Return whether any of `rules` allows `flow`, or None if the result depends on a prefix list."""
+    matching = [rule for rule in rules if _fits(rule, need)]
+    if any(set(rule.groups) & set(other.groups) for rule in matching):
         return True
-    if any(address in network for rule in fitting for network in rule.networks):  # of its own version alone
+    # An address never matches a network of the other IP version.
+    if any(address in network for rule in matching for network in rule.networks):
         return True
-    return None if any(rule.lists for rule in fitting) else False
+    return None if any(rule.lists for rule in matching) else False
 
 
 def _fits(rule: SecurityGroupRule, need: Need) -> bool:

@@ -1,4 +1,4 @@
-"""What AWS must allow the nodes' role for one configuration: every part of it is asked for its own."""
+"""Collects the IAM permissions needed by the configured kits, arbiter, fencing and notifications."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ Part = Callable[[Config, NodeId | None], Iterator[Permission]]
 
 
 def permissions(config: Config, node: NodeId | None) -> list[Permission]:
-    """What one node needs; None: what every node needs, in one policy."""
-    return [permission for part in PARTS for permission in part(config, node)]
+    """Return the IAM permissions that `node` needs, or those of all nodes combined if `node` is None."""
+    return [permission for source in PARTS for permission in source(config, node)]
 
 
 def _kits(config: Config, node: NodeId | None) -> Iterator[Permission]:
-    kinds = kits()
+    kit_classes = kits()
     for setup in config.resources.values():
-        for who, parameters in setup.parameters.items():
-            if node in (None, who):
-                yield from kinds[setup.kit].permissions(parameters)
+        for node_name, parameters in setup.parameters.items():
+            if node in (None, node_name):
+                yield from kit_classes[setup.kit].permissions(parameters)
 
 
 def _arbiter(config: Config, _node: NodeId | None) -> Iterator[Permission]:

@@ -1,4 +1,7 @@
-"""Whether this node's role is root's alone: the metadata service hands it to whoever on the machine asks."""
+"""Checks that unprivileged users cannot get the node's IAM role credentials.
+
+By default, the instance metadata service (IMDS) gives the credentials to any process on the host.
+"""
 
 from __future__ import annotations
 
@@ -13,27 +16,44 @@ _NOBODY = 65_534
 
 
 def others_reach_it(timeout_s: float) -> bool | Untold:
-    """Whether an ordinary user can connect to the service; blocks for twice that time at most."""
+    """Return whether an unprivileged user can connect to the instance metadata service (IMDS).
+
+    Return a FactUnavailableError if that cannot be tested. Blocks for at most twice `timeout_s`.
+    """
     if not answers(timeout_s):
-        return Untold("the metadata service doesn't answer", "run this as root; see what `metadata` says")
+        return Untold(
+            "the instance metadata service (IMDS) did not respond",
+            "run `kage doctor` as root, and see the result of the `metadata` check",
+        )
     libc = ctypes.CDLL(None)
-    # It is this thread's alone. A packet filter knows a connection by the fsuid of the thread that makes it.
+    # setfsuid affects only this thread. The packet filter attributes a connection to the fsuid of the thread
+    # that opens it.
     libc.setfsuid(_NOBODY)
     try:
-        if libc.setfsuid(-1) != _NOBODY:  # which changes nothing, and tells what is in force
-            return Untold("this process may not test it as another user", "run this as root")
+        # An invalid ID changes nothing, and the call returns the current fsuid.
+        if libc.setfsuid(-1) != _NOBODY:
+            return Untold(
+                "cannot test IMDS access as an unprivileged user: this process is not permitted to "
+                "change its user ID",
+                "run `kage doctor` as root",
+            )
         return answers(timeout_s)
     finally:
         libc.setfsuid(os.geteuid())
 
 
 def metadata_users(open_to_all: bool | Untold) -> Iterator[DoctorVerdict]:
-    """Whoever has the role can move the cluster's routes and write its votes."""
+    """Check that unprivileged users cannot get the node's IAM role credentials from the metadata service.
+
+    A user with those credentials could change the cluster's routes and write votes to its arbiter.
+    """
     if told(open_to_all):
         yield problem(
-            "every user of this machine can get the node's role from the metadata service",
-            "systemctl enable --now kagemusha-metadata.service; if other users than root need the role, name "
-            "them first, in /etc/kagemusha/environment: KAGE_METADATA_USERS=postgres,backup",
+            "every user on this host can get the node's IAM role credentials from the instance "
+            "metadata service",
+            "run `systemctl enable --now kagemusha-metadata.service`. If users other than root need "
+            "the role, first list them in /etc/kagemusha/environment, for example "
+            "KAGE_METADATA_USERS=postgres,backup",
         )
     else:
-        yield ok("ordinary users of this machine can't reach the metadata service")
+        yield ok("unprivileged users on this host cannot reach the instance metadata service")

@@ -1,6 +1,7 @@
-"""The command line of `kage`: its verbs, their options and what runs them (`module:function`).
+"""The argument parser of `kage`: its subcommands, their options and their handlers.
 
-A verb is a function in the file of what it is about: see SUBJECTS.
+Each module in `COMMAND_MODULES` defines a group of related subcommands, with one function per subcommand. A
+handler is named by a `module:function` string, so that it is imported only when its subcommand runs.
 """
 
 from __future__ import annotations
@@ -21,16 +22,20 @@ from agent.cli.parser.values import Default
 
 __all__ = ["CONFIG", "KEY_FILE", "SOCKET", "STATE_DIR", "Default", "build_parser"]
 
-SUBJECTS = (show, plan, operate, mirrors, setup, admin)  # in the order of the help
+SUBJECTS = (show, plan, operate, mirrors, setup, admin)  # The help lists them in this order.
 
-# For each verb argparse looks on the disk for translations of the same three texts: half of a parser's time.
+# argparse searches the disk for translations of the same three texts for every subcommand. Caching the
+# lookups halves the time needed to build the parser.
 vars(argparse)["_"] = cache(gettext.gettext)
 
-_ALSO_CALLED = {"restart": "roll"}  # what somebody types -> the verb that does it
+_ALSO_CALLED = {"restart": "roll"}  # Maps a commonly guessed name to the subcommand to suggest.
 
 
 class _ShowVersion(argparse.Action):
-    """argparse's own asks for the version at each start."""
+    """A `--version` action that looks up the version only when the option is given.
+
+    The built-in action of argparse would need the lookup at every start of `kage`.
+    """
 
     def __call__(self, parser: ArgumentParser, *_: object) -> NoReturn:
         sys.stdout.write(f"kage {version()}\n")
@@ -38,57 +43,68 @@ class _ShowVersion(argparse.Action):
 
 
 class _Parser(ArgumentParser):
-    """Its verbs' parsers are of this class as well."""
+    """An argument parser that suggests corrections for mistyped subcommands. Its subparsers inherit this."""
 
     def _check_value(self, action: argparse.Action, value: str) -> None:
-        """Name the one that was probably meant: by itself argparse lists all of them."""
-        known = action.choices
-        if action.metavar in {"VERB", "ACTION"} and known is not None and value not in known:
-            import difflib  # noqa: PLC0415 (only after a mistake)
+        """Reject an unknown subcommand or action with the closest match, instead of listing all choices."""
+        choices = action.choices
+        if action.metavar in {"SUBCOMMAND", "ACTION"} and choices is not None and value not in choices:
+            import difflib  # noqa: PLC0415 (needed only to report an error)
 
-            close = [each for each in known if each == _ALSO_CALLED.get(value)]
-            close = close or difflib.get_close_matches(value, map(str, known), n=1)
-            meant = f'; did you mean "{close[0]}"?' if close else f"; {self.prog} --help lists them"
-            raise argparse.ArgumentError(None, f'there is no {action.metavar.lower()} "{value}"{meant}')
+            matches = [choice for choice in choices if choice == _ALSO_CALLED.get(value)]
+            matches = matches or difflib.get_close_matches(value, map(str, choices), n=1)
+            suggestion = (
+                f'; did you mean "{matches[0]}"?' if matches else f"; `{self.prog} --help` lists the choices"
+            )
+            raise argparse.ArgumentError(None, f'unknown {action.metavar.lower()} "{value}"{suggestion}')
         super()._check_value(action, value)
 
 
 def build_parser() -> ArgumentParser:
-    """The whole command line; each verb's namespace names what runs it in `run`."""
+    """Build the parser of the `kage` command line.
+
+    The attribute `run` of the parsed namespace names the subcommand's handler as `module:function`.
+    """
     shared = _shared(argparse.SUPPRESS, argparse.SUPPRESS, argparse.SUPPRESS)
     defaults = _shared(
         Path(os.environ.get("KAGE_CONFIG") or CONFIG), Path(os.environ.get("KAGE_SOCKET") or SOCKET), False
     )
     parser: ArgumentParser = _Parser(
         prog="kage",
-        description="Keeps services running on a cluster of EC2 instances.",
+        description="Manage a Kagemusha high-availability cluster of EC2 instances.",
         epilog=EXITS,
         parents=[defaults],
     )
     parser.add_argument("--version", action=_ShowVersion, nargs=0, help="show the version and exit")
-    menu = CommandGroup(parser.add_subparsers(title="verbs", metavar="VERB", required=True), shared)
-    for subject in SUBJECTS:
-        for add_verb in subject.VERBS:
-            add_verb(menu)
+    commands = CommandGroup(
+        parser.add_subparsers(title="subcommands", metavar="SUBCOMMAND", required=True), shared
+    )
+    for module in SUBJECTS:
+        for add_subcommand in module.VERBS:
+            add_subcommand(commands)
     return parser
 
 
 def _shared(config: object, socket: object, json: object) -> ArgumentParser:
-    """Options that every verb takes, before or after its name."""
+    """Return a parent parser with the global options, using the given values as their defaults.
+
+    The global options are accepted both before and after the name of the subcommand.
+    """
     parser = ArgumentParser(add_help=False)
     parser.add_argument(
         "--config",
         type=Path,
         default=config,
         metavar="FILE",
-        help=f"the configuration (default: KAGE_CONFIG, or {CONFIG})",
+        help=f"the cluster configuration file (default: the environment variable KAGE_CONFIG, or {CONFIG})",
     )
     parser.add_argument(
         "--socket",
         type=Path,
         default=socket,
         metavar="PATH",
-        help=f"the agent's socket (default: KAGE_SOCKET, or {SOCKET})",
+        help="the Unix socket of the local agent (default: the environment variable KAGE_SOCKET, or "
+        f"{SOCKET})",
     )
-    parser.add_argument("--json", action="store_true", default=json, help="print the report as JSON")
+    parser.add_argument("--json", action="store_true", default=json, help="print the output as JSON")
     return parser

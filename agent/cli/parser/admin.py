@@ -1,4 +1,4 @@
-"""Verbs for whoever looks after the machines: backups, upgrades, what support needs, and `kage` itself."""
+"""Parsers of the administrative subcommands: backup, upgrade, support, replay, import and help."""
 
 from __future__ import annotations
 
@@ -8,82 +8,116 @@ from agent.cli.parser.builder import CommandGroup, add_node, add_package, add_st
 
 
 def _replay(menu: CommandGroup) -> None:
-    verb = menu.add("replay", "tools.offline:walk_again", "replay a journal, decision by decision")
-    verb.add_argument("file", type=Path, metavar="FILE", help="the journal; journal-0.jsonl is the newest")
+    parser = menu.add(
+        "replay",
+        "tools.offline:walk_again",
+        "replay an agent's decision journal offline, and print each decision",
+    )
+    parser.add_argument(
+        "file", type=Path, metavar="FILE", help="the journal file to replay; journal-0.jsonl is the newest"
+    )
 
 
 def _version(menu: CommandGroup) -> None:
-    menu.add("version", "tools.offline:show_version", "print the version")
+    menu.add("version", "tools.offline:show_version", "print the installed version of Kagemusha")
 
 
 def _help(menu: CommandGroup) -> None:
-    verb = menu.add("help", "tools.help:show_help", "explain a verb, or name them all")
-    verb.add_argument("verb", nargs="*", metavar="VERB", help="such as in-service, or mirror create")
+    parser = menu.add(
+        "help", "tools.help:show_help", "show the help of a subcommand, or list all subcommands"
+    )
+    parser.add_argument(
+        "verb",
+        nargs="*",
+        metavar="SUBCOMMAND",
+        help="the subcommand to show help for, such as in-service or mirror create",
+    )
 
 
 def _completion(menu: CommandGroup) -> None:
-    verb = menu.add(
+    parser = menu.add(
         "completion",
         "tools.completion:show_script",
-        "print a script that completes kage's commands in a shell",
+        "print a shell completion script for kage",
     )
-    verb.add_argument("shell", choices=("bash", "zsh"), help="whose script")
+    parser.add_argument("shell", choices=("bash", "zsh"), help="the shell to generate the script for")
 
 
 def _support(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "support", "show.support:make_bundle", "collect diagnostic information in one file, without secrets"
+    parser = menu.add(
+        "support",
+        "show.support:make_bundle",
+        "collect logs, status and configuration into a support bundle, with secrets redacted",
     )
-    verb.add_argument(
+    parser.add_argument(
         "file",
         type=Path,
         nargs="?",
         metavar="FILE",
-        help="a new .tar.gz (default: one with node and time here)",
+        help="the .tar.gz file to create (default: a file in the current directory, named after the "
+        "host and the time)",
     )
-    add_state_dir(verb)
+    add_state_dir(parser)
 
 
 def _backup(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "backup", "setup.backup:create", "keep the configuration and the cluster's key in one file"
+    parser = menu.add(
+        "backup", "setup.backup:create", "back up or restore the cluster configuration and the cluster key"
     )
-    actions = menu.of(verb)
-    create = actions.add("create", "setup.backup:create", "make a backup; it contains the cluster's key")
-    create.add_argument("file", type=Path, metavar="FILE", help="a new .tar.gz")
+    actions = menu.of(parser)
+    create = actions.add(
+        "create",
+        "setup.backup:create",
+        "create a backup file; it contains the cluster key, so store it securely",
+    )
+    create.add_argument(
+        "file", type=Path, metavar="FILE", help="the .tar.gz file to create; it must not exist yet"
+    )
     add_state_dir(create)
     restore = actions.add(
         "restore",
         "setup.backup:restore",
-        "restore configuration and key where no other node of the cluster has them",
+        "restore the configuration and the cluster key from a backup, if no other node still has them",
     )
-    restore.add_argument("file", type=Path, metavar="FILE", help="the backup")
-    restore.add_argument("--yes", action="store_true", help="replace files without asking")
+    restore.add_argument("file", type=Path, metavar="FILE", help="the backup file to restore")
+    restore.add_argument(
+        "--yes", action="store_true", help="replace existing files without asking for confirmation"
+    )
     add_node(restore)
     add_state_dir(restore)
 
 
 def _upgrade(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "upgrade", "setup.upgrade:show_plan", "print the commands that upgrade the cluster, in order"
+    parser = menu.add(
+        "upgrade",
+        "setup.upgrade:show_plan",
+        "print the commands for a rolling upgrade of the cluster, in the order to run them",
     )
-    verb.add_argument("--plan", action="store_true", required=True, help="only print them")
-    add_package(verb, "package")
+    parser.add_argument(
+        "--plan", action="store_true", required=True, help="print the commands without running them"
+    )
+    add_package(parser, "package")
 
 
 def _import_lifekeeper(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "import-lifekeeper", "setup.import_lifekeeper:convert", "turn what lcdstatus prints into cluster.toml"
+    parser = menu.add(
+        "import-lifekeeper",
+        "setup.import_lifekeeper:convert",
+        "generate cluster.toml from the output of LifeKeeper's lcdstatus command",
     )
-    verb.add_argument(
+    parser.add_argument(
         "file",
         type=Path,
         nargs="?",
         default=Path("-"),
         metavar="FILE",
-        help="what it printed (default: - for stdin)",
+        help="a file with the output of lcdstatus (default: - for standard input)",
     )
-    verb.add_argument("--node", metavar="NODE", help="the machine that printed it, where it doesn't say")
+    parser.add_argument(
+        "--node",
+        metavar="NODE",
+        help="the host on which lcdstatus was run, if its output does not name that host",
+    )
 
 
 VERBS = (_replay, _version, _help, _completion, _support, _backup, _upgrade, _import_lifekeeper)

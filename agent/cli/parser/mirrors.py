@@ -1,4 +1,4 @@
-"""`kage mirror`: replicated data."""
+"""Parser of `kage mirror`, which shows and controls the replication of disks between nodes."""
 
 from __future__ import annotations
 
@@ -10,32 +10,52 @@ from agent.cli.parser.values import rate
 
 
 def _mirror(menu: CommandGroup) -> None:
-    actions = menu.of(menu.add("mirror", "operate.mirror:show", "show or control replicated data"))
-    status = actions.add(
-        "status", "operate.mirror:show", "show every copy: its state, what is in progress, what to do"
+    actions = menu.of(
+        menu.add(
+            "mirror",
+            "operate.mirror:show",
+            "show or control mirrors (disks that are replicated between nodes)",
+        )
     )
-    status.add_argument("tag", metavar="TAG", nargs="?", help="the replicated resource (default: all)")
+    status = actions.add(
+        "status",
+        "operate.mirror:show",
+        "show the state of each replica, operations in progress, and recommended actions",
+    )
+    status.add_argument(
+        "tag", metavar="TAG", nargs="?", help="the tag of the mirror resource (default: all mirrors)"
+    )
     for name, summary in (
-        ("pause", "stop copying to a node until resume; its copy is then not in sync"),
-        ("resume", "copy to a node again what changed in the meantime"),
-        ("resync", "detach a node's copy and copy what differs"),
-        ("full-resync", "detach a node's copy and copy everything"),
+        ("pause", "pause replication to a node until `kage mirror resume`; its replica becomes stale"),
+        ("resume", "resume replication to a node, and resync the data that changed during the pause"),
+        ("resync", "detach a node's replica, and resync the blocks that differ"),
+        ("full-resync", "detach a node's replica, and resync all of its data"),
     ):
         action = actions.add(name, "operate.mirror:ask_about_node", summary)
         action.set_defaults(verb=name)
         _add_copy(action)
     for name, summary in (
-        ("verify", "compare the copies in the background; status shows the result"),
-        ("grow", "use larger disks: the mirror grows, then the filesystem on it"),
-        ("rebuild-bitmap", "give the bitmap the configured or default chunk size, while the service runs"),
-        ("encrypt", "encrypt what is copied, while the service runs"),
+        ("verify", "compare the replicas in the background; `kage mirror status` shows the result"),
+        ("grow", "grow the mirror and then its filesystem, after the disks have been enlarged"),
+        (
+            "rebuild-bitmap",
+            "rebuild the write-intent bitmap online, with the configured or default chunk size",
+        ),
+        ("encrypt", "turn on encryption of the replication traffic, without stopping the service"),
     ):
         action = actions.add(name, "operate.mirror:ask_about_all", summary)
         action.set_defaults(verb=name)
         _add_tag(action)
-    throttle = actions.add("throttle", "operate.mirror:throttle", "limit how much is copied per second")
+    throttle = actions.add(
+        "throttle", "operate.mirror:throttle", "limit the rate at which a mirror is resynced or verified"
+    )
     _add_tag(throttle)
-    throttle.add_argument("rate", type=rate, metavar="RATE", help='such as 50MB; "0": no limit')
+    throttle.add_argument(
+        "rate",
+        type=rate,
+        metavar="RATE",
+        help='the maximum amount of data per second, such as 50MB; "0" removes the limit',
+    )
     add_snapshot(actions)
     _create(actions)
     _convert(actions)
@@ -46,14 +66,19 @@ def _mirror(menu: CommandGroup) -> None:
 
 def _create(actions: CommandGroup) -> None:
     action = actions.add(
-        "create", "operate.mirror_destructive:create", "make the first copy, and bring it in service"
+        "create",
+        "operate.mirror_destructive:create",
+        "create a mirror's first replica on a node, and bring it in service",
     )
     action.set_defaults(no_wait=False)
     _add_copy(action)
     action.add_argument(
-        "--mkfs", choices=("xfs", "ext4"), metavar="TYPE", help="make a filesystem on it, xfs or ext4"
+        "--mkfs",
+        choices=("xfs", "ext4"),
+        metavar="TYPE",
+        help="create a filesystem of this type on the mirror: xfs or ext4",
     )
-    action.add_argument("--overwrite", action="store_true", help="overwrite what is on that disk")
+    action.add_argument("--overwrite", action="store_true", help="overwrite existing data on the node's disk")
     _add_erase_unrecognised(action)
     _add_lost_writes(action)
     add_timeout(action, "10min")
@@ -63,7 +88,8 @@ def _convert(actions: CommandGroup) -> None:
     action = actions.add(
         "convert",
         "operate.mirror_convert:convert",
-        "make an existing ext4 or xfs filesystem the first copy in place, and bring it in service",
+        "convert an existing ext4 or xfs filesystem in place into a mirror's first replica, and bring "
+        "it in service",
     )
     action.set_defaults(no_wait=False)
     _add_copy(action)
@@ -75,7 +101,9 @@ def _convert(actions: CommandGroup) -> None:
 
 def _unconvert(actions: CommandGroup) -> None:
     action = actions.add(
-        "unconvert", "operate.mirror_convert:unconvert", "make a converted disk a plain filesystem again"
+        "unconvert",
+        "operate.mirror_convert:unconvert",
+        "undo `kage mirror convert`: turn a node's replica back into a plain filesystem",
     )
     _add_copy(action)
     add_dry_run(action)
@@ -85,15 +113,24 @@ def _unconvert(actions: CommandGroup) -> None:
 
 def _wipe(actions: CommandGroup) -> None:
     action = actions.add(
-        "wipe", "operate.mirror_destructive:wipe", "erase a node's disk, so that it can be filled again"
+        "wipe",
+        "operate.mirror_destructive:wipe",
+        "erase a node's replica, so that it can be rebuilt by a full resync",
     )
     _add_copy(action)
-    action.add_argument("--lose-copy-of", metavar="NODE", help="confirm the loss without asking")
+    action.add_argument(
+        "--lose-copy-of",
+        metavar="NODE",
+        help="confirm without a prompt that the replica on this node will be erased",
+    )
 
 
 def _force(actions: CommandGroup) -> None:
     action = actions.add(
-        "force", "operate.mirror_destructive:force", "use a copy that lacks writes, when the others are lost"
+        "force",
+        "operate.mirror_destructive:force",
+        "bring a stale replica in service when the in-sync replicas are lost; the writes that it "
+        "missed are lost",
     )
     _add_copy(action)
     _add_lost_writes(action)
@@ -101,26 +138,28 @@ def _force(actions: CommandGroup) -> None:
 
 
 def _add_tag(action: ArgumentParser) -> None:
-    action.add_argument("tag", metavar="TAG", help="the replicated resource")
+    action.add_argument("tag", metavar="TAG", help="the tag of the mirror resource")
 
 
 def _add_copy(action: ArgumentParser) -> None:
     _add_tag(action)
-    action.add_argument("node", metavar="NODE", help="whose copy")
+    action.add_argument("node", metavar="NODE", help="the node whose replica to act on")
 
 
 def _add_erase_unrecognised(action: ArgumentParser) -> None:
     action.add_argument(
         "--erase-unrecognised",
         metavar="NODE,…",
-        help="erase these nodes' disks without asking if they have unrecognised content, as new encrypted "
-        "volumes do",
+        help="erase the disks of these nodes without a prompt if their content is unrecognised, as on "
+        "new encrypted volumes",
     )
 
 
 def _add_lost_writes(action: ArgumentParser) -> None:
     action.add_argument(
-        "--lose-writes-of", metavar="NODE,…", help="confirm the loss: the nodes whose writes may be lost"
+        "--lose-writes-of",
+        metavar="NODE,…",
+        help="confirm without a prompt that writes stored only on these nodes may be lost",
     )
 
 

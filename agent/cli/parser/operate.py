@@ -1,4 +1,4 @@
-"""Verbs that start, stop and move hierarchies."""
+"""Parsers of the subcommands that operate hierarchies, resources, pools and load balancers."""
 
 from __future__ import annotations
 
@@ -15,178 +15,236 @@ from agent.cli.parser.values import long_duration_ms, task_number
 
 
 def _in_service(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "in-service", "operate.service:bring_in_service", "start a hierarchy, or move it to another node"
+    parser = menu.add(
+        "in-service",
+        "operate.service:bring_in_service",
+        "start a hierarchy (a group of resources), or switch it over to another node",
     )
-    verb.add_argument("--node", metavar="NODE", help="the node that runs it (default: the best one)")
-    verb.add_argument(
+    parser.add_argument(
+        "--node", metavar="NODE", help="the node to run the hierarchy on (default: the best eligible node)"
+    )
+    parser.add_argument(
         "--owner-is-off",
         metavar="NODE",
-        help="confirm that NODE, which owns it or waits to be fenced, is off and runs nothing",
+        help="confirm that NODE, which owns the hierarchy or is waiting to be fenced, is powered off "
+        "and runs no resources",
     )
-    what = "start everything that out-of-service --all stopped, in the order of its dependencies"
-    add_hierarchy_or_all(verb, what)
-    add_waiting(verb)
+    all_help = "start all pools and hierarchies that `kage out-of-service --all` stopped, in dependency order"
+    add_hierarchy_or_all(parser, all_help)
+    add_waiting(parser)
 
 
 def _out_of_service(menu: CommandGroup) -> None:
-    verb = menu.add(
+    parser = menu.add(
         "out-of-service",
         "operate.service:take_out_of_service",
-        "stop a hierarchy everywhere, until in-service",
+        "stop a hierarchy, and keep it stopped on all nodes until `kage in-service`",
     )
-    add_hierarchy_or_all(verb, "stop every pool and hierarchy, in the reverse order of their dependencies")
-    add_waiting(verb)
+    add_hierarchy_or_all(parser, "stop all pools and hierarchies, in reverse dependency order")
+    add_waiting(parser)
 
 
 def _stop(menu: CommandGroup) -> None:
-    verb = menu.add(
+    parser = menu.add(
         "stop", "operate.service:stop_alone", "stop one resource; the rest of its hierarchy keeps running"
     )
-    verb.add_argument("name", metavar="TAG", help="the resource")
-    verb.add_argument("--above", action="store_true", help="stop what depends on it, too")
-    add_waiting(verb)
+    parser.add_argument("name", metavar="TAG", help="the tag of the resource to stop")
+    parser.add_argument(
+        "--above", action="store_true", help="also stop the resources that depend on this resource"
+    )
+    add_waiting(parser)
 
 
 def _start(menu: CommandGroup) -> None:
-    verb = menu.add("start", "operate.service:start_alone", "start a resource again that was stopped alone")
-    verb.add_argument("name", metavar="TAG", help="the resource; what it depends on starts, too")
-    add_waiting(verb)
+    parser = menu.add(
+        "start", "operate.service:start_alone", "start a resource that was stopped with `kage stop`"
+    )
+    parser.add_argument(
+        "name", metavar="TAG", help="the tag of the resource to start; its dependencies are started too"
+    )
+    add_waiting(parser)
 
 
 def _recover(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "recover", "operate.service:recover", "repair a resource, and clear its hierarchy's failures"
+    parser = menu.add(
+        "recover",
+        "operate.service:recover",
+        "run local recovery of a resource, and clear the recorded failures of its hierarchy",
     )
-    verb.add_argument("name", metavar="TAG", help="the resource")
-    add_waiting(verb)
+    parser.add_argument("name", metavar="TAG", help="the tag of the resource to recover")
+    add_waiting(parser)
 
 
 def _confirm(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "confirm", "operate.service:confirm", "answer whether to take over a lost node's hierarchy"
+    parser = menu.add(
+        "confirm",
+        "operate.service:confirm",
+        "approve or reject the pending failover of a hierarchy whose owner is unreachable",
     )
-    add_hierarchy(verb)
-    verb.add_argument("answer", choices=("yes", "no"), help="take it, or leave it to its owner")
-    add_waiting(verb)
+    add_hierarchy(parser)
+    parser.add_argument(
+        "answer",
+        choices=("yes", "no"),
+        help="yes to fail over, no to leave the hierarchy with its current owner",
+    )
+    add_waiting(parser)
 
 
 def _leave(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "leave", "operate.leave:leave", "hand over everything that runs here, before this machine stops"
+    parser = menu.add(
+        "leave",
+        "operate.leave:leave",
+        "move everything that runs on this node to other nodes, before the host is shut down",
     )
-    add_timeout(verb, "5min")
+    add_timeout(parser, "5min")
 
 
 def _maintenance(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "maintenance", "operate.maintenance:begin", "suspend all automatic actions for a hierarchy or a node"
+    parser = menu.add(
+        "maintenance",
+        "operate.maintenance:begin",
+        "suspend or resume all automatic actions for a hierarchy or a node",
     )
-    actions = menu.of(verb)
-    begin = actions.add("on", "operate.maintenance:begin", "begin it, or change it")
-    end = actions.add("off", "operate.maintenance:end", "end it now")
-    for each in (begin, end):
-        each.add_argument("name", metavar="NAME", nargs="?", help="a node, a hierarchy, or a resource in it")
-    begin.add_argument("--all", action="store_true", help="every hierarchy")
-    end.add_argument("--all", action="store_true", help="everything that is in maintenance, nodes included")
-    begin.add_argument(
+    actions = menu.of(parser)
+    turn_on = actions.add(
+        "on", "operate.maintenance:begin", "turn maintenance mode on, or change its settings"
+    )
+    turn_off = actions.add("off", "operate.maintenance:end", "turn maintenance mode off immediately")
+    for action in (turn_on, turn_off):
+        action.add_argument(
+            "name",
+            metavar="NAME",
+            nargs="?",
+            help="the name of a node or a hierarchy, or the tag of any resource in the hierarchy",
+        )
+    turn_on.add_argument("--all", action="store_true", help="put all hierarchies in maintenance mode")
+    turn_off.add_argument(
+        "--all", action="store_true", help="end maintenance mode for all hierarchies and nodes"
+    )
+    turn_on.add_argument(
         "--for",
         type=long_duration_ms,
         dest="for_ms",
         metavar="TIME",
-        help="it ends automatically after this time (default 4h)",
+        help="end maintenance mode automatically after this time (default: 4h)",
     )
-    begin.add_argument("--why", default="", metavar="TEXT", help="for colleagues")
-    begin.add_argument("--stop", action="store_true", help="take the hierarchy out of service meanwhile")
-    begin.add_argument("--move", action="store_true", help="move what the node runs to other nodes")
-    add_timeout(begin, "60s")
+    turn_on.add_argument(
+        "--why", default="", metavar="TEXT", help="the reason for the maintenance, shown to other operators"
+    )
+    turn_on.add_argument(
+        "--stop", action="store_true", help="take the hierarchy out of service during the maintenance"
+    )
+    turn_on.add_argument("--move", action="store_true", help="move the node's hierarchies to other nodes")
+    add_timeout(turn_on, "60s")
 
 
 def _drain(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "drain", "operate.balancers:drain", "send no new clients to a server behind a load balancer"
+    parser = menu.add(
+        "drain", "operate.balancers:drain", "stop sending new clients to a load balancer backend"
     )
-    verb.add_argument("member", metavar="MEMBER", help="its address, or address and port, as in `kage pools`")
-    verb.add_argument(
-        "--now", action="store_true", help="also move its present clients to other servers at once"
+    parser.add_argument(
+        "member",
+        metavar="MEMBER",
+        help="the backend's address, or address and port, as shown by `kage pools`",
     )
-    verb.add_argument("--end", action="store_true", help="give it requests again")
-    verb.add_argument(
+    parser.add_argument(
+        "--now",
+        action="store_true",
+        help="also move the backend's existing clients to other backends immediately",
+    )
+    parser.add_argument(
+        "--end", action="store_true", help="end the drain, so that the backend receives new clients again"
+    )
+    parser.add_argument(
         "--for",
         type=long_duration_ms,
         dest="for_ms",
         metavar="TIME",
-        help="it ends automatically after this time (default: with --end)",
+        help="end the drain automatically after this time (default: drain until --end)",
     )
 
 
 def _pool(menu: CommandGroup) -> None:
-    actions = menu.of(menu.add("pool", "operate.pools:show", "start, stop and change instances of pools"))
+    actions = menu.of(
+        menu.add("pool", "operate.pools:show", "start, stop and manage the instances of a pool")
+    )
 
     def add(do: str, summary: str) -> ArgumentParser:
-        verb = actions.add(do, "operate.pools:order", summary)
-        verb.add_argument("name", metavar="NAME", help="of [pool.NAME]")
-        verb.set_defaults(do=do, node=None, mode=None, for_ms=None, program="", settle_ms=60_000)
-        return verb
+        parser = actions.add(do, "operate.pools:order", summary)
+        parser.add_argument("name", metavar="NAME", help="the name of the pool, as in [pool.NAME]")
+        parser.set_defaults(do=do, node=None, mode=None, for_ms=None, program="", settle_ms=60_000)
+        return parser
 
-    for verb in (
-        add("start", "start it on any suitable nodes, or on one node"),
-        add("stop", "stop it on all nodes, or on one, until you start it"),
+    for parser in (
+        add("start", "start the pool's instances on eligible nodes, or on one given node"),
+        add("stop", "stop the pool's instances on all nodes, or on one given node, until `kage pool start`"),
     ):
-        verb.add_argument("--node", metavar="NODE", help="one instance alone")
-    verb = add("mode", "choose who decides where instances run")
-    verb.add_argument("mode", choices=("automatic", "supervised", "manual"), help="from now on")
-    verb.add_argument(
+        parser.add_argument("--node", metavar="NODE", help="act only on the instance on this node")
+    parser = add(
+        "mode",
+        "set whether the pool's instances are placed automatically, with operator approval, or manually",
+    )
+    parser.add_argument(
+        "mode", choices=("automatic", "supervised", "manual"), help="the new mode of the pool"
+    )
+    parser.add_argument(
         "--for",
         type=long_duration_ms,
         dest="for_ms",
         metavar="TIME",
-        help="return to the file's setting after this time (default: when you change it)",
+        help="revert to the configured mode after this time (default: keep the mode until it is changed)",
     )
-    verb = add("roll", "restart its instances one after the other, such as for an upgrade")
-    verb.add_argument(
+    parser = add("roll", "restart the pool's instances one at a time, for example to upgrade them")
+    parser.add_argument(
         "--run",
         dest="program",
         metavar="PROGRAM",
-        help="run this on each node while its instance is stopped; if it fails, the change halts",
+        help="run this program on each node while its instance is stopped; if the program fails, the "
+        "rolling restart halts",
     )
-    verb.add_argument(
+    parser.add_argument(
         "--settle",
         type=long_duration_ms,
         dest="settle_ms",
         metavar="TIME",
-        help="how long each has to be up before the next (default 1min)",
+        help="how long each instance must stay up before the next one is restarted (default: 1min)",
     )
-    add("end-roll", "cancel the rolling change; instances stay as they are")
+    add("end-roll", "cancel the pool's rolling restart, and leave the instances in their current state")
 
 
 def _rule(menu: CommandGroup) -> None:
-    verb = menu.add("rule", "operate.balancers:switch_rule", "switch a rule of the load balancers on or off")
-    verb.add_argument("name", metavar="NAME", help="of [rule.NAME]")
-    verb.add_argument("state", choices=("on", "off"), help="the rule's new state")
-    verb.add_argument(
+    parser = menu.add("rule", "operate.balancers:switch_rule", "turn a load balancer rule on or off")
+    parser.add_argument("name", metavar="NAME", help="the name of the rule, as in [rule.NAME]")
+    parser.add_argument("state", choices=("on", "off"), help="the new state of the rule")
+    parser.add_argument(
         "--for",
         type=long_duration_ms,
         dest="for_ms",
         metavar="TIME",
-        help="return to the file's setting after this time (default: when you switch it)",
+        help="revert to the configured state after this time (default: keep the state until it is changed)",
     )
 
 
 def _tasks(menu: CommandGroup) -> None:
-    menu.add("tasks", "operate.tasks:show_tasks", "show what waits for your answer")
+    menu.add(
+        "tasks",
+        "operate.tasks:show_tasks",
+        "list the tasks (proposed actions) that are waiting for an operator's approval",
+    )
 
 
 def _accept(menu: CommandGroup) -> None:
-    _add_number(menu.add("accept", "operate.tasks:accept", "answer a task with yes"))
+    _add_number(menu.add("accept", "operate.tasks:accept", "approve a pending task that `kage tasks` lists"))
 
 
 def _deny(menu: CommandGroup) -> None:
-    _add_number(menu.add("deny", "operate.tasks:deny", "answer a task with no"))
+    _add_number(menu.add("deny", "operate.tasks:deny", "reject a pending task that `kage tasks` lists"))
 
 
 def _add_number(verb: ArgumentParser) -> None:
-    verb.add_argument("number", type=task_number, metavar="NUMBER", help="as kage tasks shows it")
+    verb.add_argument(
+        "number", type=task_number, metavar="NUMBER", help="the task number, as shown by `kage tasks`"
+    )
 
 
 VERBS = (

@@ -1,4 +1,4 @@
-"""`kage plan` and `kage drill`: what would happen, and whether it does."""
+"""Parsers of `kage plan`, which simulates a failure or an operation, and `kage drill`, which performs it."""
 
 from __future__ import annotations
 
@@ -7,61 +7,85 @@ from agent.cli.parser.values import host_port
 
 
 def _plan(menu: CommandGroup) -> None:
-    summary = "show what would happen, step by step, and change nothing"
+    summary = "simulate a failure or an operation, and show the predicted steps without changing anything"
     events = menu.of(menu.add("plan", "operate.plan:show_plan", summary))
-    for name, metavar, what in (
-        ("node-lost", "NODE", "a machine loses its power"),
-        ("path-lost", "PATH", "a comm path fails between all nodes"),
-        ("resource-failed", "TAG", "a resource fails, and can't be repaired where it runs"),
-        ("in-service", "NAME", "a hierarchy is started, or moved to another node"),
-        ("leave", "NODE", "a machine is shut down"),
+    for name, metavar, event_help in (
+        ("node-lost", "NODE", "simulate a power loss on a node"),
+        ("path-lost", "PATH", "simulate the failure of a comm path between all nodes"),
+        ("resource-failed", "TAG", "simulate a resource failure that local recovery cannot fix"),
+        ("in-service", "NAME", "simulate starting a hierarchy, or switching it over to another node"),
+        ("leave", "NODE", "simulate a clean shutdown of a node"),
     ):
-        event = events.add(name, "operate.plan:show_plan", what)
+        event = events.add(name, "operate.plan:show_plan", event_help)
         event.set_defaults(event=name, node=None)
-        event.add_argument("name", metavar=metavar, help="as kage status and kage nodes show it")
+        event.add_argument(
+            "name", metavar=metavar, help="the name, as shown by `kage status` or `kage nodes`"
+        )
         if name == "in-service":
-            event.add_argument("--node", metavar="NODE", help="the node that runs it (default: the best one)")
+            event.add_argument(
+                "--node",
+                metavar="NODE",
+                help="the node to run the hierarchy on (default: the best eligible node)",
+            )
     upgrade = events.add(
-        "upgrade", "operate.plan:show_plan", "every node gets a new package, one after the other"
+        "upgrade", "operate.plan:show_plan", "simulate a rolling upgrade of all nodes to a new package"
     )
     upgrade.set_defaults(event="upgrade", node=None)
     add_package(upgrade, "name")
     config = menu.of(
-        events.add("config", "operate.plan:show_config_plan", "every node gets another configuration")
+        events.add("config", "operate.plan:show_config_plan", "simulate a cluster-wide configuration change")
     )
     add_file(
-        config.add("apply", "operate.plan:show_config_plan", "a new file is applied by kage config apply")
+        config.add(
+            "apply",
+            "operate.plan:show_config_plan",
+            "simulate applying a new configuration file with `kage config apply`",
+        )
     )
 
 
 def _drill(menu: CommandGroup) -> None:
-    summary = "do for real what kage plan shows, measure it, and undo it"
+    summary = (
+        "trigger a real failure or switchover on the live cluster, measure the outage, and undo the fault"
+    )
     events = menu.of(menu.add("drill", "operate.drill:drill", summary))
-    for name, metavar, what in (
-        ("node-lost", "NODE", "reset the machine of another node"),
-        ("path-lost", "PATH", "make all nodes treat a comm path as down for some seconds"),
-        ("resource-failed", "TAG", "treat a resource as failed on the node that runs it"),
-        ("in-service", "NAME", "move a hierarchy to another node"),
-        ("leave", "NODE", "make another node hand over everything it runs, as at a shutdown"),
+    for name, metavar, event_help in (
+        ("node-lost", "NODE", "hard-reset another node to test failover"),
+        ("path-lost", "PATH", "make all nodes treat a comm path as down for a few seconds"),
+        ("resource-failed", "TAG", "make a resource report a failure on the node that runs it"),
+        ("in-service", "NAME", "switch a hierarchy over to another node"),
+        ("leave", "NODE", "make another node hand over everything that it runs, as in a clean shutdown"),
     ):
-        event = events.add(name, "operate.drill:drill", what)
+        event = events.add(name, "operate.drill:drill", event_help)
         event.set_defaults(event=name, node=None)
-        event.add_argument("name", metavar=metavar, help="as kage status and kage nodes show it")
+        event.add_argument(
+            "name", metavar=metavar, help="the name, as shown by `kage status` or `kage nodes`"
+        )
         if name == "in-service":
             event.add_argument(
-                "--node", metavar="NODE", help="the node that runs it then (default: the best standby)"
+                "--node",
+                metavar="NODE",
+                help="the node to switch the hierarchy over to (default: the best standby)",
             )
-        event.add_argument("--yes", action="store_true", help="begin without asking")
-        event.add_argument("--back", action="store_true", help="then move everything back")
+        event.add_argument(
+            "--yes", action="store_true", help="start the drill without asking for confirmation"
+        )
+        event.add_argument(
+            "--back",
+            action="store_true",
+            help="move the hierarchies back to their original nodes after the drill",
+        )
         event.add_argument(
             "--client",
             type=host_port,
             metavar="HOST:PORT",
-            help="measure the outage as a client that connects there all the time",
+            help="measure the outage that clients see by connecting to this address repeatedly",
         )
         add_timeout(event, "5min")
     events.add(
-        "reports", "operate.drill:show_reports", "list the newest drills of all nodes, and their pictures"
+        "reports",
+        "operate.drill:show_reports",
+        "list the most recent drill reports of all nodes, and their timeline images",
     )
 
 

@@ -1,4 +1,4 @@
-"""Verbs that configure a cluster, and find out whether it can work."""
+"""Parsers of the subcommands that set up a cluster, change its configuration and check its requirements."""
 
 from __future__ import annotations
 
@@ -20,91 +20,135 @@ from agent.cli.parser.values import account, own_setting, path_address, region
 
 
 def _agent(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "agent", "tools.offline:run_agent", "run this node's agent (what the service unit starts)"
+    parser = menu.add(
+        "agent",
+        "tools.offline:run_agent",
+        "run this node's agent in the foreground (used by the systemd unit)",
     )
-    add_node(verb)
-    add_state_dir(verb)
-    verb.add_argument(
+    add_node(parser)
+    add_state_dir(parser)
+    parser.add_argument(
         "--runtime-dir",
         type=Path,
         default=Path(RUNTIME_DIR),
         metavar="DIR",
-        help=f"the agent's files that don't survive a reboot (default {RUNTIME_DIR})",
+        help="the directory of the agent's runtime files, which do not survive a reboot (default: "
+        f"{RUNTIME_DIR})",
     )
 
 
 def _check(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "check", "setup.check:check", "check a configuration file, and whether this node can do what it says"
+    parser = menu.add(
+        "check",
+        "setup.check:check",
+        "validate a configuration file, and check that this node meets its requirements",
     )
-    add_file(verb)
-    add_node(verb)
-    verb.add_argument("--offline", action="store_true", help="check the file alone")
+    add_file(parser)
+    add_node(parser)
+    parser.add_argument(
+        "--offline", action="store_true", help="validate only the file, and skip the checks of this node"
+    )
 
 
 def _doctor(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "doctor", "setup.doctor:show_doctor", "check the account and this machine against the configuration"
+    parser = menu.add(
+        "doctor",
+        "setup.doctor:show_doctor",
+        "check that this host and the AWS account meet the requirements of the configuration",
     )
-    add_file(verb)
-    add_node(verb)
+    add_file(parser)
+    add_node(parser)
 
 
 def _iam_policy(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "iam-policy", "tools.iam_policy:show_policy", "print the least IAM policy for the configuration"
+    parser = menu.add(
+        "iam-policy",
+        "tools.iam_policy:show_policy",
+        "print the least-privilege IAM policy that the configuration requires",
     )
-    verb.add_argument("--node", metavar="NODE", help="for this node alone (default: one for all)")
-    verb.add_argument(
-        "--account", type=account, metavar="ID", help="the account's number (default: this machine's)"
+    parser.add_argument(
+        "--node",
+        metavar="NODE",
+        help="generate the policy for this node only (default: one policy for all nodes)",
     )
-    verb.add_argument(
-        "--region", type=region, metavar="REGION", help="default: that of [aws], or this machine's"
+    parser.add_argument(
+        "--account",
+        type=account,
+        metavar="ID",
+        help="the 12-digit AWS account ID (default: the account of this EC2 instance)",
     )
-    verb.add_argument("--with-doctor", action="store_true", help="also allow what `kage doctor` asks AWS")
-    verb.add_argument(
-        "--with-snapshots", action="store_true", help="also allow what `kage mirror snapshot` does"
+    parser.add_argument(
+        "--region",
+        type=region,
+        metavar="REGION",
+        help="the AWS region (default: the region in [aws], or that of this EC2 instance)",
+    )
+    parser.add_argument(
+        "--with-doctor",
+        action="store_true",
+        help="also allow the read-only AWS calls that `kage doctor` makes",
+    )
+    parser.add_argument(
+        "--with-snapshots",
+        action="store_true",
+        help="also allow the AWS calls that `kage mirror snapshot` makes",
     )
 
 
 def _config(menu: CommandGroup) -> None:
-    actions = menu.of(menu.add("config", "setup.config:show", "show or reload the configuration in force"))
-    actions.add("show", "setup.config:show", "the configuration in force, as TOML")
-    reload = actions.add("reload", "setup.config:reload", "make this node's agent read its file again")
+    actions = menu.of(
+        menu.add("config", "setup.config:show", "show, reload, apply or roll back the cluster configuration")
+    )
+    actions.add("show", "setup.config:show", "print the active configuration as TOML")
+    reload = actions.add(
+        "reload", "setup.config:reload", "make this node's agent reload its configuration file"
+    )
     add_dry_run(reload)
     apply = actions.add(
-        "apply", "setup.config:apply", "put a file in force on every node, if every node accepts it"
+        "apply",
+        "setup.config:apply",
+        "validate a configuration file on every node, and activate it cluster-wide if all nodes accept it",
     )
     add_dry_run(apply)
     add_file(apply)
     apply.add_argument(
-        "--instead-of", type=int, metavar="NUMBER", help="refuse it unless this version is in force"
+        "--instead-of",
+        type=int,
+        metavar="NUMBER",
+        help="apply the file only if this version from `kage config history` is still the active one",
     )
-    actions.add("history", "setup.config:history", "what was in force on this node")
+    actions.add(
+        "history",
+        "setup.config:history",
+        "list the configuration versions that have been active on this node",
+    )
     diff = actions.add(
-        "diff", "setup.config:diff", "how another node's configuration differs from this one's"
+        "diff",
+        "setup.config:diff",
+        "show the differences between this node's active configuration and another node's",
     )
-    diff.add_argument("node", metavar="NODE", help="the other one")
+    diff.add_argument("node", metavar="NODE", help="the node to compare with")
     rollback = actions.add(
-        "rollback", "setup.config:rollback", "put an earlier configuration in force again, on every node"
+        "rollback", "setup.config:rollback", "reactivate an earlier configuration version on every node"
     )
     add_dry_run(rollback)
-    rollback.add_argument("number", type=int, metavar="NUMBER", help="as kage config history shows it")
-    actions.add("path", "setup.config:path", "which file `kage` reads")
+    rollback.add_argument(
+        "number", type=int, metavar="NUMBER", help="the version number, as shown by `kage config history`"
+    )
+    actions.add("path", "setup.config:path", "print the path of the configuration file that `kage` uses")
 
 
 def _extend(menu: CommandGroup) -> None:
     for name, summary in (
-        ("extend", "let another node of the cluster run a hierarchy"),
-        ("unextend", "remove a node from those that may run a hierarchy"),
+        ("extend", "add a cluster node to the nodes that may run a hierarchy"),
+        ("unextend", "remove a node from the nodes that may run a hierarchy"),
     ):
-        verb = menu.add(name, f"setup.config:{name}", summary)
-        add_hierarchy(verb)
-        verb.add_argument("node", metavar="NODE", help="that node")
+        parser = menu.add(name, f"setup.config:{name}", summary)
+        add_hierarchy(parser)
+        parser.add_argument("node", metavar="NODE", help="the node to add to or remove from the hierarchy")
         if name == "extend":
-            _add_own_settings(verb)
-        add_dry_run(verb)
+            _add_own_settings(parser)
+        add_dry_run(parser)
 
 
 def _add_own_settings(verb: ArgumentParser) -> None:
@@ -115,119 +159,170 @@ def _add_own_settings(verb: ArgumentParser) -> None:
         action="append",
         default=[],
         type=own_setting,
-        help="that node's own parameter of a resource or fencing level, such as its disk; may be repeated",
+        help="override a parameter of a resource or fencing level for NODE, such as its disk; may be "
+        "repeated",
     )
 
 
 def _node(menu: CommandGroup) -> None:
-    actions = menu.of(menu.add("node", "setup.node:replace", "change which machines the cluster consists of"))
-    verb = actions.add(
-        "replace", "setup.node:replace", "another machine takes the place and the name of a node"
+    actions = menu.of(menu.add("node", "setup.node:replace", "add, remove or replace cluster nodes"))
+    parser = actions.add(
+        "replace", "setup.node:replace", "replace a node's host with a new host that keeps the node name"
     )
-    verb.add_argument("node", metavar="NODE", help="the node whose machine is lost or switched off")
-    verb.add_argument(
+    parser.add_argument("node", metavar="NODE", help="the node whose host is lost or powered off")
+    parser.add_argument(
         "addresses",
         metavar="PATH=ADDRESS",
         nargs="*",
         type=path_address,
-        help="the new machine's address on a comm path, if it differs",
+        help="the new host's address on a comm path, if it differs from the old host's",
     )
-    _add_own_settings(verb)
-    add_dry_run(verb)
-    verb = actions.add("add", "setup.node:add", "add a node; then start its agent at once")
-    verb.add_argument("node", metavar="NODE", help="its name")
-    verb.add_argument(
+    _add_own_settings(parser)
+    add_dry_run(parser)
+    parser = actions.add(
+        "add",
+        "setup.node:add",
+        "add a node to the cluster configuration; start its agent immediately afterwards",
+    )
+    parser.add_argument("node", metavar="NODE", help="the name of the new node")
+    parser.add_argument(
         "addresses",
         metavar="PATH=ADDRESS",
         nargs="+",
         type=path_address,
-        help="its address on each comm path",
+        help="the new node's address on each comm path",
     )
-    _add_own_settings(verb)
-    add_dry_run(verb)
-    verb = actions.add("remove", "setup.node:remove", "remove a node; stop its agent first")
-    verb.add_argument("node", metavar="NODE", help="the node to remove")
-    add_dry_run(verb)
-    verb = actions.add(
+    _add_own_settings(parser)
+    add_dry_run(parser)
+    parser = actions.add(
+        "remove", "setup.node:remove", "remove a node from the cluster configuration; stop its agent first"
+    )
+    parser.add_argument("node", metavar="NODE", help="the node to remove")
+    add_dry_run(parser)
+    parser = actions.add(
         "invite",
         "setup.invite:invite",
-        "send configuration and key to a node's new machine, where kage join receives them",
+        "send the configuration and the cluster key to a node's new host, which must run `kage join`",
     )
-    verb.add_argument("node", metavar="NODE", help="the node, which must be in the configuration already")
-    add_state_dir(verb)
-    add_timeout(verb, "30min")
+    parser.add_argument(
+        "node", metavar="NODE", help="the node to invite, which must already be in the configuration"
+    )
+    add_state_dir(parser)
+    add_timeout(parser, "30min")
 
 
 def _join(menu: CommandGroup) -> None:
-    verb = menu.add(
+    parser = menu.add(
         "join",
         "setup.join:join",
-        "get configuration and key from the cluster whose node invites this machine",
+        "receive the configuration and the cluster key from a node that runs `kage node invite`",
     )
-    verb.add_argument("--yes", action="store_true", help="replace files without asking")
-    add_node(verb)
-    add_state_dir(verb)
-    add_timeout(verb, "10min")
+    parser.add_argument(
+        "--yes", action="store_true", help="replace existing files without asking for confirmation"
+    )
+    add_node(parser)
+    add_state_dir(parser)
+    add_timeout(parser, "10min")
 
 
 def _notify(menu: CommandGroup) -> None:
-    verb = menu.add("notify", "setup.notify:send_tests", "test whether notices reach their destinations")
-    test = menu.of(verb).add(
-        "test", "setup.notify:send_tests", "send a test notice to each destination, or to one"
+    parser = menu.add("notify", "setup.notify:send_tests", "test the delivery of notifications")
+    test = menu.of(parser).add(
+        "test",
+        "setup.notify:send_tests",
+        "send a test notification to all configured destinations, or to one",
     )
-    test.add_argument("name", metavar="DESTINATION", nargs="?", help="one of [notify.NAME] (default: all)")
+    test.add_argument(
+        "name",
+        metavar="DESTINATION",
+        nargs="?",
+        help="the name of the destination, as in [notify.NAME] (default: all)",
+    )
     add_node(test)
 
 
 def _keygen(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "keygen", "tools.offline:make_key", "make the cluster's key, once, on one node; or rotate it"
+    parser = menu.add(
+        "keygen",
+        "tools.offline:make_key",
+        "generate the shared cluster key (once, on one node), or perform a step of a key rotation",
     )
-    verb.add_argument(
+    parser.add_argument(
         "file",
         type=Path,
         nargs="?",
         default=KEY_FILE,
         metavar="FILE",
-        help=f"default: the configuration's key_file, or {KEY_FILE} where there is none yet",
+        help=f"the key file (default: key_file in the configuration, or {KEY_FILE} if there is no "
+        "configuration yet)",
     )
-    steps = verb.add_mutually_exclusive_group()
+    steps = parser.add_mutually_exclusive_group()
     for option, step, summary in (
-        ("--add", "add", "add a second key, which is accepted but not used for sending yet"),
-        ("--promote", "promote", "send with the second key: on every node, after all have both"),
-        ("--drop-old", "drop_old", "delete the old key: on every node, after all send with the new one"),
+        ("--add", "add", "rotation step 1: add a second key, which is accepted but not yet used for sending"),
+        (
+            "--promote",
+            "promote",
+            "rotation step 2: send with the second key; run on every node after all nodes have both keys",
+        ),
+        (
+            "--drop-old",
+            "drop_old",
+            "rotation step 3: delete the old key; run on every node after all nodes send with the new key",
+        ),
     ):
         steps.add_argument(option, dest="step", action="store_const", const=step, help=summary)
 
 
 def _kit(menu: CommandGroup) -> None:
     actions = menu.of(
-        menu.add("kit", "tools.kit:list_kits", "what can be protected, and how it is configured")
+        menu.add(
+            "kit",
+            "tools.kit:list_kits",
+            "list, inspect, create and test recovery kits (the plugins that manage resources)",
+        )
     )
-    actions.add("list", "tools.kit:list_kits", "list the kits, and the OCF agents on this machine")
+    actions.add(
+        "list",
+        "tools.kit:list_kits",
+        "list the recovery kits and the OCF resource agents installed on this host",
+    )
     show = actions.add(
-        "show", "tools.kit:show_kit", "show a kit's parameters, or an OCF agent's, with an example"
+        "show",
+        "tools.kit:show_kit",
+        "show the parameters of a recovery kit or an OCF resource agent, with an example",
     )
-    show.add_argument("name", metavar="KIT", help="a kit such as ip, or an agent such as heartbeat:nginx")
+    show.add_argument(
+        "name",
+        metavar="KIT",
+        help="a recovery kit such as ip, or an OCF resource agent such as heartbeat:nginx",
+    )
     new = actions.add(
-        "new", "tools.kit_new:make_kit", "create a folder with a working kit to start from, and its tests"
+        "new",
+        "tools.kit_new:make_kit",
+        "create a directory with a working template for a new recovery kit, including tests",
     )
-    new.add_argument("name", metavar="NAME", help="the kit's, such as oracle; the folder gets the same")
+    new.add_argument(
+        "name", metavar="NAME", help="the name of the new kit and of its directory, such as oracle"
+    )
     attempt = actions.add(
         "try",
         "tools.kit_try:try_action",
-        "run one action of a resource, on a machine that belongs to no cluster",
+        "run one action of a resource to test its kit, on a host that is not in a cluster",
     )
-    attempt.add_argument("file", type=Path, metavar="FILE", help="a configuration with the resource")
-    attempt.add_argument("tag", metavar="TAG", help="the resource")
+    attempt.add_argument(
+        "file", type=Path, metavar="FILE", help="a configuration file that defines the resource"
+    )
+    attempt.add_argument("tag", metavar="TAG", help="the tag of the resource")
     attempt.add_argument(
         "action",
         metavar="ACTION",
         choices=("restore", "remove", "force-remove", "quick-check", "recover"),
-        help="restore, remove, force-remove, quick-check or recover",
+        help="the action to run: restore, remove, force-remove, quick-check or recover",
     )
     attempt.add_argument(
-        "--node", metavar="NODE", help="whose parameters (default: this host's, or the first's)"
+        "--node",
+        metavar="NODE",
+        help="the node whose resource parameters to use (default: this host, or the first node)",
     )
 
 

@@ -1,4 +1,4 @@
-"""Verbs that show what is so and what was."""
+"""Parsers of the subcommands that show the cluster's current state and history, and of `kage console`."""
 
 from __future__ import annotations
 
@@ -10,130 +10,183 @@ from agent.cli.parser.values import Default, count, moment, month
 
 
 def _status(menu: CommandGroup) -> None:
-    verb = menu.add("status", "show.status:show_status", "show nodes, comm paths and hierarchies")
-    verb.add_argument(
-        "name", metavar="NAME", nargs="?", help="one hierarchy in full, or that of a resource (default: all)"
+    parser = menu.add(
+        "status", "show.status:show_status", "show the state of the nodes, comm paths and hierarchies"
     )
-    verb.add_argument("--watch", action="store_true", help="follow on the terminal until Ctrl-C")
+    parser.add_argument(
+        "name",
+        metavar="NAME",
+        nargs="?",
+        help="show this hierarchy, or the one that contains this resource, in detail (default: all "
+        "hierarchies)",
+    )
+    parser.add_argument("--watch", action="store_true", help="keep refreshing the display until Ctrl-C")
 
 
 def _nodes(menu: CommandGroup) -> None:
-    menu.add("nodes", "show.status:show_nodes", "show all that is known of the nodes and their comm paths")
+    menu.add("nodes", "show.status:show_nodes", "show details of each node and its comm paths")
 
 
 def _explain(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "explain", "show.status:explain", "say why a hierarchy runs on a node, and not on the others"
+    parser = menu.add(
+        "explain",
+        "show.status:explain",
+        "explain why a hierarchy runs on its current node and not on the other nodes",
     )
-    add_hierarchy(verb)
+    add_hierarchy(parser)
 
 
 def _is_active(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "is-active", "show.is_active:is_active", "exit with 0 where a hierarchy is in service on this node"
+    parser = menu.add(
+        "is-active",
+        "show.is_active:is_active",
+        "exit with code 0 only if a hierarchy is in service on this node",
     )
-    add_hierarchy(verb)
+    add_hierarchy(parser)
 
 
 def _events(menu: CommandGroup) -> None:
-    verb = menu.add("events", "show.events:show_events", "show what happened, oldest first")
-    verb.add_argument(
+    parser = menu.add(
+        "events", "show.events:show_events", "show the event log of the cluster, oldest event first"
+    )
+    parser.add_argument(
         "--limit",
         type=count,
         default=Default(20),
         metavar="N",
-        help="how many (default 20; with --since or --until all, but 1000 at most)",
+        help="the maximum number of events to show (default: 20, or 1000 with --since or --until)",
     )
-    verb.add_argument("--follow", action="store_true", help="continue with new ones until Ctrl-C")
-    verb.add_argument(
+    parser.add_argument("--follow", action="store_true", help="keep printing new events until Ctrl-C")
+    parser.add_argument(
         "--severity",
         choices=("info", "warning", "alarm"),
         default="info",
         metavar="SEVERITY",
-        help="info (default), warning or alarm: this severity and higher",
+        help="the minimum severity to show: info (default), warning or alarm",
     )
-    _add_window(verb)
+    _add_window(parser)
 
 
 def _report(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "report", "show.report:show_report", "show how long hierarchies were in service, and each outage"
+    parser = menu.add(
+        "report",
+        "show.report:show_report",
+        "show the availability of each hierarchy in a month, and list each outage",
     )
-    verb.add_argument(
-        "--month", type=month, nargs="?", metavar="MONTH", help="such as 2026-12 (default: this month)"
+    parser.add_argument(
+        "--month",
+        type=month,
+        nargs="?",
+        metavar="MONTH",
+        help="the month to report on, such as 2026-12 (default: the current month)",
     )
 
 
 def _ready(menu: CommandGroup) -> None:
-    verb = menu.add("ready", "show.ready:show_ready", "show whether the standbys are ready to take over")
-    verb.add_argument(
-        "name", metavar="NAME", nargs="?", help="a hierarchy, or a resource in it (default: all)"
+    parser = menu.add("ready", "show.ready:show_ready", "show whether the standbys are ready to take over")
+    parser.add_argument(
+        "name",
+        metavar="NAME",
+        nargs="?",
+        help="the name of a hierarchy, or the tag of any resource in it (default: all hierarchies)",
     )
 
 
 def _metrics(menu: CommandGroup) -> None:
-    menu.add("metrics", "show.metrics:show_metrics", "print this node's metrics in Prometheus's format")
+    menu.add(
+        "metrics", "show.metrics:show_metrics", "print this node's metrics in the Prometheus text format"
+    )
 
 
 def _timeline(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "timeline", "show.timeline:show_timelines", "show the steps and times of the last failovers and moves"
+    parser = menu.add(
+        "timeline",
+        "show.timeline:show_timelines",
+        "show the steps of the most recent failovers and switchovers, with their durations",
     )
-    verb.add_argument(
+    parser.add_argument(
         "--last",
         type=count,
         default=Default(1),
         metavar="N",
-        help="how many (default 1; with --since or --until all)",
+        help="the number of failovers and switchovers to show (default: 1, or all with --since or --until)",
     )
-    _add_window(verb)
+    _add_window(parser)
 
 
 def _add_window(verb: ArgumentParser) -> None:
-    """What of the past is wanted."""
+    """Add the options that filter the event history by time range, subject and recording node."""
     verb.add_argument(
-        "--since", type=moment, metavar="TIME", help='2h (ago), 14:30, 2026-12-24 or "2026-12-24 14:30"'
+        "--since",
+        type=moment,
+        metavar="TIME",
+        help='the start of the time range: 2h (two hours ago), 14:30, 2026-12-24 or "2026-12-24 14:30"',
     )
-    verb.add_argument("--until", type=moment, metavar="TIME", help="the same")
-    verb.add_argument("--of", default="", metavar="NAME", help="a hierarchy, a resource or a node")
-    verb.add_argument("--here", action="store_true", help="only what this node noticed")
+    verb.add_argument(
+        "--until",
+        type=moment,
+        metavar="TIME",
+        help="the end of the time range, in the same formats as --since",
+    )
+    verb.add_argument(
+        "--of", default="", metavar="NAME", help="show only entries about this hierarchy, resource or node"
+    )
+    verb.add_argument("--here", action="store_true", help="show only entries that this node recorded")
 
 
 def _pools(menu: CommandGroup) -> None:
-    menu.add("pools", "operate.balancers:show", "show the servers behind each load balancer")
+    menu.add(
+        "pools", "operate.balancers:show", "show the backends of each load balancer pool, and their states"
+    )
 
 
 def _classes(menu: CommandGroup) -> None:
     menu.add(
         "classes",
         "operate.balancers:show_classes",
-        "show how many requests of each class were answered in time",
+        "show how many requests of each load balancer request class met their response time goal",
     )
 
 
 def _console(menu: CommandGroup) -> None:
-    verb = menu.add(
-        "console", "tools.console:show_address", "print an address that signs you in to the console"
+    parser = menu.add(
+        "console", "tools.console:show_address", "print a one-time sign-in URL for the web console"
     )
-    roles = verb.add_mutually_exclusive_group()
-    for role, may in (
-        ("guest", "read only: nothing can be changed"),
-        ("administrator", "also stop services, lose data and change the configuration"),
+    roles = parser.add_mutually_exclusive_group()
+    for role, permissions in (
+        ("guest", "only view the cluster"),
+        ("administrator", "also stop services, discard data and change the configuration"),
     ):
-        roles.add_argument(f"--{role}", dest="role", action="store_const", const=role, help=f"may {may}")
-    verb.set_defaults(role="operator")
-    verb.add_argument("--user", metavar="NAME", help="shown on the page and in logs (default: who you are)")
-    actions = menu.of(verb, required=False)
-    actions.add("passwd", "tools.console:show_password", "make a password's line for [console.user.NAME]")
+        roles.add_argument(
+            f"--{role}",
+            dest="role",
+            action="store_const",
+            const=role,
+            help=f"sign in with the {role} role, which may {permissions}",
+        )
+    parser.set_defaults(role="operator")
+    parser.add_argument(
+        "--user",
+        metavar="NAME",
+        help="the user name to show in the console and in logs (default: the current user)",
+    )
+    actions = menu.of(parser, required=False)
+    actions.add(
+        "passwd",
+        "tools.console:show_password",
+        "hash a password, and print the line to add to [console.user.NAME]",
+    )
     serve = actions.add(
-        "serve", "tools.console:serve", "run this node's console (what its service unit starts)"
+        "serve",
+        "tools.console:serve",
+        "run this node's web console in the foreground (used by the systemd unit)",
     )
     serve.add_argument(
         "--agent",
         type=Path,
         default=CONSOLE_SOCKET,
         metavar="PATH",
-        help=f"the agent's socket for the console (default {CONSOLE_SOCKET})",
+        help=f"the Unix socket on which the agent accepts the console's requests (default: {CONSOLE_SOCKET})",
     )
 
 

@@ -1,6 +1,6 @@
-"""What options' values are read as."""
+"""Converters that parse and validate the values of command-line arguments (argparse `type` functions)."""
 
-# ruff: noqa: PLC0415 (what only some verbs need is imported when it is needed: `kage` starts fast)
+# ruff: noqa: PLC0415 (modules that only some subcommands need are imported lazily to keep startup fast)
 
 from __future__ import annotations
 
@@ -14,58 +14,65 @@ if TYPE_CHECKING:
 
 
 class Default(int):
-    """A number that nobody gave: another option may call for more."""
+    """An integer that marks an option's default value, as opposed to a value that the user specified.
+
+    A subcommand can thus raise a default limit when another option, such as `--since`, is given.
+    """
 
 
 def moment(text: str) -> Moment:
-    """A time in the past."""
+    """Parse a point in time, given as an age such as `2h`, a time of day, a date, or a date and time."""
     from agent.cli.ui.times import parse_moment
 
     return parse_moment(text)
 
 
 def month(text: str) -> str:
-    """Of this century."""
+    """Validate a month in the format YYYY-MM, in the years 2000 to 2099."""
     if re.fullmatch(r"20[0-9]{2}-(0[1-9]|1[0-2])", text):
         return text
-    raise ArgumentTypeError(f'"{text}" is not a month such as 2026-12')
+    raise ArgumentTypeError(f'invalid month "{text}": expected YYYY-MM, such as 2026-12')
 
 
 def count(text: str) -> int:
-    """As many as one request returns."""
+    """Parse a count from 1 to 1000, which is the most entries that one API request returns."""
     if text.isascii() and text.isdigit() and len(text) <= 4 and 1 <= int(text) <= 1_000:
         return int(text)
-    raise ArgumentTypeError(f'"{text}" is not a number from 1 to 1000')
+    raise ArgumentTypeError(f'invalid count "{text}": expected a number from 1 to 1000')
 
 
 def task_number(text: str) -> int:
-    """Of four digits."""
+    """Parse the four-digit number of a task that is waiting for approval."""
     if text.isascii() and text.isdigit() and len(text) == 4:
         return int(text)
-    raise ArgumentTypeError(f'"{text}" is not the number of a task: those have 4 digits')
+    raise ArgumentTypeError(f'invalid task number "{text}": expected 4 digits')
 
 
 def host_port(text: str) -> HostPort:
-    """Where something listens."""
+    """Parse a network address in the format HOST:PORT."""
     from agent.config.toml.host_port import parse_host_port
 
     try:
         return parse_host_port(text)
     except ValueError:
-        raise ArgumentTypeError(f'"{text}" is not a host and a port such as 10.1.0.10:80') from None
+        raise ArgumentTypeError(
+            f'invalid address "{text}": expected HOST:PORT, such as 10.1.0.10:80'
+        ) from None
 
 
 def own_setting(text: str) -> tuple[str, str]:
-    """A key of a resource or a fencing level, and its value for one node."""
+    """Parse `TAG.KEY=TEXT`, a per-node override of a resource or fencing parameter, into (TAG.KEY, TEXT)."""
     setting, _, value = text.partition("=")
     name, _, key = setting.rpartition(".")
     if not (name and key and value):
-        raise ArgumentTypeError(f'"{text}" is not a tag, a key and a value such as mirror-data.disk=/dev/sdf')
+        raise ArgumentTypeError(
+            f'invalid setting "{text}": expected TAG.KEY=TEXT, such as mirror-data.disk=/dev/sdf'
+        )
     return setting, value
 
 
 def path_address(text: str) -> tuple[str, str]:
-    """A comm path and an address on it."""
+    """Parse `PATH=ADDRESS` into the name of a comm path and a normalized IP address."""
     from ipaddress import ip_address
 
     path, _, address = text.partition("=")
@@ -73,19 +80,19 @@ def path_address(text: str) -> tuple[str, str]:
         return path, str(ip_address(address.strip()))
     except ValueError:
         raise ArgumentTypeError(
-            f'"{text}" is not a comm path and an address such as eni-0=10.0.1.12'
+            f'invalid comm path address "{text}": expected PATH=ADDRESS, such as eni-0=10.0.1.12'
         ) from None
 
 
 def account(text: str) -> str:
-    """Of AWS."""
+    """Validate a 12-digit AWS account ID."""
     if text.isascii() and text.isdigit() and len(text) == 12:
         return text
-    raise ArgumentTypeError(f'"{text}" is not an account: those are 12 digits')
+    raise ArgumentTypeError(f'invalid AWS account ID "{text}": expected 12 digits')
 
 
 def region(text: str) -> str:
-    """Of AWS; `*` is any, as the policy has it where nobody knows."""
+    """Validate an AWS region name. Also accept `*`, the wildcard that IAM policies use for any region."""
     import msgspec
 
     from agent.config.tables import Region
@@ -95,27 +102,31 @@ def region(text: str) -> str:
     try:
         return msgspec.convert(text, Region)
     except msgspec.ValidationError:
-        raise ArgumentTypeError(f'"{text}" is not a region\'s name, such as ap-northeast-1') from None
+        raise ArgumentTypeError(
+            f'invalid AWS region "{text}": expected a name such as ap-northeast-1'
+        ) from None
 
 
 def duration_ms(text: str) -> int:
-    """As in the configuration."""
+    """Parse a duration in the syntax of the configuration file, such as `5min`, into milliseconds."""
     from agent.config.toml.durations import parse_duration
 
     try:
         return parse_duration(text)
     except ValueError:
-        raise ArgumentTypeError(f'"{text}" is not a duration such as 500ms, 60s or 5min') from None
+        raise ArgumentTypeError(
+            f'invalid duration "{text}": expected a value such as 500ms, 60s or 5min'
+        ) from None
 
 
 def long_duration_ms(text: str) -> int:
-    """The same, or in days."""
+    """Parse a duration such as `5min`, or a number of days such as `7d`, into milliseconds."""
     days = re.fullmatch(r"([0-9]{1,5})d", text)
     return int(days[1]) * 86_400_000 if days else duration_ms(text)
 
 
 def rate(text: str) -> int:
-    """Bytes per second."""
+    """Parse a data rate such as `50MB` into bytes per second."""
     from agent.cli.ui.units import parse_rate
 
     try:

@@ -1,7 +1,10 @@
-"""`kage backup create | restore`: the cluster's configuration, its history and its key, in one file.
+"""`kage backup create | restore`: save or restore the cluster configuration, its history and the cluster key.
 
-Keeps: where the cluster runs, on this node or on others, no configuration and no key that differ from theirs
-are put in place. What gets into one: `bundle`.
+The module `bundle` defines the contents of the backup file.
+
+Invariants:
+- A restore never installs a configuration or key that differs from the one used by a running agent, whether
+  on this node or on a peer.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from agent.system.instance_lock import AlreadyInUse, only_agent
 
 
 def create(options: Namespace) -> int:
-    """Write both into a new file that only its owner can read."""
+    """Run `kage backup create`: write the configuration, history and key to a new owner-only file."""
     file: Path = options.file
     try:
         config = load_file(options.config, options.socket)
@@ -39,26 +42,44 @@ def create(options: Namespace) -> int:
         complain(str(error))
         return exits.REFUSED
     except FileExistsError:
-        complain(f"{file} exists already", "name another file; a backup is never overwritten")
+        complain(
+            f"cannot create the backup: {file} already exists",
+            "specify a different file; a backup never overwrites an existing file",
+        )
         return exits.REFUSED
-    text = f"{file}: the configuration and the key of {config.cluster.name}; anyone who can read it can join"
+    text = (
+        f"Saved the configuration and key of cluster {config.cluster.name} to {file}. Store it "
+        "securely: anyone who can read it can join the cluster."
+    )
     return _answer(options, AnswerReport(accepted=True, text=text))
 
 
 def restore(options: Namespace) -> int:
-    """Show what would be replaced, ask, and put both in place."""
+    """Run `kage backup restore`: show what would be replaced, ask for confirmation, and install the files.
+
+    The restore is refused if the local agent is running, or if a running peer uses a different configuration
+    or cluster key than the backup.
+    """
     try:
         backup = read_bundle(options.file, options.config)
     except (BadArchive, KeyFileError) as error:
-        complain(str(error), "name a file that `kage backup create` made")
+        complain(str(error), "specify a file that was created by `kage backup create`")
         return exits.USAGE
     except ConfigError as error:
         complain(
-            str(error), f"take the configuration out and correct it: tar -xf {options.file} {CONFIGURATION}"
+            str(error),
+            f"extract the configuration from the backup and correct it: tar -xf {options.file} "
+            f"{CONFIGURATION}",
         )
         return exits.USAGE
     if not backup.differs:
-        return _answer(options, AnswerReport(accepted=True, text="both files are in place already"))
+        return _answer(
+            options,
+            AnswerReport(
+                accepted=True,
+                text="Nothing to restore: the configuration and the cluster key already match the backup.",
+            ),
+        )
     directories = (options.state_dir, options.socket.parent)
     try:
         with only_agent(directories):
@@ -68,46 +89,56 @@ def restore(options: Namespace) -> int:
             return _answer(options, AnswerReport(accepted=False, text="\n".join(reasons)))
         if code := backup.unconfirmed(str(options.file), yes=options.yes):
             return code
-        with only_agent(directories):  # none starts with one of them old and the other new
+        # The lock prevents an agent from starting with one old and one new file.
+        with only_agent(directories):
             backup.put_in_place(options.state_dir)
     except AlreadyInUse:
         return _answer(options, AnswerReport(accepted=False, text=_while_running(backup, options.file)))
     names = " and ".join(map(str, backup.differs))
     return _answer(
-        options, AnswerReport(accepted=True, text=f"restored {names}; next: kage check, then start the agent")
+        options,
+        AnswerReport(accepted=True, text=f"Restored {names}. Next, run `kage check` and start the agent."),
     )
 
 
 def _while_running(backup: Bundle, file: Path) -> str:
-    """How it is done where an agent runs: by the ways in which a running cluster changes."""
-    ways = []
+    """Return the refusal for a node whose agent is running, with the steps to make the change online."""
+    messages = []
     if backup.config.source in backup.differs:
-        ways.append(
-            f"an agent runs here with another configuration. To go back to this one on all nodes: "
-            f"tar -xf {file} {CONFIGURATION}; kage config apply {CONFIGURATION}"
+        messages.append(
+            "the agent on this node is running with a different configuration. To return all nodes to "
+            f"the configuration in the backup, run: tar -xf {file} {CONFIGURATION}; kage config apply "
+            f"{CONFIGURATION}"
         )
     if (key_file := backup.config.key_file) in backup.differs:
-        ways.append(
-            f"an agent runs here with another key; all nodes need the same {key_file}: copy it from one that "
-            "works. To go back to an old key, first stop the agents of all nodes"
+        messages.append(
+            "the agent on this node is running with a different cluster key. All nodes need the same "
+            f"{key_file}, so copy it from a working node. To return to an old key, first stop the "
+            "agents on all nodes."
         )
-    return "\n".join(ways)
+    return "\n".join(messages)
 
 
 def _against(backup: Bundle, node: NodeId) -> Iterator[str]:
-    """What other nodes go by that differs from the backup."""
-    config, within_s = backup.config, OVERHEAR_INTERVALS * backup.config.cluster.heartbeat.interval_ms / 1_000
-    if not (speak := speaking(node, config.paths, within_s)):
+    """Listen for heartbeats, and yield an error if a peer's key or configuration is not the backup's."""
+    config, timeout_s = (
+        backup.config,
+        OVERHEAR_INTERVALS * backup.config.cluster.heartbeat.interval_ms / 1_000,
+    )
+    if not (senders := speaking(node, config.paths, timeout_s)):
         return
-    heard = overhear(node, config.paths, backup.keyring, within_s)
-    instead = "from there, and not from a backup"
-    if others := ", ".join(sorted(speak - heard.keys())):
-        yield f"{others} runs with another key: copy {config.key_file} and {config.source} {instead}"
+    heartbeats = overhear(node, config.paths, backup.keyring, timeout_s)
+    advice = "from there instead of restoring the backup"
+    if peers := ", ".join(sorted(senders - heartbeats.keys())):
+        yield (
+            f"a different cluster key is in use on {peers}. Copy {config.key_file} and {config.source} "
+            f"{advice}."
+        )
     digests = {config.digest, config.text_digest}
-    if others := ", ".join(
-        sorted(each for each, frame in heard.items() if frame.config_digest not in digests)
+    if peers := ", ".join(
+        sorted(peer for peer, frame in heartbeats.items() if frame.config_digest not in digests)
     ):
-        yield f"{others} runs with another configuration: copy {config.source} {instead}"
+        yield f"a different configuration is active on {peers}. Copy {config.source} {advice}."
 
 
 def _answer(options: Namespace, answer: AnswerReport) -> int:

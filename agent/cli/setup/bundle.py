@@ -1,7 +1,9 @@
-"""What a node needs of its cluster, in one archive: the configuration, its history and the cluster's key.
+"""The archive that `kage backup` and `kage join` use: the configuration, its history and the cluster key.
 
-Keeps: nothing else of the state directory gets into one, for an old vote could make a second owner; what an
-archive replaces is shown, and somebody says yes to it.
+Invariants:
+- The history is the only file from the state directory in a bundle, because restoring an old vote could give
+  a hierarchy two owners.
+- Existing files are replaced only after the operator has seen the differences and confirmed, or with `--yes`.
 """
 
 from __future__ import annotations
@@ -28,58 +30,72 @@ from agent.system.text import plain
 from recovery_kits.registry import kits
 
 CONFIGURATION, KEY = "cluster.toml", "cluster.key"
-MOST_BYTES = 16 << 20  # of one file; the history is the largest
+MOST_BYTES = 16 << 20  # The limit for each file in the archive; the history is the largest.
 
 
 def bundle_up(config: Config, state_dir: Path) -> bytes:
-    """An archive of this node's; raises KeyFileError and OSError."""
-    keys.load(config.key_file)  # a damaged one would be found when it is needed
+    """Return an archive of this node's configuration, history and cluster key.
+
+    Raise KeyFileError if the key file is missing or invalid, and OSError if another read fails.
+    """
+    # Validate the key now, so that damage is not first discovered during a restore.
+    keys.load(config.key_file)
     contents = {CONFIGURATION: config.text.encode(), KEY: config.key_file.read_bytes()}
-    with suppress(FileNotFoundError):  # no agent ever ran here
+    with suppress(FileNotFoundError):  # There is no history if no agent has ever run on this host.
         contents[HISTORY] = (state_dir / HISTORY).read_bytes()
     return pack(contents)
 
 
 @dataclass(frozen=True)
 class Bundle:
-    """What an archive holds, and what is in place of it here."""
+    """The parsed contents of a backup or join archive, and the local files that they would replace."""
 
     config: Config
     keyring: Keyring
-    text_before: str | None  # None: there is none that can be read
-    keys_before: tuple[bytes, ...]
-    history: bytes | None  # None: it has none
+    text_before: str | None  # The installed configuration; None if it is missing or unreadable.
+    keys_before: tuple[bytes, ...]  # The IDs of the installed keys; empty if the key file cannot be loaded.
+    history: bytes | None  # None if the archive has no configuration history.
 
     @property
     def differs(self) -> list[Path]:
-        """The files that it would change."""
+        """Return the paths of the configuration and key files that installing the bundle would change."""
         text = [self.config.source] if self.text_before != self.config.text else []
         return text + ([self.config.key_file] if self.keys_before != self.keyring.ids else [])
 
     def put_in_place(self, state_dir: Path) -> None:
-        """On disk when it returns; raises OSError. No agent may start meanwhile."""
+        """Write the key and the configuration durably, and the history unless this node already has one.
+
+        The caller must prevent an agent from starting during the call. Raise OSError if a write fails.
+        """
         self.keyring.keep(self.config.key_file)
         replace_file(self.config.source, self.config.text.encode())
         if self.history is not None and not (state_dir / HISTORY).exists():
             replace_file(state_dir / HISTORY, self.history)
 
     def unconfirmed(self, name: str, *, yes: bool) -> int:
-        """Show what is replaced, if anything is, and ask; 0: go on. `name`: of the archive."""
+        """Show the existing content that the bundle would replace, and ask the operator for confirmation.
+
+        Return 0 to proceed, or the exit code with which to abort. There is no prompt if nothing would be
+        replaced or if `yes` is set. `name` labels the archive in the diff.
+        """
         replaced = list(self._replaced(name))
         if not replaced or yes:
             return exits.OK
         sys.stderr.write(plain("\n".join(replaced) + "\n"))
         if not sys.stdin.isatty():
             complain(
-                "this needs your confirmation, and standard input is no terminal",
-                "to replace them, add --yes",
+                "cannot ask for confirmation to replace the existing files: standard input is not a terminal",
+                "add --yes to replace them without confirmation",
             )
             return exits.USAGE
-        sys.stderr.write("type yes to replace: ")
+        sys.stderr.write("Type yes to replace the existing files: ")
         sys.stderr.flush()
         if sys.stdin.readline().strip() == "yes":
             return exits.OK
-        complain("nothing was done", "to continue, type yes, or add --yes")
+        complain(
+            "cancelled; no files were replaced",
+            "to replace the files, run the command again and type yes, or add --yes",
+        )
         return exits.REFUSED
 
     def _replaced(self, name: str) -> Iterator[str]:
@@ -88,12 +104,17 @@ class Bundle:
             before, after = self.text_before.splitlines(), self.config.text.splitlines()
             yield from difflib.unified_diff(before, after, str(self.config.source), name, lineterm="")
         if self.keys_before not in {(), self.keyring.ids}:
-            ids = [" and ".join(key.hex() for key in each) for each in (self.keys_before, self.keyring.ids)]
-            yield f"{self.config.key_file}: key {ids[0]} would be replaced by {ids[1]}"
+            ids = [
+                " and ".join(key.hex() for key in key_ids) for key_ids in (self.keys_before, self.keyring.ids)
+            ]
+            yield f"{self.config.key_file}: cluster key {ids[0]} would be replaced by {ids[1]}"
 
 
 def read_bundle(file: Path, place: Path) -> Bundle:
-    """For a configuration at `place`. Raises BadArchive, ConfigError and KeyFileError."""
+    """Read and validate the archive `file`, whose configuration is to be installed at `config_path`.
+
+    Raise BadArchiveError, ConfigError or KeyFileError if the archive, configuration or key is invalid.
+    """
     contents = unpack(file, (CONFIGURATION, KEY), MOST_BYTES, optional=(HISTORY,))
     with tempfile.TemporaryDirectory(prefix="kage-backup-") as folder:
         key = Path(folder) / KEY

@@ -1,4 +1,4 @@
-"""`kage check`: is the file right, and can this node do what it says?"""
+"""`kage check`: validate a configuration file, and check that this node meets its requirements."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ from agent.system.text import plain
 
 
 def check(options: Namespace) -> int:
-    """Every problem of the file with its line; then what this node would stumble over."""
+    """Run `kage check`: report each error in the file with its line number, or else run the host checks.
+
+    The host checks are skipped with `--offline`, and if this host is not one of the configured nodes.
+    """
     source: Path = options.file or options.config
     try:
         config = load_file(source, options.socket)
@@ -29,7 +32,9 @@ def check(options: Namespace) -> int:
         return _invalid(exc, json=options.json)
     node = this_node(config.cluster.nodes, options.node)
     if options.node is not None and node is None:
-        complain(f'no node is called "{options.node}"', f"the nodes are {', '.join(config.cluster.nodes)}")
+        complain(
+            f'unknown node "{options.node}"', f"the configured nodes are {', '.join(config.cluster.nodes)}"
+        )
         return exits.USAGE
     if options.offline:
         node = None
@@ -50,7 +55,9 @@ def check(options: Namespace) -> int:
 
 
 def _invalid(error: ConfigError, *, json: bool) -> int:
-    problems = [ProblemView(line=each.line, key=each.key, message=each.message) for each in error.problems]
+    problems = [
+        ProblemView(line=problem.line, key=problem.key, message=problem.message) for problem in error.problems
+    ]
     if json:
         print_json(CheckReport(source=str(error.source), valid=False, problems=problems))
     else:
@@ -63,13 +70,13 @@ def _text(report: CheckReport, config: Config, *, offline: bool) -> str:
     counts = [_many(len(cluster.hierarchies), "hierarchy"), _many(len(config.resources), "resource")]
     if config.pools:
         counts.insert(1, f"{_many(len(config.pools), 'pool')} on {_many(len(config.guests), 'worker')}")
-    alone = report.node is None and not offline
-    lines = [_nobody(cluster.nodes)] if alone else []
+    host_is_unknown = report.node is None and not offline
+    lines = [_nobody(cluster.nodes)] if host_is_unknown else []
     valid = f"{report.source}: valid; cluster {cluster.name}, nodes {', '.join(cluster.nodes)}"
     lines += [f"{valid}, {', '.join(counts)}, digest {report.digest}"]
     lines += [f"note: {note}" for note in report.notes]
-    for each in report.findings:
-        lines += [f"finding: {each.tag}: {each.problem}", f"  remedy: {each.remedy}"]
+    for finding in report.findings:
+        lines += [f"finding: {finding.tag}: {finding.problem}", f"  remedy: {finding.remedy}"]
     if report.node is not None:
         lines.append(f"{report.node}: {_many(len(report.findings), 'finding')}")
     return "\n".join(lines) + "\n"
@@ -77,8 +84,8 @@ def _text(report: CheckReport, config: Config, *, offline: bool) -> str:
 
 def _nobody(nodes: Collection[str]) -> str:
     return (
-        f"only the file was checked: this machine, {socket.gethostname()}, is none of its nodes by name; "
-        f"say which one it is: kage check --node NAME ({' or '.join(nodes)})"
+        f"Only the file was checked, because the host name {socket.gethostname()} does not match any "
+        f"configured node. To check this host too, run: kage check --node NAME ({' or '.join(nodes)})"
     )
 
 

@@ -1,4 +1,4 @@
-"""`kage config`: what is in force, on this node and on others, and another in its place."""
+"""`kage config`, `extend` and `unextend`: show, compare, change and roll back the cluster configuration."""
 
 from __future__ import annotations
 
@@ -18,12 +18,13 @@ from agent.cli import exits
 from agent.cli.ui.terminal import ProgressLine, complain, print_json, say, tell_answer
 from agent.system.text import plain
 
-# What `show` writes above the text. It is in the text itself once somebody has edited and applied that.
+# Matches the comment header that `kage config show` prints. The header becomes part of the configuration if
+# an operator edits and applies that output, so `show` strips old headers before it adds a new one.
 _HEADING = re.compile(r"\A(?:# .*, digest [0-9a-f]+, loaded .*\n(?:# note: .*\n)*)+")
 
 
 def show(options: Namespace) -> int:
-    """The configuration in force; as text it is TOML, with what is known of it in comments above."""
+    """Run `kage config show`: print the active configuration as TOML, preceded by metadata comments."""
     report = AgentClient(options.socket).config()
     if options.json:
         print_json(report)
@@ -36,16 +37,16 @@ def show(options: Namespace) -> int:
 
 
 def reload(options: Namespace) -> int:
-    """Make the agent read its file again; a refusal says everything that is wrong with it."""
+    """Run `kage config reload`: make the local agent reload its file, and print all errors if it refuses."""
     if options.dry_run:
-        answer = AgentClient(options.socket, APPLIED_WITHIN_S + 5).preview_config()
+        response = AgentClient(options.socket, APPLIED_WITHIN_S + 5).preview_config()
     else:
-        answer = AgentClient(options.socket).reload_config()
-    return tell_answer(answer, "what was in force stays in force", json=options.json, refused="")
+        response = AgentClient(options.socket).reload_config()
+    return tell_answer(response, "the active configuration is unchanged", json=options.json, refused="")
 
 
 def apply(options: Namespace) -> int:
-    """Put a file in force on every node; a refusal says which node refuses it, and why."""
+    """Run `kage config apply`: activate a file on every node, or report which node rejects it and why."""
     from agent.config.load import digest_of  # noqa: PLC0415 (takes 0.1 s to load)
 
     file = options.file or options.config
@@ -53,13 +54,16 @@ def apply(options: Namespace) -> int:
         return exits.USAGE
     if options.instead_of is None:
         return put_in_force(options, text, name=str(file))
-    if (before := _version(options, options.instead_of)) is None:
+    if (base_version := _version(options, options.instead_of)) is None:
         return exits.REFUSED
-    return put_in_force(options, text, digest_of(before.text), name=str(file))
+    return put_in_force(options, text, digest_of(base_version.text), name=str(file))
 
 
 def text_of(file: Path) -> str | None:
-    """What is in a configuration's file; None, and said why, where that can't come into force anywhere."""
+    """Return the text of a configuration file, or print the errors and return None if it is invalid.
+
+    Violations that a running cluster may have grandfathered are left for the agents to evaluate.
+    """
     from agent.config.errors import ConfigError  # noqa: PLC0415 (takes 0.1 s to load)
     from agent.config.load import load  # noqa: PLC0415
     from recovery_kits.registry import kits  # noqa: PLC0415
@@ -72,58 +76,69 @@ def text_of(file: Path) -> str | None:
 
 
 def rollback(options: Namespace) -> int:
-    """The same with a configuration that was in force before."""
-    known = _version(options, options.number)
-    if known is None:
+    """Run `kage config rollback`: activate a version from the configuration history on every node."""
+    version = _version(options, options.number)
+    if version is None:
         return exits.REFUSED
-    return put_in_force(options, known.text, name=f"version {known.number}")
+    return put_in_force(options, version.text, name=f"version {version.number}")
 
 
 def _version(options: Namespace, number: int) -> VersionView | None:
-    """The one of that number; None, and said so, where it isn't kept."""
+    """Return version `number` from the configuration history, or print an error and return None."""
     versions = AgentClient(options.socket).versions()
-    known = next((each for each in reversed(versions) if each.number == number), None)
-    if known is None:
-        complain(f"no version {number} is kept here", "kage config history shows those that are")
-    return known
+    found = next((version for version in reversed(versions) if version.number == number), None)
+    if found is None:
+        complain(
+            f"configuration version {number} is not in this node's history",
+            "`kage config history` lists the available versions",
+        )
+    return found
 
 
 def put_in_force(options: Namespace, text: str, instead_of: str = "", name: str = "") -> int:
-    """On every node that is heard; `instead_of`: the digest of what it was made from."""
+    """Apply the configuration `text` on every reachable node, print the result, and return the exit code.
+
+    If `base_digest` is given, the change is rejected unless the active configuration still has that digest
+    (compare-and-swap). `name` identifies the text in error messages.
+    """
     client = AgentClient(options.socket, APPLIED_WITHIN_S + 5)
     if options.dry_run and not options.json:
-        _show_difference(client.config().text, text, "in force", "new")
-    later = "" if options.dry_run else "`kage config history` shows what is in force"
-    with ProgressLine(wanted=not options.json, without_us=later) as progress:
-        progress.tell("every node checks it")
-        answer = client.apply_config(text, dry_run=options.dry_run, instead_of=instead_of, name=name)
-    hint = "kage config history and kage status show what is in force"
-    return tell_answer(answer, hint, json=options.json, refused="")
+        _show_difference(client.config().text, text, "active", "new")
+    interrupt_hint = "" if options.dry_run else "`kage config history` shows which configuration is active"
+    with ProgressLine(wanted=not options.json, without_us=interrupt_hint) as progress:
+        progress.tell("validating the configuration on every node")
+        response = client.apply_config(text, dry_run=options.dry_run, instead_of=instead_of, name=name)
+    hint = "`kage config history` and `kage status` show which configuration is active"
+    return tell_answer(response, hint, json=options.json, refused="")
 
 
 def history(options: Namespace) -> int:
-    """What was in force on this node, the newest last."""
+    """Run `kage config history`: list the versions that have been active on this node, oldest first."""
     versions = AgentClient(options.socket).versions()
     if options.json:
         print_json(versions)
         return exits.OK
-    for each in versions:
-        when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(each.time))
-        how = f"applied on {each.node}, to all nodes" if each.applied else f"from the file of {each.node}"
-        say(f"{each.number:>4}  {when}  {each.digest}  {how}")
+    for version in versions:
+        timestamp = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(version.time))
+        origin = (
+            f"applied cluster-wide from {version.node}"
+            if version.applied
+            else f"loaded from the file on {version.node}"
+        )
+        say(f"{version.number:>4}  {timestamp}  {version.digest}  {origin}")
     return exits.OK
 
 
 def diff(options: Namespace) -> int:
-    """How another node's configuration differs from this one's."""
+    """Run `kage config diff`: print a unified diff from this node's configuration to another node's."""
     client = AgentClient(options.socket)
-    mine, other = client.config(), client.config_of(options.node)
+    local, remote = client.config(), client.config_of(options.node)
     if options.json:
-        print_json(other)
-    elif mine.text == other.text:
-        say(f"{options.node} has the same configuration as this node")
+        print_json(remote)
+    elif local.text == remote.text:
+        say(f"{options.node} has the same configuration as this node.")
     else:
-        _show_difference(mine.text, other.text, "this node", options.node)
+        _show_difference(local.text, remote.text, "this node", options.node)
     return exits.OK
 
 
@@ -134,7 +149,7 @@ def _show_difference(before: str, after: str, one: str, other: str) -> None:
 
 
 def path(options: Namespace) -> int:
-    """Which file `kage check` and `kage agent` read with these options and this environment."""
+    """Run `kage config path`: print the path of the file that `kage check` and `kage agent` would read."""
     if options.json:
         print_json({"source": str(options.config)})
     else:
@@ -143,12 +158,15 @@ def path(options: Namespace) -> int:
 
 
 def extend(options: Namespace) -> int:
-    """Let another node run a hierarchy, as the last; every node says first whether that works."""
+    """Run `kage extend`: add a node to a hierarchy, with the lowest priority.
+
+    Every node validates the change before it is applied.
+    """
     return _change_nodes(options, lambda nodes: [*nodes, options.node])
 
 
 def unextend(options: Namespace) -> int:
-    """Take a node from those that may run a hierarchy."""
+    """Run `kage unextend`: remove a node from the nodes that may run a hierarchy."""
     return _change_nodes(options, lambda nodes: [node for node in nodes if node != options.node])
 
 
@@ -161,16 +179,16 @@ def _change_nodes(options: Namespace, change: Callable[[list[str]], list[str]]) 
     status = client.status()
     hierarchy = find_hierarchy(status, options.name)
     if hierarchy is None:
-        complain(unknown(status, options.name), "kage status shows the hierarchies")
+        complain(unknown(status, options.name), "`kage status` lists the hierarchies")
         return exits.REFUSED
-    if options.node not in {each.name for each in status.nodes}:
-        complain(f"the cluster has no node {options.node}", "kage nodes shows them")
+    if options.node not in {node.name for node in status.nodes}:
+        complain(f"{options.node} is not a node of this cluster", "`kage nodes` lists the nodes")
         return exits.REFUSED
     config, before = client.config(), list(hierarchy.nodes)
     after = list(dict.fromkeys(change(before)))
     settings = dict(getattr(options, "settings", ()))
     if after == before and not settings:
-        say(f"nothing to change: {hierarchy.name} may run on {', '.join(before)}")
+        say(f"Nothing to change: {hierarchy.name} is already configured to run on {', '.join(before)}.")
         return exits.OK
     try:
         text = with_own_settings(with_nodes(config.text, hierarchy.name, after), options.node, settings)

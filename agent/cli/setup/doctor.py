@@ -1,4 +1,4 @@
-"""`kage doctor`: are the account and this machine as the configuration needs them?"""
+"""`kage doctor`: check that this host and the AWS account meet the requirements of the configuration."""
 
 from __future__ import annotations
 
@@ -21,11 +21,14 @@ from agent.doctor.contract import DoctorOutcome, DoctorVerdict
 from agent.system.hostname import this_node
 from agent.system.text import one_line
 
-KAGE_CHECK = "check"  # the row that stands for what `kage check` finds
+KAGE_CHECK = "check"  # The check name of the rows that report the findings of `kage check`.
 
 
 def show_doctor(options: Namespace) -> int:
-    """What `kage check` finds, and what is around it."""
+    """Run `kage doctor`: run the checks of `kage check`, plus those of the host, timeouts and AWS account.
+
+    The exit code is 0 only if every result is `ok`.
+    """
     source: Path = options.file or options.config
     try:
         config = load_file(source, options.socket)
@@ -34,10 +37,12 @@ def show_doctor(options: Namespace) -> int:
         return exits.USAGE
     node = this_node(config.cluster.nodes, options.node)
     if node is None:
-        nobody = (
-            f'no node is called "{options.node}"' if options.node else "this machine is none of the nodes"
+        error = (
+            f'unknown node "{options.node}"'
+            if options.node
+            else "the name of this host does not match any configured node"
         )
-        complain(nobody, f"give --node, one of {', '.join(config.cluster.nodes)}")
+        complain(error, f"specify --node with one of: {', '.join(config.cluster.nodes)}")
         return exits.USAGE
     report = asyncio.run(_examine(config, node))
     if options.json:
@@ -48,11 +53,11 @@ def show_doctor(options: Namespace) -> int:
 
 
 async def _examine(config: Config, node: NodeId) -> DoctorReport:
-    (findings, noted), verdicts = await asyncio.gather(look(config, node), examine(config, node))
-    notes = [*config.notes, *noted]
+    (findings, host_notes), verdicts = await asyncio.gather(look(config, node), examine(config, node))
+    notes = [*config.notes, *host_notes]
     if not calls_aws(config):
-        notes.append(f"nothing in this configuration uses AWS: the {ACCOUNT} wasn't checked.")
-    rows = [*_from_check(findings), *(_row(*each) for each in verdicts)]
+        notes.append(f"the AWS {ACCOUNT} was not checked, because this configuration does not use AWS.")
+    rows = [*_from_check(findings), *(_row(*result) for result in verdicts)]
     return DoctorReport(source=str(config.source), digest=config.digest, node=node, notes=notes, rows=rows)
 
 
@@ -61,15 +66,15 @@ def _from_check(findings: Iterable[FindingView]) -> list[DoctorView]:
         DoctorView(
             group="configuration",
             check=KAGE_CHECK,
-            outcome=(DoctorOutcome.PROBLEM if each.certain else DoctorOutcome.UNKNOWN).value,
-            text=f"{each.tag}: {each.problem}",
-            remedy=each.remedy,
+            outcome=(DoctorOutcome.PROBLEM if finding.certain else DoctorOutcome.UNKNOWN).value,
+            text=f"{finding.tag}: {finding.problem}",
+            remedy=finding.remedy,
         )
-        for each in findings
+        for finding in findings
     ]
-    fine = "resources, key, arbiter, fencing and watchdog are as they should be (kage check)"
-    good = DoctorView(group="configuration", check=KAGE_CHECK, outcome=DoctorOutcome.OK.value, text=fine)
-    return rows or [good]
+    ok_text = "`kage check` found no problems with the resources, key, arbiter, fencing or watchdog"
+    ok_row = DoctorView(group="configuration", check=KAGE_CHECK, outcome=DoctorOutcome.OK.value, text=ok_text)
+    return rows or [ok_row]
 
 
 def _row(check: DoctorCheck, verdict: DoctorVerdict) -> DoctorView:
@@ -83,7 +88,7 @@ def _row(check: DoctorCheck, verdict: DoctorVerdict) -> DoctorView:
 
 
 def _text(report: DoctorReport) -> str:
-    lines = [f"{report.source}: digest {report.digest}, looked at from {report.node}"]
+    lines = [f"{report.source}: digest {report.digest}, checked on {report.node}"]
     lines += [f"note: {note}" for note in report.notes]
     group = ""
     for row in report.rows:
@@ -94,6 +99,7 @@ def _text(report: DoctorReport) -> str:
         if row.remedy:
             lines.append(f"             remedy: {one_line(row.remedy)}")
     counts = (
-        f"{sum(row.outcome == each.value for row in report.rows)} {each.value}" for each in DoctorOutcome
+        f"{sum(row.outcome == outcome.value for row in report.rows)} {outcome.value}"
+        for outcome in DoctorOutcome
     )
     return "\n".join([*lines, "", ", ".join(counts)]) + "\n"

@@ -1,7 +1,8 @@
-"""`kage import-lifekeeper`: cluster.toml from what LifeKeeper's `lcdstatus` prints.
+"""`kage import-lifekeeper`: generate cluster.toml from the output of LifeKeeper's `lcdstatus` command.
 
-Keeps: `kage check` finds nothing wrong with the result but the values that are marked "fill in"; what has no
-counterpart stands in it as a comment with the reason.
+Invariants:
+- The only errors that `kage check` reports in the result are the values marked "fill in".
+- A LifeKeeper object that has no equivalent in Kagemusha appears as a comment that gives the reason.
 """
 
 from __future__ import annotations
@@ -27,15 +28,15 @@ LONGEST_NAME = 63
 FILL_IN = '""  # fill in: '
 DISKS = {"device", "disk", "scsidisk", "partition", "terminator"}
 HEAD = """\
-# The cluster that `lcdstatus` on {here} described. {what_next}
-# What it doesn't print is missing here: check intervals, policies, the quorum.
+# Generated from the output of `lcdstatus` on {here}. {what_next}
+# lcdstatus does not report check intervals, policies or quorum settings, so they were not imported.
 
 [cluster]
 name = {name}
 quorum = "majority"
-key_file = "/etc/kagemusha/cluster.key"  # made by `kage keygen`, the same on every node
+key_file = "/etc/kagemusha/cluster.key"  # created by `kage keygen`; must be identical on every node
 
-# The third vote, so that two nodes that can't hear each other don't both continue: create this table first.
+# The arbiter's tie-breaking vote prevents split-brain between two nodes. Create this DynamoDB table first.
 [arbiter]
 kind = "dynamodb"
 table = "kagemusha"
@@ -43,18 +44,20 @@ table = "kagemusha"
 
 
 def convert(options: Namespace) -> int:
-    """Read what was printed, and print the configuration."""
+    """Run `kage import-lifekeeper`: read `lcdstatus` output from a file or stdin, and print cluster.toml."""
     file: Path | None = None if str(options.file) == "-" else options.file
     if file is None and sys.stdin.isatty():
         complain(
-            "there is nothing to read", "lcdstatus | kage import-lifekeeper >cluster.toml, or name a file"
+            "no input: no file was given and standard input is a terminal",
+            "run `lcdstatus | kage import-lifekeeper >cluster.toml`, or specify a file with the output "
+            "of lcdstatus",
         )
         return exits.USAGE
     if file is None:
         data = sys.stdin.buffer.read(MOST_BYTES)
     else:
-        with file.open("rb") as opened:
-            data = opened.read(MOST_BYTES)
+        with file.open("rb") as stream:
+            data = stream.read(MOST_BYTES)
     try:
         text = translate(lcdstatus.read(decoded(data), options.node or ""))
     except NotUnderstood as error:
@@ -64,100 +67,108 @@ def convert(options: Namespace) -> int:
 
 
 def translate(printed: Printed) -> str:
-    """The text of cluster.toml."""
+    """Return the text of a cluster.toml that corresponds to the parsed `lcdstatus` output."""
     names = _Names()
-    nodes = {machine: names.of(machine) for machine in printed.machines}
+    nodes = {host: names.of(host) for host in printed.machines}
     groups = list(_together(printed.resources))
     body = [*_comm_paths(printed, nodes)]
     for group in groups:
         body += _hierarchy(printed, group, nodes, names)
     count = sum(FILL_IN in line for line in body)
-    what_next = (
-        f"{count} values marked `fill in` are yours to write; `kage check --offline FILE` names them."
+    next_step = (
+        f"Complete the {count} values marked `fill in`; `kage check --offline FILE` lists them."
         if count
-        else "Try it: `kage check --offline FILE`."
+        else "Validate it with `kage check --offline FILE`."
     )
     head = HEAD.format(
-        here=one_line(printed.here), what_next=what_next, name=_quoted(next(iter(nodes.values())))
+        here=one_line(printed.here), what_next=next_step, name=_quoted(next(iter(nodes.values())))
     )
     return head + "\n".join(body) + "\n"
 
 
 class _Names:
-    """Names as Kagemusha allows them, each given once."""
+    """Maps LifeKeeper host names and resource tags to unique names that are valid in Kagemusha."""
 
     def __init__(self) -> None:
         self._given: dict[str, str] = {}
 
     def of(self, name: str) -> str:
-        """The same for the same name."""
+        """Return the valid, unique name for the LifeKeeper name `name`, assigning one on first use."""
         if name not in self._given:
-            plain = re.sub(r"[^A-Za-z0-9_.-]+", "-", name).strip("-_.")[: LONGEST_NAME - 5] or "unnamed"
-            others, number = set(self._given.values()), 1
-            new = plain
-            while new in others:
+            sanitized = re.sub(r"[^A-Za-z0-9_.-]+", "-", name).strip("-_.")[: LONGEST_NAME - 5] or "unnamed"
+            taken, number = set(self._given.values()), 1
+            candidate = sanitized
+            while candidate in taken:
                 number += 1
-                new = f"{plain}-{number}"
-            self._given[name] = new
+                candidate = f"{sanitized}-{number}"
+            self._given[name] = candidate
         return self._given[name]
 
 
 def _together(resources: Mapping[str, LifekeeperResource]) -> Iterator[list[LifekeeperResource]]:
-    """Hierarchies: resources that hang together, parents first. One that two trees share joins them."""
-    above: dict[str, set[str]] = {tag: set() for tag in resources}
-    for each in resources.values():
-        each.depends_on = [
-            tag for tag in dict.fromkeys(each.depends_on) if tag in resources and tag != each.tag
+    """Group the resources into hierarchies: the connected components of the dependency graph.
+
+    Each group lists parents before their dependencies. Two trees that share a resource form one group.
+    Duplicate, unknown and self-referencing dependencies are removed from `resources` in place.
+    """
+    parents: dict[str, set[str]] = {tag: set() for tag in resources}
+    for resource in resources.values():
+        resource.depends_on = [
+            tag for tag in dict.fromkeys(resource.depends_on) if tag in resources and tag != resource.tag
         ]
-        for child in each.depends_on:
-            above[child].add(each.tag)
+        for child in resource.depends_on:
+            parents[child].add(resource.tag)
     try:
-        order = list(TopologicalSorter(above).static_order())
+        order = list(TopologicalSorter(parents).static_order())
     except CycleError as error:
-        raise NotUnderstood(
-            f"its resources depend on each other in a circle: {' '.join(error.args[1])}"
-        ) from None
-    left = dict.fromkeys(order)
-    while left:
-        group, found = set[str](), [next(iter(left))]
-        while found:
-            tag = found.pop()
+        raise NotUnderstood(f"the resources have a dependency cycle: {' '.join(error.args[1])}") from None
+    remaining = dict.fromkeys(order)
+    while remaining:
+        group, pending = set[str](), [next(iter(remaining))]
+        while pending:
+            tag = pending.pop()
             if tag not in group:
                 group.add(tag)
-                found += [*above[tag], *resources[tag].depends_on]
-        yield [resources[tag] for tag in left if tag in group]
-        left = {tag: None for tag in left if tag not in group}
+                pending += [*parents[tag], *resources[tag].depends_on]
+        yield [resources[tag] for tag in remaining if tag in group]
+        remaining = {tag: None for tag in remaining if tag not in group}
 
 
 def _comm_paths(printed: Printed, nodes: Mapping[str, str]) -> Iterator[str]:
-    """One for each address of the machine that printed it, with those that it reaches from there."""
+    """Yield the TOML lines of the comm paths.
+
+    There is one comm path for each address of the host that ran `lcdstatus`, which also contains the peer
+    addresses reached from that address.
+    """
     paths: list[tuple[str, dict[str, str]]] = []
     for path in printed.paths:
         if path.type != "TCP":
-            what = f"the comm path by {one_line(path.here)} to {one_line(path.machine)}"
-            yield from ("", f"# Left out: {what}; heartbeats go by networks alone.")
+            description = f"the comm path via {one_line(path.here)} to {one_line(path.machine)}"
+            yield from ("", f"# Omitted: {description}. Kagemusha sends heartbeats only over IP networks.")
             continue
-        for here, others in paths:
-            if here == path.here and path.machine not in others:
-                others[path.machine] = path.there
+        for local_address, peer_addresses in paths:
+            if local_address == path.here and path.machine not in peer_addresses:
+                peer_addresses[path.machine] = path.there
                 break
         else:
             paths.append((path.here, {path.machine: path.there}))
     used = set[str]()
-    for number, (here, others) in enumerate(paths or [("", {})], 1):
+    for number, (local_address, peer_addresses) in enumerate(paths or [("", {})], 1):
         yield from ("", f"[comm_path.net-{number}]", f"priority = {number}")
-        for machine, node in nodes.items():
-            address = lcdstatus.address(here if machine == printed.here else others.get(machine, ""))
-            known = address and address not in used and not ip_address(address).is_unspecified
+        for host, node in nodes.items():
+            address = lcdstatus.address(
+                local_address if host == printed.here else peer_addresses.get(host, "")
+            )
+            is_usable = address and address not in used and not ip_address(address).is_unspecified
             used.add(address)
             yield f"{_key(node)} = " + (
-                _quoted(address) if known else f"{FILL_IN}its address on this network"
+                _quoted(address) if is_usable else f"{FILL_IN}the node's IP address on this network"
             )
 
 
 @dataclass(frozen=True)
 class _Here:
-    """What a resource's translation may look at."""
+    """The inputs needed to translate one LifeKeeper resource into TOML."""
 
     resource: LifekeeperResource
     children: list[LifekeeperResource]
@@ -168,34 +179,37 @@ class _Here:
 def _hierarchy(
     printed: Printed, group: list[LifekeeperResource], nodes: Mapping[str, str], names: _Names
 ) -> Iterator[str]:
-    """A table for it, and one for each of its resources."""
-    protected = [each for each in group if each.type not in DISKS]
-    for each in group:
-        if each.type in DISKS:
+    """Yield the TOML lines of one hierarchy: its own table, and one table for each resource except disks."""
+    protected = [resource for resource in group if resource.type not in DISKS]
+    for resource in group:
+        if resource.type in DISKS:
             yield from (
                 "",
-                f"# Left out: {one_line(each.tag)}, a disk; the filesystem on it names its device.",
+                (
+                    f"# Omitted: the disk resource {one_line(resource.tag)}. The filesystem resource "
+                    "specifies its device directly."
+                ),
             )
     if not protected:
         return
-    root, ranks = protected[0], protected[0].priorities
-    order = sorted(ranks, key=lambda machine: ranks[machine])
-    runs_on = [nodes[machine] for machine in order]
+    root, priorities = protected[0], protected[0].priorities
+    order = sorted(priorities, key=lambda host: priorities[host])
+    runs_on = [nodes[host] for host in order]
     name = names.of(root.tag)
     yield from (
         "",
         f"[hierarchy.{_key(name)}]",
-        f"nodes = [{', '.join(map(_quoted, runs_on))}]  # the best one first",
+        f"nodes = [{', '.join(map(_quoted, runs_on))}]  # highest priority first",
     )
     if printed.shutdown and printed.shutdown != "switchover":
-        yield 'on_shutdown = "stop"  # the shutdown strategy was not to switch over'
-    tags = {each.tag: each for each in protected}
-    for each in protected:
-        children = [tags[tag] for tag in each.depends_on if tag in tags]
-        yield from ("", f"[hierarchy.{_key(name)}.resource.{_key(names.of(each.tag))}]")
-        if names.of(each.tag) != each.tag:
-            yield f"# LifeKeeper's tag: {one_line(each.tag)}"
-        yield from KITS.get(each.type, _generic)(_Here(each, children, runs_on, names))
+        yield 'on_shutdown = "stop"  # LifeKeeper\'s shutdown strategy was not to switch over'
+    tags = {resource.tag: resource for resource in protected}
+    for resource in protected:
+        children = [tags[tag] for tag in resource.depends_on if tag in tags]
+        yield from ("", f"[hierarchy.{_key(name)}.resource.{_key(names.of(resource.tag))}]")
+        if names.of(resource.tag) != resource.tag:
+            yield f"# LifeKeeper's tag: {one_line(resource.tag)}"
+        yield from KITS.get(resource.type, _generic)(_Here(resource, children, runs_on, names))
         if children:
             yield f"depends_on = [{', '.join(_quoted(names.of(child.tag)) for child in children)}]"
 
@@ -206,39 +220,43 @@ def _ip(at: _Here) -> Iterator[str]:
     yield (
         f"address = {_with_length(address)}"
         if address
-        else f"address = {FILL_IN}with its length, such as 10.1.0.10/32"
+        else f"address = {FILL_IN}the virtual IP address with prefix length, such as 10.1.0.10/32"
     )
     yield f"device = {FILL_IN}the network device, such as eth0"
 
 
 def _filesystem(at: _Here) -> Iterator[str]:
-    mirrors = [each for each in at.children if each.type == "netraid"]
+    mirrors = [child for child in at.children if child.type == "netraid"]
     path = at.resource.id
     yield 'kit = "filesystem"'
-    yield f"mount_point = {_quoted(path) if _is_plain_path(path) else f'{FILL_IN}where it is mounted'}"
+    yield f"mount_point = {_quoted(path) if _is_plain_path(path) else f'{FILL_IN}the mount point'}"
     if len(mirrors) == 1:
         yield f"device = {_quoted(f'/dev/md/{_mirror_name(mirrors[0], at.names)}')}"
     else:
-        yield f"device = {FILL_IN}such as UUID=…; blkid shows it"
+        yield f"device = {FILL_IN}the block device, such as UUID=… as shown by blkid"
 
 
 def _mirror(at: _Here) -> Iterator[str]:
-    yield "# Its data can't be taken over in place: create a new mirror, and restore a backup into it."
+    yield (
+        "# A LifeKeeper mirror cannot be reused in place. Create a new mirror and restore a backup into it."
+    )
     yield 'kit = "mirror"'
     yield f"name = {_quoted(_mirror_name(at.resource, at.names))}"
     for node in at.nodes:
-        yield f"node.{_key(node)}.disk = {FILL_IN}a blank disk of {node}, by /dev/disk/by-id/…"
+        yield f"node.{_key(node)}.disk = {FILL_IN}a blank disk on {node}, as /dev/disk/by-id/…"
 
 
 def _route(at: _Here) -> Iterator[str]:
-    found = [address for each in (at.resource, *at.children) if (address := lcdstatus.address(each.id))]
+    addresses = [
+        address for resource in (at.resource, *at.children) if (address := lcdstatus.address(resource.id))
+    ]
     yield 'kit = "route"'
     yield (
-        f"destination = {_with_length(found[0])}"
-        if found
+        f"destination = {_with_length(addresses[0])}"
+        if addresses
         else f"destination = {FILL_IN}the virtual address, such as 10.1.0.10/32"
     )
-    yield 'route_tables_by = "vip"  # every table that has a route to it, as LifeKeeper does'
+    yield 'route_tables_by = "vip"  # update every route table with a route to it, like LifeKeeper'
 
 
 def _systemd(_: _Here) -> Iterator[str]:
@@ -248,12 +266,19 @@ def _systemd(_: _Here) -> Iterator[str]:
 
 def _generic(at: _Here) -> Iterator[str]:
     if at.resource.type not in {"", "app"}:
-        yield f"# There is no kit for LifeKeeper's type {one_line(at.resource.type)}: use scripts or a unit"
+        yield (
+            f"# No recovery kit matches the LifeKeeper type {one_line(at.resource.type)}. Use scripts "
+            "or a systemd unit."
+        )
     yield 'kit = "generic"'
     yield f"id = {_quoted(at.resource.id or at.resource.tag)}"
     for key in ("restore", "remove"):
-        yield f"{key} = {FILL_IN}the {key} script that LifeKeeper was given; it runs unchanged"
-    yield "# quick_check = and recover = likewise; without quick_check nothing watches it"
+        yield (
+            f"{key} = {FILL_IN}the {key} script used with LifeKeeper; a self-contained script runs unchanged"
+        )
+    yield (
+        "# Set quick_check and recover in the same way. Without quick_check, the resource is not monitored."
+    )
 
 
 KITS: Mapping[str, Callable[[_Here], Iterable[str]]] = {
@@ -278,7 +303,7 @@ def _with_length(address: str) -> str:
 
 
 def _key(name: str) -> str:
-    """A key of TOML; a dot would part it."""
+    """Return `name` as a TOML key, quoted if it contains special characters such as a dot."""
     return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _quoted(name)
 
 

@@ -1,7 +1,9 @@
-"""`kage node invite`: gives a new machine configuration and key, once `kage join` runs there.
+"""`kage node invite`: send the configuration and the cluster key to a new host that runs `kage join`.
 
-Keeps: they go to that node's addresses alone, and there to who has the invitation; the configuration is the
-one in force, or no agent ever ran here.
+Invariants:
+- The files are sent only to the configured addresses of the invited node, and only to a process that proves
+  that it has the invitation (a one-time secret).
+- The configuration that is sent is the active one, unless no agent has ever run on this node.
 """
 
 from __future__ import annotations
@@ -28,29 +30,33 @@ from agent.reconfig.history import HISTORY
 from agent.system.hostname import this_node
 
 CONNECT_S, PAUSE_S = 3.0, 1.0
-CONFIRM_S = 300.0  # for somebody who is asked there whether files may be replaced
+CONFIRM_S = 300.0  # Long enough for an operator on the new host to confirm that files may be replaced.
 MOST_ANSWER_BYTES = 1 << 16
 
 
 class NotYet(OSError):
-    """What it would be given is about to change."""
+    """The configuration file cannot be sent yet, because it is not known to be the active one."""
 
 
 def invite(options: Namespace) -> int:
-    """Show an invitation, and wait for the machine on which it is typed."""
+    """Run `kage node invite`: print a one-time invitation, and wait for the new host to join with it."""
     try:
         config = load_file(options.config, options.socket)
         if options.node not in config.cluster.nodes:
-            known = ", ".join(config.cluster.nodes)
-            complain(f"the cluster has no node {options.node}", f"it has {known}; kage node add adds one")
+            node_names = ", ".join(config.cluster.nodes)
+            complain(
+                f"{options.node} is not a node of this cluster",
+                f"the nodes are {node_names}; to add one, use `kage node add`",
+            )
             return exits.REFUSED
         if this_node([options.node], None):
             complain(
-                f"this machine is {options.node}",
-                "run this on another node of the cluster, and kage join on the new machine",
+                f"cannot invite {options.node}: it is the host on which this command is running",
+                "run this command on another node of the cluster, and `kage join` on the new host",
             )
             return exits.REFUSED
-        bundle_up(config, options.state_dir)  # what can't be read is told before anybody waits for it
+        # Report unreadable files now, before the operator starts to wait.
+        bundle_up(config, options.state_dir)
         return _wait(options, config)
     except ConfigError as error:
         complain(str(error), unread(options.config, "kage --config FILE node invite …"))
@@ -61,35 +67,42 @@ def invite(options: Namespace) -> int:
 
 
 def _wait(options: Namespace, config: Config) -> int:
-    """Until that machine has what it needs, or for as long as the invitation holds."""
-    node, until = options.node, time.monotonic() + options.timeout / 1_000
+    """Print a new invitation, and retry the invited node's addresses until it responds or time runs out."""
+    node, deadline = options.node, time.monotonic() + options.timeout / 1_000
     addresses = {str(path.addresses[node]): "" for path in config.paths if node in path.addresses}
     invitation = Invitation(config.paths[0].port)
     if options.json:
         print_json_line({"node": node, "invitation": str(invitation)})
     else:
         say(
-            f"the new machine needs the package, the host name {node}, and {' or '.join(addresses)} "
-            f"(other addresses: kage node replace)\nrun there: kage join\nthe invitation: {invitation}"
+            f"The new host needs the Kagemusha package, the host name {node}, and the address "
+            f"{' or '.join(addresses)} (to change addresses, use `kage node replace`).\nRun `kage join` "
+            f"on that host, and enter the following code.\nInvitation: {invitation}"
         )
     with ProgressLine(wanted=not options.json) as progress:
-        while time.monotonic() < until:
+        while time.monotonic() < deadline:
             for address in addresses:
                 try:
-                    answer = _give(invitation, address, options)
+                    response = _give(invitation, address, options)
                 except OSError as error:
-                    why = addresses[address] = _why_not(error, invitation.port)
-                    progress.tell(f"waits for {node}: {address}: {why}")
+                    reason = addresses[address] = _why_not(error, invitation.port)
+                    progress.tell(f"waiting for {node} at {address}: {reason}")
                 else:
-                    return _tell(options, answer)
+                    return _tell(options, response)
             time.sleep(PAUSE_S)
-    whys = "\n".join(f"{address}: {why}" for address, why in addresses.items())
-    complain(f"{node} didn't come\n{whys}", f"kage node invite {node} makes another invitation")
+    reasons = "\n".join(f"{address}: {reason}" for address, reason in addresses.items())
+    complain(
+        f"timed out waiting for {node} to join\n{reasons}",
+        f"run `kage node invite {node}` again to create a new invitation",
+    )
     return exits.TIMED_OUT
 
 
 def _give(invitation: Invitation, address: str, options: Namespace) -> AnswerReport:
-    """What the new machine answers; raises OSError while it doesn't wait there."""
+    """Send the configuration and key to `kage join` at `address`, and return its response.
+
+    Raise OSError if the transfer is not possible yet, for example because `kage join` is not listening.
+    """
     bundle = bundle_up(_in_force(options), options.state_dir)
     with (
         socket.create_connection((address, invitation.port), CONNECT_S) as sock,
@@ -101,20 +114,28 @@ def _give(invitation: Invitation, address: str, options: Namespace) -> AnswerRep
         try:
             return msgspec.json.decode(receive(connection, MOST_ANSWER_BYTES), type=AnswerReport)
         except msgspec.MsgspecError as error:
-            raise Unexpected(f"its answer can't be read: {error}") from error
+            raise Unexpected(f"cannot decode the response of the new host: {error}") from error
 
 
 def _in_force(options: Namespace) -> Config:
-    """The file, if the agent goes by it: a change of nodes waits for its restart. Raises NotYet."""
+    """Load the configuration file, and verify that it is the local agent's active configuration.
+
+    A membership change becomes active only when the agent has restarted. Raise ConfigNotActiveError if the
+    file is not active yet, or if the agent does not respond although it has run on this node before.
+    """
     config = load_file(options.config, options.socket)
     try:
-        in_force = AgentClient(options.socket).config().text
+        active_text = AgentClient(options.socket).config().text
     except Unreachable:
         if (options.state_dir / HISTORY).exists():
-            raise NotYet("the agent of this node doesn't answer: if it doesn't restart, start it") from None
+            raise NotYet(
+                "the agent on this node is not responding. Start it if it does not restart by itself."
+            ) from None
         return config
-    if in_force != config.text:
-        raise NotYet(f"{config.source} isn't in force here yet: kage status says why if it lasts")
+    if active_text != config.text:
+        raise NotYet(
+            f"{config.source} is not active on this node yet. If this persists, `kage status` shows why."
+        )
     return config
 
 
@@ -123,11 +144,17 @@ def _why_not(error: OSError, port: int) -> str:
         case NotYet() | Unexpected():
             return str(error)
         case ConnectionRefusedError():
-            return "kage join doesn't run there"
+            return "connection refused; `kage join` is not running on that host"
         case ssl.SSLError():
-            return "an agent runs there already, or kage join with another invitation"
+            return (
+                "TLS handshake failed; that host already runs an agent, or `kage join` with a "
+                "different invitation"
+            )
         case TimeoutError():
-            return f"no answer: is the machine up, and TCP port {port} open to this one?"
+            return (
+                f"no response; check that the host is up and that its TCP port {port} is reachable from "
+                "this node"
+            )
         case _:
             return error.strerror or str(error)
 
@@ -138,5 +165,8 @@ def _tell(options: Namespace, answer: AnswerReport) -> int:
     elif answer.accepted:
         say(f"{options.node}: {answer.text}")
     else:
-        complain(f"{options.node}: {answer.text}", f"then: kage node invite {options.node}")
+        complain(
+            f"{options.node}: {answer.text}",
+            f"fix the problem, then run `kage node invite {options.node}` again",
+        )
     return exits.OK if answer.accepted else exits.REFUSED

@@ -1,6 +1,8 @@
-"""`kage join`: a new machine gets its cluster's configuration and key from a node that has invited it.
+"""`kage join`: receive the cluster's configuration and key on a new host from `kage node invite`.
 
-Keeps: they come from who has the invitation; nothing is replaced without a question, or while an agent runs.
+Invariants:
+- The files are accepted only from a node that proves that it has the invitation (a one-time secret).
+- Existing files are replaced only after confirmation or with `--yes`, and never while an agent is running.
 """
 
 from __future__ import annotations
@@ -31,31 +33,41 @@ from agent.system.hostname import this_node
 from agent.system.instance_lock import AlreadyInUse, only_agent
 
 LOOK_S = 1.0
-STEP_S = 10.0  # for whoever connects to say what he has to
+STEP_S = 10.0  # The socket timeout for the handshake and the transfer, once a peer has connected.
 MOST_NAME_BYTES = 1_024
-MOST_LINES = 8  # over which a mail or a narrow window may have spread an invitation
-_NEWEST = "only the invitation of a kage node invite that still waits works: run kage join again with that"
+MOST_LINES = 8  # An email or a narrow terminal may have wrapped the invitation over several lines.
+_NEWEST = (
+    "an invitation is valid only while its `kage node invite` is still waiting; run `kage join` again "
+    "with the current invitation"
+)
 
 
 def join(options: Namespace) -> int:
-    """Ask for the invitation, and wait for the node that made it."""
+    """Run `kage join`: prompt for the invitation, and wait for the inviting node to connect."""
     try:
-        with only_agent((options.state_dir, options.socket.parent)):  # none starts with half of what it needs
+        # The lock prevents an agent from starting when only some of its files are installed.
+        with only_agent((options.state_dir, options.socket.parent)):
             return _wait(options, _ask())
     except AlreadyInUse:
         complain(
-            "an agent runs here, with a configuration and a key",
-            "kage status shows its cluster. To leave that for another one: systemctl disable --now kagemusha",
+            "cannot join a cluster: this host already runs an agent with a configuration and a cluster key",
+            "`kage status` shows its cluster. To join a different cluster, first run: systemctl "
+            "disable --now kagemusha",
         )
         return exits.REFUSED
     except BadInvitation as error:
-        complain(str(error), "kage node invite NODE shows one, on a node that works")
+        complain(
+            str(error), "to get an invitation, run `kage node invite NODE` on a working node of the cluster"
+        )
         return exits.USAGE
 
 
 def _ask() -> Invitation:
-    """On standard input: what stands on a command line is seen by everybody. Raises BadInvitation."""
-    text, prompt = "", "the invitation, which `kage node invite` shows on a node that works: "
+    """Read the invitation from standard input. Raise InvalidInvitationError if it is malformed.
+
+    The invitation is a secret, and a command-line argument would be visible to every user of the host.
+    """
+    text, prompt = "", "Enter the invitation that `kage node invite` printed on a working node: "
     for _ in range(MOST_LINES):
         if sys.stdin.isatty():
             sys.stderr.write(prompt)
@@ -65,50 +77,55 @@ def _ask() -> Invitation:
         if not line or count >= LETTERS or (count and not line.strip()):
             break
         if count:
-            prompt = f"that is {count} of its {LETTERS} letters and digits; the rest: "
+            prompt = f"Received {count} of {LETTERS} letters and digits. Enter the rest of the invitation: "
     return Invitation.read(text)
 
 
 def _wait(options: Namespace, invitation: Invitation) -> int:
-    """For the node that has the same invitation."""
-    port, until = invitation.port, time.monotonic() + options.timeout / 1_000
-    dual = socket.has_dualstack_ipv6()
-    family = socket.AF_INET6 if dual else socket.AF_INET
+    """Listen until a node with the same invitation connects, install its files, and return the exit code."""
+    port, deadline = invitation.port, time.monotonic() + options.timeout / 1_000
+    dual_stack = socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if dual_stack else socket.AF_INET
     try:
-        listener = socket.create_server(("", port), family=family, dualstack_ipv6=dual)
+        listener = socket.create_server(("", port), family=family, dualstack_ipv6=dual_stack)
     except OSError as error:
         complain(
-            f"TCP port {port}: {error.strerror}", f"end the program that has it: ss -ltnp sport = {port}"
+            f"cannot listen on TCP port {port}: {error.strerror}",
+            f"stop the program that uses the port; find it with: ss -ltnp sport = {port}",
         )
         return exits.REFUSED
-    guest, mistaken = None, False
+    inviter, saw_mismatch = None, False
     with listener, ProgressLine(wanted=not options.json) as progress:
         listener.settimeout(LOOK_S)
-        while guest is None and time.monotonic() < until:
-            progress.tell("waiting for the node that made the invitation")
+        while inviter is None and time.monotonic() < deadline:
+            progress.tell("waiting for the inviting node to connect")
             try:
-                guest = _meet(listener, invitation)
-            except _OtherInvitation as other:
-                if not mistaken:  # once: that node tries again every second
-                    complain(f"{other} came with another invitation", _NEWEST)
-                mistaken = True
-    if guest is not None:
-        with guest.connection:
-            return _answer(guest, options)
-    unreached = (
-        "an invitation works once. Does kage node invite still wait, does it name this machine's addresses "
-        f"(kage node replace sets them), and is TCP port {port} open to it?"
+                inviter = _meet(listener, invitation)
+            except _OtherInvitation as mismatch:
+                if not saw_mismatch:  # Warn only once, because the inviting node retries every second.
+                    complain(f"{mismatch} connected with a different invitation", _NEWEST)
+                saw_mismatch = True
+    if inviter is not None:
+        with inviter.connection:
+            return _answer(inviter, options)
+    unreachable_hint = (
+        "an invitation can be used only once. Check that `kage node invite` is still waiting, that it "
+        "shows this host's addresses (`kage node replace` sets them), and that the inviting node can "
+        f"reach TCP port {port} on this host."
     )
-    complain("no node came with this invitation", _NEWEST if mistaken else unreached)
+    complain(
+        "timed out waiting for a node to connect with this invitation",
+        _NEWEST if saw_mismatch else unreachable_hint,
+    )
     return exits.TIMED_OUT
 
 
 class _OtherInvitation(Exception):
-    """Who came has another one; says from which address."""
+    """A peer failed the TLS handshake, so it has a different invitation. The message is its IP address."""
 
 
 class _Guest(NamedTuple):
-    """The node that has the invitation."""
+    """An authenticated connection from the inviting node, with the invited node's name and the archive."""
 
     connection: ssl.SSLSocket
     invites: NodeId
@@ -116,54 +133,69 @@ class _Guest(NamedTuple):
 
 
 def _meet(listener: socket.socket, invitation: Invitation) -> _Guest | None:
-    """Whoever comes next, if he says all that he has to; raises _OtherInvitation."""
+    """Accept one connection, authenticate it with the invitation, and receive the node name and archive.
+
+    Return None if no peer connects in time or the transfer is incomplete. Raise _InvitationMismatchError on a
+    TLS error.
+    """
     try:
         sock, (address, *_) = listener.accept()
     except TimeoutError:
         return None
     sock.settimeout(STEP_S)
-    with ExitStack() as undo:
-        undo.callback(sock.close)
+    with ExitStack() as cleanup:
+        cleanup.callback(sock.close)
         try:
-            connection = undo.enter_context(invitation.secure(sock, serves=True))
+            connection = cleanup.enter_context(invitation.secure(sock, serves=True))
             node, archive = receive(connection, MOST_NAME_BYTES), receive(connection, 2 * MOST_BYTES)
         except ssl.SSLError:
             raise _OtherInvitation(address.removeprefix("::ffff:")) from None
         except OSError:
             return None
-        undo.pop_all()
+        cleanup.pop_all()
     return _Guest(connection, NodeId(node.decode(errors="replace")), archive)
 
 
 def _answer(guest: _Guest, options: Namespace) -> int:
-    """Put in place what it gives, and say what became of it, there too."""
-    answer = _take(guest, options)
-    send(guest.connection, msgspec.json.encode(answer))
+    """Install the received files, report the result on both hosts, and return the exit code."""
+    result = _take(guest, options)
+    send(guest.connection, msgspec.json.encode(result))
     if options.json:
-        print_json(answer)
-    elif answer.accepted:
-        say(f"{answer.text}\nnext: kage check, then: systemctl enable --now kagemusha")
+        print_json(result)
+    elif result.accepted:
+        say(f"{result.text}\nNext, run `kage check`, and then `systemctl enable --now kagemusha`.")
     else:
-        complain(answer.text, "nothing was changed")
-    return exits.OK if answer.accepted else exits.REFUSED
+        complain(result.text, "nothing was changed")
+    return exits.OK if result.accepted else exits.REFUSED
 
 
 def _take(guest: _Guest, options: Namespace) -> AnswerReport:
     node = guest.invites
     if this_node([node], options.node) is None:
         name = options.node or socket.gethostname()
-        why = f"this machine is called {name}, and {node} is invited: hostnamectl set-hostname {node}"
-        return AnswerReport(accepted=False, text=why)
+        reason = (
+            f"the invitation is for {node}, but the joining host is named {name}. Rename it with: "
+            f"hostnamectl set-hostname {node}"
+        )
+        return AnswerReport(accepted=False, text=reason)
     with tempfile.TemporaryDirectory(prefix="kage-join-") as folder:
         file = Path(folder) / "bundle"
         create_file(file, guest.archive)
         try:
             bundle = read_bundle(file, options.config)
-        except (BadArchive, ConfigError, KeyFileError) as error:  # of a newer version, say
-            return AnswerReport(accepted=False, text=f"this version of kage can't use it: {error}")
+        # For example, the inviting node runs a newer version.
+        except (BadArchive, ConfigError, KeyFileError) as error:
+            return AnswerReport(
+                accepted=False,
+                text="the version of kage on the joining host cannot use the configuration or key that "
+                f"it received: {error}",
+            )
     if bundle.unconfirmed(f"from {node}'s cluster", yes=options.yes):
-        return AnswerReport(accepted=False, text="files that are there already may not be replaced")
+        return AnswerReport(
+            accepted=False,
+            text="the joining host already has a configuration or key, and replacing it was not confirmed",
+        )
     bundle.put_in_place(options.state_dir)
     config = bundle.config
-    text = f"received {config.source} and {config.key_file} of the cluster {config.cluster.name}"
+    text = f"Received {config.source} and {config.key_file} for cluster {config.cluster.name}."
     return AnswerReport(accepted=True, text=text)

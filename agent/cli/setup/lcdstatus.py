@@ -1,7 +1,8 @@
-"""What LifeKeeper's `lcdstatus` prints, read: both its detailed display and the short one (`-e`, `-q`).
+"""Parses the output of LifeKeeper's `lcdstatus`, in both the detailed and the short format (`-e`, `-q`).
 
-Sources, LifeKeeper's public documentation: docs.us.sios.com/spslinux/9.6.0/en/topic/short-status-display and
-docs.us.sios.com/sps/8.10.2/en/topic/detailed-status-display.
+The formats are taken from LifeKeeper's public documentation:
+- docs.us.sios.com/spslinux/9.6.0/en/topic/short-status-display
+- docs.us.sios.com/sps/8.10.2/en/topic/detailed-status-display
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ from ipaddress import ip_address
 
 LONGEST_LINE = 1_000
 _STATES = r"(?:ISP|ISU|OSU|OSF|ILLSTATE|UNKNOWN)"
-# BACKUP  TAG  ID  STATE  PRIO  PRIMARY. A resource's depth is how far its tag stands to the right; some
-# versions draw a tree before it.
+# Matches a resource row of the short format: BACKUP  TAG  ID  STATE  PRIO  PRIMARY. The indentation of the
+# tag gives the resource's depth in the dependency tree. Some versions draw tree lines before the tag.
 _ROW = re.compile(
     rf"(?P<first>\S+)\s+(?:\|[-\u2013\u2014]*\s*)*(?P<tag>\S+)\s+(?:(?P<id>\S.*?)\s+)?{_STATES}"
     r"\s+(?P<priority>\d+|-+)\s+(?P<primary>\S+)\s*\Z"
@@ -34,122 +35,133 @@ _STRATEGY = re.compile(r"shutdown strategy is set to:\s*(?P<strategy>.*?)\.?\Z")
 
 
 class NotUnderstood(ValueError):
-    """The text isn't what `lcdstatus` prints; says why and what to do."""
+    """The input is not usable `lcdstatus` output. The message gives the reason and the next step."""
 
 
 @dataclass
 class LifekeeperResource:
-    """One resource; `type` is guessed from its id and tag where the short display doesn't tell."""
+    """A LifeKeeper resource as reported by `lcdstatus`.
+
+    The short format does not report `type`, so it is then guessed from the resource's ID and tag.
+    """
 
     tag: str
     id: str
     type: str
     depends_on: list[str] = field(default_factory=list)
-    priorities: dict[str, int] = field(default_factory=dict)  # by machine, as far as they are told
+    # Keyed by host name; has only the priorities that the output reveals.
+    priorities: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
 class Path:
-    """One comm path, from the machine that printed it to another one."""
+    """A LifeKeeper comm path from the host that ran `lcdstatus` to a peer."""
 
     machine: str
-    type: str  # TCP, or TTY, a serial line
-    here: str  # addresses
-    there: str
+    type: str  # "TCP", or "TTY" for a serial line.
+    here: str  # The local IP address, or the device of a serial line.
+    there: str  # The peer's IP address; empty for a serial line.
 
 
 @dataclass
 class Printed:
-    """Everything that was understood."""
+    """The hosts, resources and comm paths parsed from the output of `lcdstatus`."""
 
-    here: str = ""  # the machine that printed it; empty: it doesn't say
+    here: str = ""  # The host that ran `lcdstatus`; empty if the output does not name it.
     machines: list[str] = field(default_factory=list)
     resources: dict[str, LifekeeperResource] = field(default_factory=dict)
     paths: list[Path] = field(default_factory=list)
-    shutdown: str = ""  # its strategy
+    shutdown: str = ""  # LifeKeeper's shutdown strategy; empty if it is not reported.
 
 
 def read(text: str, here: str = "") -> Printed:
-    """Understand it; `here` is the machine that printed it, if that is known. Raises NotUnderstood."""
+    """Parse the output of `lcdstatus`. `local_host` names the host that ran the command, if it is known.
+
+    Raise LcdstatusParseError if the output has no resources, does not identify the local host, or names fewer
+    than two hosts.
+    """
     lines = [line[:LONGEST_LINE] for line in text.splitlines()]
-    printed = (
+    status = (
         _read_detailed(lines) if any(_RESOURCE.match(line.strip()) for line in lines) else _read_short(lines)
     )
-    if not printed.resources:
-        raise NotUnderstood("no resource is in it; give what `lcdstatus` or `lcdstatus -e` prints, all of it")
-    _find_here(printed, here)
-    return printed
+    if not status.resources:
+        raise NotUnderstood(
+            "the input lists no LifeKeeper resources. Provide the complete output of `lcdstatus` or "
+            "`lcdstatus -e`."
+        )
+    _find_here(status, here)
+    return status
 
 
 def _read_detailed(lines: Iterable[str]) -> Printed:
-    printed, resource = Printed(), LifekeeperResource("", "", "")
+    status, resource = Printed(), LifekeeperResource("", "", "")
     for line in map(str.strip, lines):
-        if found := _RESOURCE.match(line):
-            new = LifekeeperResource(found["tag"], found["id"], found["type"])
-            resource = printed.resources.setdefault(
-                new.tag, new
-            )  # a common child may stand under each parent
-        elif found := _CHILDREN.match(line):
-            resource.depends_on += [tag for tag in re.split(r"[\s,]+", found["tags"]) if tag]
-        elif found := _HERE.match(line):
-            resource.priorities[""] = int(found["priority"])
-        elif found := _THERE.match(line):
-            resource.priorities[found["machine"]] = int(found["priority"])
-        elif found := _PATH.match(line):
-            printed.paths.append(_path(found))
-        elif found := _MACHINE.match(line):
-            printed.machines.append(found["machine"])
-        elif found := _STRATEGY.search(line):
-            printed.shutdown = found["strategy"]
-    return printed
+        if match := _RESOURCE.match(line):
+            new = LifekeeperResource(match["tag"], match["id"], match["type"])
+            # A shared dependency can be listed once under each of its parents.
+            resource = status.resources.setdefault(new.tag, new)
+        elif match := _CHILDREN.match(line):
+            resource.depends_on += [tag for tag in re.split(r"[\s,]+", match["tags"]) if tag]
+        elif match := _HERE.match(line):
+            resource.priorities[""] = int(match["priority"])
+        elif match := _THERE.match(line):
+            resource.priorities[match["machine"]] = int(match["priority"])
+        elif match := _PATH.match(line):
+            status.paths.append(_path(match))
+        elif match := _MACHINE.match(line):
+            status.machines.append(match["machine"])
+        elif match := _STRATEGY.search(line):
+            status.shutdown = match["strategy"]
+    return status
 
 
 def _read_short(lines: Iterable[str]) -> Printed:
-    printed, local, above = (
-        Printed(),
-        False,
-        list[tuple[int, str]](),
-    )  # the tags above this one, and where they stand
+    # `ancestors` is a stack of (column, tag) for the resources above the current row in the dependency tree.
+    status, local, ancestors = Printed(), False, list[tuple[int, str]]()
     for line in lines:
         if line.split()[:2] in (["LOCAL", "TAG"], ["BACKUP", "TAG"]):
-            local, above = line.startswith("LOCAL"), []
-        elif found := _ROW_OF_PATH.match(line):
-            printed.paths.append(_path(found))
-        elif found := _ROW.match(line):
-            tag, column = found["tag"], found.start("tag")
-            while above and above[-1][0] >= column:
-                above.pop()
-            if above:
-                printed.resources[above[-1][1]].depends_on.append(tag)
-            above.append((column, tag))
-            resource = printed.resources.setdefault(tag, LifekeeperResource(tag, found["id"] or tag, ""))
+            local, ancestors = line.startswith("LOCAL"), []
+        elif match := _ROW_OF_PATH.match(line):
+            status.paths.append(_path(match))
+        elif match := _ROW.match(line):
+            tag, column = match["tag"], match.start("tag")
+            while ancestors and ancestors[-1][0] >= column:
+                ancestors.pop()
+            if ancestors:
+                status.resources[ancestors[-1][1]].depends_on.append(tag)
+            ancestors.append((column, tag))
+            resource = status.resources.setdefault(tag, LifekeeperResource(tag, match["id"] or tag, ""))
             resource.type = _guess(resource)
             if local:
-                printed.here = found["first"]
-            _order(resource, found, local=local)
-    return printed
+                status.here = match["first"]
+            _order(resource, match, local=local)
+    return status
 
 
 def _order(resource: LifekeeperResource, row: re.Match[str], *, local: bool) -> None:
-    """Which machines may run it, the primary one first, as far as one row tells."""
+    """Record the host priorities that one row of the short format implies, with the primary host first.
+
+    The local host's priority is stored under the key "" until its name is known.
+    """
     priority = int(row["priority"]) if row["priority"].isdigit() else 1
     resource.priorities.setdefault("", priority)
-    if not local and row["first"].strip("-"):  # dashes: there is no further one
+    # Dashes in the BACKUP column mean that there is no backup host.
+    if not local and row["first"].strip("-"):
         resource.priorities.setdefault(row["first"], priority + 1)
     resource.priorities[row["primary"]] = 0
 
 
 def _path(found: re.Match[str]) -> Path:
-    here, _, there = found["addresses"].partition("/")
+    local_address, _, peer_address = found["addresses"].partition("/")
     if found["type"] == "TCP":
-        return Path(found["machine"], "TCP", here, there)
+        return Path(found["machine"], "TCP", local_address, peer_address)
     return Path(found["machine"], found["type"], found["addresses"], "")
 
 
 def _guess(resource: LifekeeperResource) -> str:
-    """A resource's type, by LifeKeeper's own names, from how it names what it creates."""
-    for start, kind in (("datarep", "netraid"), ("device", "device"), ("disk", "disk"), ("ec2", "ec2")):
-        if resource.tag.startswith(start):
+    """Guess a resource's LifeKeeper type from LifeKeeper's default naming of tags and IDs; "" if unknown."""
+    for prefix, kind in (("datarep", "netraid"), ("device", "device"), ("disk", "disk"), ("ec2", "ec2")):
+        if resource.tag.startswith(prefix):
             return kind
     if address(resource.id):
         return "ip"
@@ -157,7 +169,7 @@ def _guess(resource: LifekeeperResource) -> str:
 
 
 def address(text: str) -> str:
-    """The IP address in a resource's id, such as IP-10.1.0.10; empty if there is none."""
+    """Return the IP address in a resource ID such as `IP-10.1.0.10`, or "" if it contains none."""
     try:
         return str(ip_address(text.removeprefix("IP-")))
     except ValueError:
@@ -165,21 +177,30 @@ def address(text: str) -> str:
 
 
 def _find_here(printed: Printed, given: str) -> None:
-    """Name the machine that printed it, and all of them."""
-    others = dict.fromkeys(path.machine for path in printed.paths)
+    """Determine which host ran `lcdstatus`, and complete the list of hosts and the local priorities.
+
+    `given` is the host name from `--node`, which takes precedence. Raise LcdstatusParseError if the local
+    host cannot be determined or there are fewer than two hosts.
+    """
+    peers = dict.fromkeys(path.machine for path in printed.paths)
     named = dict.fromkeys(
         [
             *printed.machines,
-            *(name for each in printed.resources.values() for name in each.priorities if name),
+            *(name for resource in printed.resources.values() for name in resource.priorities if name),
         ]
     )
-    left = [name for name in named if name not in others]
-    printed.here = given or printed.here or (left[0] if len(left) == 1 else "")
+    candidates = [name for name in named if name not in peers]
+    printed.here = given or printed.here or (candidates[0] if len(candidates) == 1 else "")
     if not printed.here:
-        raise NotUnderstood("it doesn't say which machine printed it; name that machine: --node NODE")
+        raise NotUnderstood(
+            "cannot determine on which host lcdstatus was run. Specify that host with --node NODE."
+        )
     for resource in printed.resources.values():
         local = resource.priorities.pop("", 1)
         resource.priorities.setdefault(printed.here, local)
-    printed.machines = list(dict.fromkeys([printed.here, *others, *named]))
+    printed.machines = list(dict.fromkeys([printed.here, *peers, *named]))
     if len(printed.machines) < 2:
-        raise NotUnderstood("it names one machine only; print it while LifeKeeper has its comm paths")
+        raise NotUnderstood(
+            "the lcdstatus output names only one host. Run lcdstatus while LifeKeeper's comm paths are "
+            "configured."
+        )

@@ -1,4 +1,4 @@
-"""`kage notify test`: do notices get to their destinations from here? It needs no agent."""
+"""`kage notify test`: send test notifications directly from this host, without a running agent."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from agent.system.hostname import this_node
 from agent.system.text import one_line
 from recovery_kits.registry import kits
 
-WITHIN_S = 60.0  # each destination
+WITHIN_S = 60.0  # The timeout for each destination.
 
 
 def send_tests(options: Namespace) -> int:
-    """Send a test notice to one destination, or to each, whatever its filters; side by side."""
+    """Send a test notification to the named destination or to all concurrently, ignoring their filters."""
     try:
         config = load(options.config, kits())
     except ConfigError as exc:
@@ -37,29 +37,36 @@ def send_tests(options: Namespace) -> int:
     chosen = [setup for setup in config.notify if options.name in (None, setup.name)]
     if not chosen:
         names = ", ".join(setup.name for setup in config.notify)
-        what = f'no destination is called "{options.name}"' if options.name else "there is no destination"
+        error = (
+            f'unknown notification destination "{options.name}"'
+            if options.name
+            else "no notification destination is configured"
+        )
         complain(
-            what, f"there are: {names}" if names else "write a table [notify.NAME] into the configuration"
+            error,
+            f"the configured destinations are {names}"
+            if names
+            else "add a [notify.NAME] table to the configuration",
         )
         return exits.USAGE
-    node = this_node(config.cluster.nodes, options.node) or options.node or "(none of the nodes)"
+    node = this_node(config.cluster.nodes, options.node) or options.node or "(unknown node)"
     results = asyncio.run(_send_all(config, chosen, node))
     if options.json:
         print_json(results)
     else:
-        sys.stdout.write("".join(f"{_line(each)}\n" for each in results))
-    return exits.OK if all(each.sent for each in results) else exits.REFUSED
+        sys.stdout.write("".join(f"{_line(result)}\n" for result in results))
+    return exits.OK if all(result.sent for result in results) else exits.REFUSED
 
 
 async def _send_all(config: Config, chosen: Sequence[NotifySetup], node: str) -> list[NotifyTestView]:
     with closing(Sessions(config)) as sessions:
-        return list(await asyncio.gather(*(_send(config, each, node, sessions) for each in chosen)))
+        return list(await asyncio.gather(*(_send(config, setup, node, sessions) for setup in chosen)))
 
 
 async def _send(config: Config, setup: NotifySetup, node: str, sessions: Sessions) -> NotifyTestView:
-    cluster, began = config.cluster.name, time.monotonic()
+    cluster, started_at = config.cluster.name, time.monotonic()
     destination = open_destination(setup, cluster, node, sessions)
-    why = ""
+    failure = ""
     try:
         async with asyncio.timeout(WITHIN_S):
             if isinstance(destination, CloudWatch):
@@ -67,13 +74,15 @@ async def _send(config: Config, setup: NotifySetup, node: str, sessions: Session
             else:
                 await destination.send(sample_message(node, cluster, setup.table.language))
     except NotSent as error:
-        why = str(error)
+        failure = str(error)
     except TimeoutError:
-        why = f"no answer within {WITHIN_S:g} s"
-    took_ms = round((time.monotonic() - began) * 1_000)
-    return NotifyTestView(name=setup.name, kind=setup.table.kind, sent=not why, why=why, took_ms=took_ms)
+        failure = f"the destination did not respond within {WITHIN_S:g} s"
+    took_ms = round((time.monotonic() - started_at) * 1_000)
+    return NotifyTestView(
+        name=setup.name, kind=setup.table.kind, sent=not failure, why=failure, took_ms=took_ms
+    )
 
 
 def _line(result: NotifyTestView) -> str:
-    came = f"sent in {result.took_ms} ms" if result.sent else f"failed: {one_line(result.why)}"
-    return f"{result.name} ({result.kind}): {came}"
+    outcome = f"sent in {result.took_ms} ms" if result.sent else f"failed: {one_line(result.why)}"
+    return f"{result.name} ({result.kind}): {outcome}"

@@ -1,4 +1,4 @@
-"""`kage upgrade --plan`: the commands that upgrade the whole cluster, in the order in which to give them."""
+"""`kage upgrade --plan`: print the commands for a rolling upgrade of the cluster, in execution order."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from agent.system.text import plain
 
 
 def show_plan(options: Namespace) -> int:
-    """Print it; nothing is done."""
+    """Print the warnings to resolve first, and then each node's upgrade commands, without running them."""
     client = AgentClient(options.socket)
     status, notes = client.status(), client.config().notes
     steps = list(upgrade_steps(status, str(options.package)))
@@ -26,12 +26,15 @@ def show_plan(options: Namespace) -> int:
 
 
 def _text(steps: list[UpgradeStep], unsettled: list[str]) -> str:
-    lines = [f"# {each}" for each in unsettled]
+    lines = [f"# {warning}" for warning in unsettled]
     for step in steps:
-        runs = f"runs {', '.join(step.runs)}" if step.runs else "runs nothing"
+        runs = f"runs {', '.join(step.runs)}" if step.runs else "runs no hierarchies"
         head = f"# {step.node}, {step.version or 'version unknown'}, {runs}"
         lines += [f"{head}: {step.why_not}" if step.why_not else head, *step.commands]
     lines += [
-        "# Continue with the next node when kage status shows the previous one up, with no new warning."
+        (
+            "# Continue with the next node when `kage status` shows the previous one as up, with no new "
+            "warnings."
+        )
     ]
     return "\n".join(lines) + "\n"
