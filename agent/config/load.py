@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+from agent.config.aliases import resolve_aliases
 from agent.config.errors import Borne, ConfigError, Excess, Loopback, Problem
 from agent.config.model import AwsSetup, Config, PathAddresses, SelfFence, SelfFenceTable
 from agent.config.resolve import (
@@ -141,6 +142,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
     if rejected := _not_borne(oversize, borne):
         raise ConfigError(source, [Problem(0, show_key(where), reason) for where, reason in rejected])
     problems = Problems(lines)
+    aliased_keys = resolve_aliases(document, kits, problems)
     draft = _read_all(document, kits, problems)
     runnable = [*draft.hierarchies, *(pool.instance for pool in draft.pools)]
     violations = oversize | _too_many_voting(draft.nodes)
@@ -190,6 +192,7 @@ def parse(text: str, source: Path, kits: Kits, borne: Collection[Borne] | None =
             *address_warnings.notes(draft.hierarchies),
             *(f"{show_key(where)}: {reason}" for where, reason in violations.values()),
         ),
+        aliased_keys=aliased_keys,
         borne=tuple(violations),
     )
 

@@ -147,6 +147,8 @@ class Config:
     after: Mapping[HierarchyId, tuple[HierarchyId, ...]] = field(default_factory=dict)
     notes: tuple[str, ...] = ()  # Warnings about settings that are valid but risky.
     borne: tuple[Borne, ...] = ()  # Grandfathered violations, which were active before their check existed.
+    # Paths of the keys that the file spells in a way that earlier releases cannot read.
+    aliased_keys: tuple[str, ...] = field(default=(), compare=False)
 
     @property
     def arbiters(self) -> tuple[ArbiterParameters, ...]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from agent.config.aliases import ALIASES, Aliases
 from agent.config.load import MOST_HIERARCHIES, MOST_RESOURCES, MOST_VOTING
 from agent.config.model import AwsSetup, SelfFenceTable
 from agent.config.resolve.managed_pools import InstancesTable
@@ -30,6 +31,9 @@ from agent.config.toml.durations import format_duration
 from agent.config.toml.reader import Parameter, inner_table, parameters_of
 from agent.config.toml.values import Duration, expected, show, unwrap
 
+# An original key has the same alias in every built-in table that contains it.
+_ALL_ALIASES = {original: alias for aliases in ALIASES.values() for original, alias in aliases.items()}
+
 _INTRODUCTION = f"""\
 # cluster.toml
 
@@ -41,6 +45,8 @@ it, with the line and the key.
 - A duration is a string with a number and a unit (`ms`, `s`, `min` or `h`), such as `"30s"`.
 - A name has at most 63 characters: letters, digits, `-`, `_` and `.`.
 - Paths must be absolute.
+- Some keys have two spellings with the same meaning. A table may contain only one of them. Earlier releases
+  read only the one after "Also spelled", so the other is rejected until every node has been upgraded.
 - A cluster has at most {MOST_VOTING} voting nodes, {MOST_HIERARCHIES} hierarchies and \
 {MOST_RESOURCES:,} resources.
 """
@@ -142,9 +148,9 @@ def reference() -> str:
     return "\n".join(sections)
 
 
-def table_of(cls: type[Any]) -> str:
+def table_of(cls: type[Any], aliases: Aliases = _ALL_ALIASES) -> str:
     """Return a Markdown table that documents every TOML key of the dataclass `cls`."""
-    rows = [_row(parameter) for parameter in parameters_of(cls).values()]
+    rows = [_row(parameter, aliases.get(parameter.key)) for parameter in parameters_of(cls).values()]
     return "\n".join(["| key | value | default | description |", "|---|---|---|---|", *rows])
 
 
@@ -152,8 +158,11 @@ def _section(title: str, cls: type[Any], note: str = "", level: str = "##") -> s
     return "\n".join([f"{level} `{title}`\n", *([note] if note else []), table_of(cls), ""])
 
 
-def _row(parameter: Parameter) -> str:
-    cells = (f"`{parameter.key}`", written(parameter), _default(parameter), parameter.description)
+def _row(parameter: Parameter, alias: str | None) -> str:
+    description = (
+        f"{parameter.description} Also spelled `{parameter.key}`." if alias else parameter.description
+    )
+    cells = (f"`{alias or parameter.key}`", written(parameter), _default(parameter), description)
     return f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |"
 
 

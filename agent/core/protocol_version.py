@@ -40,12 +40,13 @@ from agent.core.messages import (
 )
 
 FIRST = 1  # the version of the first release, whose heartbeats announce none
-NEWEST = 2  # the version of this agent
+NEWEST = 3  # the version of this agent
 MAINTENANCE = 2  # the first version that supports maintenance
 # The first version that reads an extended lease from the arbiter's record (`authority.extended_lease`).
 LONG_VOTES = 2
 # The first version that checks the voter list in the arbiter's record (`authority.membership`).
 VOTER_LISTS = 2
+KEY_ALIASES = 3  # the first version that reads the key spellings of `agent.config.aliases`
 
 _T = TypeVar("_T")
 # Types that are the same in every version; they make up most of a report.

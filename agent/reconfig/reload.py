@@ -209,6 +209,7 @@ class Reloader:
             await self._settled(SETTLE_LIMIT_S)
             try:
                 config = await self.judge.read(text, name)
+                await self.judge.check_readable_everywhere(config)
                 if config.digest == self._context.config.digest:
                     summary = say("would-change-nothing", source=str(self._source), digest=config.digest)
                     if config.text != self._context.config.text:
@@ -276,7 +277,7 @@ class Reloader:
             # The first phase of the apply checked the other conditions for a restart. If one of them has
             # ceased to hold since, the rolling restart waits for it.
             result = await self._reload(
-                asked=True, may_restart=lambda needs: not (needs.touched or needs.harm)
+                asked=True, previewed=True, may_restart=lambda needs: not (needs.touched or needs.harm)
             )
             if not result.accepted:
                 with suppress(OSError):  # If this fails, the file is reported as rejected until it changes.
@@ -287,17 +288,24 @@ class Reloader:
             return result
 
     async def _reload(
-        self, *, asked: bool, may_restart: Callable[[NeedsRestart], bool] = lambda _: False
+        self,
+        *,
+        asked: bool,
+        previewed: bool = False,
+        may_restart: Callable[[NeedsRestart], bool] = lambda _: False,
     ) -> Result:
         """Read the configuration file, and activate it, schedule a rolling restart for it, or reject it.
 
         `explicit` means that an operator requested the change. `may_restart` decides whether a change that
-        requires a restart is scheduled or rejected.
+        requires a restart is scheduled or rejected. `previewed` means that the cluster has already accepted
+        the text, so the other nodes can read it.
         """
         digest, before = "", self._context.config
         try:
             config = await self.judge.read()
             digest = config.digest
+            if not previewed:
+                await self.judge.check_readable_everywhere(config)
             try:
                 status, message = Status.DONE, await self._put_in_force(config, asked=asked)
                 await self._drop_what_waits()

@@ -7,14 +7,16 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from agent.comm.rpc import EMPTY, Method, json_of
 from agent.config.diff import InService, Plan, plan
 from agent.config.errors import ConfigError
 from agent.config.load import parse, read_text
 from agent.config.model import Config
-from agent.config.resolve.workers import seen_by
+from agent.config.resolve.workers import is_worker, seen_by
 from agent.core.ids import NodeId, Tag
 from agent.core.node import Node
 from agent.core.phrases import Words, say
+from agent.core.protocol_version import KEY_ALIASES, NEWEST
 from agent.executor.factory import KitBroken
 from agent.executor.preflight import objections
 from agent.fencing.secretfiles import exposed_by
@@ -31,6 +33,12 @@ from recovery_kits.registry import kits
 
 LOOKS = 3  # Validation is repeated up to this many times if resources start or stop during it.
 AGREE_S = 5.0  # the time to wait for the heartbeat of a peer that has only just reloaded
+
+PROTOCOL_VERSION = Method("protocol-version", EMPTY, json_of(int), 2.0)
+
+
+async def _report_protocol_version(_request: None) -> int:
+    return NEWEST
 
 
 class Refusal(Exception):
@@ -73,6 +81,7 @@ class ChangeValidator:
     ) -> None:
         self._context, self._node, self._disk, self._beginning = context, node, disk, beginning
         self._build_kits, self._notices = build_kits, notices
+        context.rpc.register(PROTOCOL_VERSION, _report_protocol_version)
 
     async def read(self, text: str | None = None, name: str = "") -> Config:
         """Parse the configuration file, or `text` if it is given, and return this node's view of it.
@@ -98,6 +107,22 @@ class ChangeValidator:
             me, nodes = self._context.me, sorted(config.cluster.nodes)
             raise Refusal(say("config-lacks-node", source=str(source), node=me, nodes=nodes))
         return config
+
+    async def check_readable_everywhere(self, config: Config) -> None:
+        """Raise ConfigRejectedError if `config` introduces key spellings that another node may not read.
+
+        A voting node is judged by its last known protocol version. Workers send no heartbeats, so they are
+        queried, and a worker that does not respond counts as too old.
+        """
+        context = self._context
+        if not config.aliased_keys or context.config.aliased_keys or is_worker(context.me, context.config):
+            return
+        workers = [node for node in context.config.guests if node in config.guests]
+        voters = [node for node in context.peers if node in config.cluster.nodes]
+        replies, _ = await context.rpc.call_all(workers, PROTOCOL_VERSION, None)
+        versions = {**replies, **{node: context.cluster.protocol_version(node) for node in voters}}
+        if too_old := [node for node in (*voters, *workers) if versions.get(node, 0) < KEY_ALIASES]:
+            raise Refusal(say("config-alias-unsupported", keys=config.aliased_keys, nodes=too_old))
 
     async def examine(self, config: Config) -> tuple[Plan, Mapping[Tag, Kit[Any]]]:
         """Validate `config`, and return the plan for activating it and the kits built from it.

@@ -6,6 +6,7 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
+from agent.config.aliases import resolve_aliases
 from agent.config.reference import table_of
 from agent.config.resolve.pool_references import read_pools
 from agent.config.resolve.resources import read_resource
@@ -65,6 +66,7 @@ def _permissions(kind: str, folder: str) -> Iterator[str]:
 def _needed(kind: str, example: Path) -> Iterator[Permission]:
     text = example.read_text()
     document, problems = tomllib.loads(text), Problems(find_lines(text))
+    resolve_aliases(document, kits(), problems)
     pools = read_pools(document, problems)
     for hierarchy, tables in document["hierarchy"].items():
         for tag, table in tables["resource"].items():

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from agent.core.events import LifelineReady
 from agent.core.ids import FOREVER, Instant
-from agent.core.protocol_version import NEWEST
+from agent.core.protocol_version import FIRST
 from tests.simulated.machine import Agent, Machine
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ class Lifeline:
 
     def ready(self, machine: Machine, speaks: int) -> LifelineReady:
         """What an agent finds that starts; an older one knows of no note."""
-        at, left = machine.clock(self._world.now), machine.left_running if speaks == NEWEST else ()
+        at, left = machine.clock(self._world.now), machine.left_running if speaks > FIRST else ()
         if self._world.setting.guarded:
             return LifelineReady(at, machine.bites_at is not None, left)
         return LifelineReady(at, True, left, self._takes_ms[-1])

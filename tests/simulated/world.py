@@ -44,7 +44,7 @@ from agent.core.messages import Command, Register
 from agent.core.model import Cluster
 from agent.core.node import Node
 from agent.core.policy.shutdown import left_running
-from agent.core.protocol_version import NEWEST
+from agent.core.protocol_version import FIRST
 from agent.i18n import texts
 from tests.simulated.agenda import Call
 from tests.simulated.arbiter import Arbiter
@@ -292,7 +292,7 @@ class World(Machines):
         if machine.unaware and machine.slept is agent:
             machine.unaware, machine.woke_at = False, self.now
         effects = agent.node.step(event)
-        if agent.node.state.speaks == NEWEST:
+        if agent.node.state.speaks > FIRST:
             machine.left_running = left_running(agent.node.parts)
         for rule in self.rules:
             rule.stepped(machine, agent, event, effects)

@@ -12,6 +12,7 @@ from pathlib import Path
 from agent.api.reports import KitReport, KitView, ParameterView
 from agent.cli import exits
 from agent.cli.ui.terminal import complain, print_json, say
+from agent.config.aliases import kit_aliases
 from agent.config.reference import default_of, written
 from agent.config.toml.durations import format_duration
 from agent.config.toml.reader import parameters_of
@@ -86,7 +87,7 @@ def _of_kit(kind: str) -> KitReport:
         summary=kit.summary,
         parameters=[
             ParameterView(
-                key=parameter.key,
+                key=kit_aliases(kind).get(parameter.key, parameter.key),
                 write=written(parameter),
                 required=parameter.required,
                 default=default_of(parameter),

@@ -134,7 +134,8 @@ def refuse_unknown(keys: Iterable[str], known: Iterable[str], where: Where, prob
     for key in keys:
         if key in known:
             continue
-        hint = did_you_mean(key, known) or f"; valid keys: {', '.join(sorted(known))}"
+        valid = [problems.spellings.get((*where, name), name) for name in known]
+        hint = did_you_mean(key, valid) or f"; valid keys: {', '.join(sorted(valid))}"
         problems.add((*where, key), f"unknown key{hint}")
 
 

@@ -58,11 +58,17 @@ class Problems:
     """Collector of validation errors, which drops duplicates. `lines` maps key paths to line numbers."""
 
     lines: dict[Where, int]
+    # The spelling to show for the last key of a path, where it differs. See `agent.config.aliases`.
+    spellings: dict[Where, str] = field(default_factory=dict)
     _found: dict[Problem, None] = field(default_factory=dict)
 
     def add(self, where: Where, message: str) -> None:
         """Record a validation error at the key path `where`."""
-        self._found[Problem(self.line_of(where), show_key(where), message)] = None
+        self._found[Problem(self.line_of(where), show_key(self.spelled(where)), message)] = None
+
+    def spelled(self, where: Where) -> Where:
+        """Return a key path in the spelling that the file uses, or should use."""
+        return tuple(self.spellings.get(where[: depth + 1], key) for depth, key in enumerate(where))
 
     @property
     def are_many(self) -> bool:
@@ -74,6 +80,7 @@ class Problems:
 
     def line_of(self, where: Where) -> int:
         """Return the line of a key path, falling back to its nearest enclosing table, and then to 0."""
+        where = self.spelled(where)
         while where and where not in self.lines:
             where = where[:-1]
         return self.lines.get(where, 0)
