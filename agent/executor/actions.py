@@ -1,10 +1,10 @@
-"""Runs kits' actions as tasks, each with an owner, a time limit and one end.
+"""Runs the actions of recovery kits (restore, remove, check and so on) as supervised tasks with timeouts.
 
-Keeps:
-- for every `StartAction` exactly one `ActionFinished` follows, however the kit behaves;
-- nothing of an ended action goes on running, as far as the kernel lets a process be killed;
-- progress that a kit reports renews an action's limit, and never beyond its `most_ms`;
-- however many actions begin or end at once, the event loop serves heartbeats between any two.
+Invariants:
+- Every `StartAction` is followed by exactly one `ActionFinished`, however the kit behaves.
+- A finished action leaves nothing running, unless the kernel does not allow a process to be killed.
+- A progress report from the kit restarts the action's timeout, but never extends it beyond `most_ms`.
+- However many actions start or finish at once, the event loop can serve heartbeats between any two.
 """
 
 from __future__ import annotations
@@ -24,11 +24,13 @@ from agent.executor.fault_injection import FaultInjector
 from recovery_kits.contract import Check, Kit, KitError, Unanswered, WorksInPart
 from recovery_kits.linux.exhaustion import is_shortage
 
-GIVE_UP_S = 10.0  # for a kit to end after it was cancelled: kill grace included
-MANY_ENDS = 8  # where so many more wait to be told, the core decides after them
-MOST_DETAIL, MOST_HEAD = 2_000, 200  # characters, and how many of them of the beginning
+GIVE_UP_S = 10.0  # How long a cancelled action may take to exit, including the grace period before SIGKILL.
+MANY_ENDS = 8  # If at least this many more results are queued, the core defers its decision until later ones.
+# The maximum length of a failure detail in characters, and how many of those are taken from its start.
+MOST_DETAIL, MOST_HEAD = 2_000, 200
 
-# Where what can't be known moves nothing: of a remove nothing else would follow.
+# Actions that report UNKNOWN instead of FAILED if the host runs out of memory, descriptors or disk space, so
+# that the shortage causes no failover. A remove is excluded, because nothing would follow an unknown result.
 MAY_BE_UNKNOWN = frozenset({Action.CHECK, Action.RESTORE, Action.RECOVER, Action.REASSERT})
 
 _journal = logging.getLogger(__name__)
@@ -41,40 +43,40 @@ def _future() -> asyncio.Future[None]:
 
 @dataclass
 class _Doing:
-    """An action in progress, by the event loop's clock."""
+    """The state of an action in progress. Times are in seconds on the event loop's clock."""
 
     order: StartAction
-    cancelled: asyncio.Future[None] = field(default_factory=_future)  # done: it shall end early
+    cancelled: asyncio.Future[None] = field(default_factory=_future)  # Resolved to request cancellation.
     began_s: float = 0.0
-    until_s: float = math.inf  # then its time is over
-    progress: str = ""  # what its kit said last
+    until_s: float = math.inf  # The time at which the action times out.
+    progress: str = ""  # The kit's most recent progress message.
 
     def begin(self, now_s: float) -> None:
-        """Its time begins."""
+        """Record the action's start time and set its deadline."""
         self.began_s, self.until_s = now_s, now_s + self.order.limit_ms / 1_000
 
     def progressed(self, text: str, now_s: float) -> None:
-        """Its limit counts from now."""
+        """Record a progress message and restart the timeout, up to the action's maximum total duration."""
         self.progress = text
-        most_s = self.began_s + self.order.most_ms / 1_000
-        self.until_s = max(self.until_s, min(now_s + self.order.limit_ms / 1_000, most_s))
+        max_deadline_s = self.began_s + self.order.most_ms / 1_000
+        self.until_s = max(self.until_s, min(now_s + self.order.limit_ms / 1_000, max_deadline_s))
 
     def out_of_time(self) -> str:
-        """Why it was ended."""
-        ended = f"not done within {round(self.until_s - self.began_s, 2):g} s; ended"
-        return f"{ended}; its last progress: {self.progress}" if self.progress else ended
+        """Return the failure detail for an action that timed out, including its last progress message."""
+        detail = f"timed out after {round(self.until_s - self.began_s, 2):g} s and was cancelled"
+        return f"{detail}; last reported progress: {self.progress}" if self.progress else detail
 
 
 async def _at_once(_tag: Tag) -> None:
-    """Where kits have no duties."""
+    """Return immediately. This is the default for callers that run no background tasks to wait for."""
 
 
 def _ended(_tag: Tag) -> None:
-    """Where nobody follows applications."""
+    """Do nothing. This is the default for callers that do not monitor application processes."""
 
 
 class Actions:
-    """The actions in progress on this node."""
+    """Starts, times out and cancels the kit actions on this node, and reports their results."""
 
     def __init__(
         self,
@@ -87,73 +89,75 @@ class Actions:
         pretences: FaultInjector | None = None,
     ) -> None:
         self._group, self._clock_ms, self._finished = group, clock_ms, finished
-        self._idle = idle  # returns when nothing else is done for a resource
-        self._ended = ended  # is told of each action that has been performed
+        self._idle = idle  # Waits until a resource's cancelled background task has exited.
+        self._ended = ended  # Called after each action that a kit has executed.
         self._pretences = pretences or FaultInjector()
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._in_progress: dict[ActionId, _Doing] = {}
-        self._latest: dict[Tag, _Doing] = {}  # of these, the one begun last for each resource
+        self._latest: dict[Tag, _Doing] = {}  # The most recently started action in progress, per resource.
         self._followers: set[asyncio.Task[None]] = set()
         self._turn = asyncio.Lock()
-        self._ended_untold = 0  # actions that wait for their turn to tell their end
-        self.checked_ms: dict[Tag, int] = {}  # how long the last check of each took
+        self._ended_untold = 0  # The number of finished actions that are queued to report their result.
+        self.checked_ms: dict[Tag, int] = {}  # The duration of each resource's most recent quick check.
 
     def use(self, kits: Mapping[Tag, Kit[Any]]) -> None:
-        """From now on start actions with these kits; those in progress go on with theirs."""
+        """Use `kits` for new actions. Actions in progress continue with their old kits."""
         self._kits = kits
 
     def start(self, order: StartAction) -> None:
-        """Begin it; its end is told to `finished`."""
-        self._in_progress[order.id] = self._latest[order.tag] = doing = _Doing(order)
+        """Start an action in a new task. Its result is passed to the `on_finished` callback."""
+        self._in_progress[order.id] = self._latest[order.tag] = running = _Doing(order)
         name = f"{order.action.value} {order.tag}"
-        task = self._group.create_task(self._follow(doing), name=name)
+        task = self._group.create_task(self._follow(running), name=name)
         self._followers.add(task)
         task.add_done_callback(self._followers.discard)
 
     def cancel(self, action: ActionId) -> None:
-        """End it early; one that has ended stays as it ended."""
-        doing = self._in_progress.get(action)
-        if doing is not None and not doing.cancelled.done():
-            doing.cancelled.set_result(None)
+        """Request the cancellation of an action. Do nothing if the action has already finished."""
+        running = self._in_progress.get(action)
+        if running is not None and not running.cancelled.done():
+            running.cancelled.set_result(None)
 
     def progressed(self, tag: Tag, text: str) -> None:
-        """Its kit says that the action in progress for a resource goes on well."""
-        if (doing := self._latest.get(tag)) is not None:
-            doing.progressed(text, asyncio.get_running_loop().time())
+        """Record a kit's progress message for a resource's current action, which restarts its timeout."""
+        if (running := self._latest.get(tag)) is not None:
+            running.progressed(text, asyncio.get_running_loop().time())
 
     def progress_of(self, tag: Tag) -> str:
-        """What the kit said last of the action in progress; "" if nothing."""
+        """Return the latest progress message of a resource's current action, or "" if there is none."""
         return self._latest[tag].progress if tag in self._latest else ""
 
     async def idle(self) -> None:
-        """Return when no action is in progress."""
+        """Wait until no action is in progress."""
         while self._followers:
             await asyncio.wait(self._followers)
 
     def abandon(self) -> None:
-        """The agent ends: wait for nothing any more."""
-        for follower in self._followers:
-            follower.cancel()
+        """Cancel all actions without waiting for their results, because the agent is exiting."""
+        for task in self._followers:
+            task.cancel()
 
     async def _take_turn(self) -> None:
+        """Yield to the event loop one caller at a time, so that many actions cannot delay heartbeats."""
         async with self._turn:
             await asyncio.sleep(0)
 
     async def _follow(self, doing: _Doing) -> None:
-        order, cancelled = doing.order, doing.cancelled
+        """Execute an action, enforce its timeout and cancellation, and report its result exactly once."""
+        request, cancelled = doing.order, doing.cancelled
         await self._take_turn()
-        kit = self._kits.get(order.tag)
+        kit = self._kits.get(request.tag)
         if kit is None:
-            self._tell(order, Outcome.FAILED, "this node has no parameters for it")
+            self._tell(request, Outcome.FAILED, "the resource is not configured for this node")
             return
         if cancelled.done():
-            self._tell(order, Outcome.CANCELLED, "")
+            self._tell(request, Outcome.CANCELLED, "")
             return
-        if why := self._pretences.why_failed(order, self._clock_ms()):
-            self._tell(order, Outcome.FAILED, why)
+        if injected_failure := self._pretences.why_failed(request, self._clock_ms()):
+            self._tell(request, Outcome.FAILED, injected_failure)
             return
-        await self._idle(order.tag)
-        task = asyncio.create_task(_perform(kit, order.action), name=f"kit of {order.tag}")
+        await self._idle(request.tag)
+        task = asyncio.create_task(_perform(kit, request.action), name=f"kit of {request.tag}")
         try:
             await _until_over(doing, task, cancelled)
             in_time = task.done() or cancelled.done()
@@ -162,23 +166,23 @@ class Actions:
                 task.cancel()
                 await asyncio.wait([task], timeout=GIVE_UP_S)
         finally:
-            task.cancel()  # when the agent itself ends in the middle
+            task.cancel()  # This matters if the agent exits while the action is running.
         self._ended_untold += 1
         await self._take_turn()
         self._ended_untold -= 1
-        self._ended(order.tag)
+        self._ended(request.tag)
         if not task.done():
             self._tell(
-                order,
+                request,
                 Outcome.TIMED_OUT,
-                "it can't be ended; a process that it started may hang in the kernel",
+                "the action did not exit when cancelled; one of its processes may be hung in the kernel",
             )
         elif not in_time:
-            self._tell(order, Outcome.TIMED_OUT, "; ".join([doing.out_of_time(), *_notes(task)]))
+            self._tell(request, Outcome.TIMED_OUT, "; ".join([doing.out_of_time(), *_notes(task)]))
         else:
-            if order.action is Action.CHECK:
-                self.checked_ms[order.tag] = took_ms
-            self._tell(order, *_ending(task, order, cancelled=cancelled.done()))
+            if request.action is Action.CHECK:
+                self.checked_ms[request.tag] = took_ms
+            self._tell(request, *_ending(task, request, cancelled=cancelled.done()))
 
     def _tell(self, order: StartAction, outcome: Outcome, detail: str, fault: Fault = Fault.HERE) -> None:
         if self._in_progress.pop(order.id) is self._latest.get(order.tag):
@@ -188,7 +192,10 @@ class Actions:
 
 
 async def _until_over(doing: _Doing, *ends: asyncio.Future[Any]) -> None:
-    """Return when one of these has come, or the action's time is over, which may be renewed meanwhile."""
+    """Start the action's timeout, and wait until one of `futures` completes or the deadline passes.
+
+    A progress report may extend the deadline during the wait.
+    """
     clock = asyncio.get_running_loop().time
     doing.begin(clock())
     while (left_s := doing.until_s - clock()) > 0:
@@ -198,16 +205,19 @@ async def _until_over(doing: _Doing, *ends: asyncio.Future[Any]) -> None:
 
 
 def _notes(task: asyncio.Task[Check]) -> list[str]:
-    """What was noted when the action was ended: the last words of the command that it waited for."""
+    """Return the notes on a cancelled action's exception, which hold its command's last output."""
     try:
-        ended = task.exception()
+        error = task.exception()
     except asyncio.CancelledError as cancelled:
-        ended = cancelled
-    return [*getattr(ended, "__notes__", ())]
+        error = cancelled
+    return [*getattr(error, "__notes__", ())]
 
 
 def _short(detail: str) -> str:
-    """What failed stands at the beginning, why mostly at the end."""
+    """Truncate a long failure detail in the middle.
+
+    The start names the operation that failed, and the end usually gives the cause.
+    """
     if len(detail) <= MOST_DETAIL:
         return detail
     return f"{detail[:MOST_HEAD]} … {detail[-(MOST_DETAIL - MOST_HEAD - 3) :]}"
@@ -216,8 +226,8 @@ def _short(detail: str) -> str:
 async def _perform(kit: Kit[Any], action: Action) -> Check:
     try:
         return await _call(kit, action)
-    except SystemExit as error:  # asyncio would end the agent for it
-        raise RuntimeError(f"it called sys.exit({error.code!r})") from error
+    except SystemExit as error:  # Otherwise, asyncio would propagate SystemExit and terminate the agent.
+        raise RuntimeError(f"the kit called sys.exit({error.code!r})") from error
 
 
 async def _call(kit: Kit[Any], action: Action) -> Check:
@@ -241,9 +251,10 @@ async def _call(kit: Kit[Any], action: Action) -> Check:
 
 
 def _ending(task: asyncio.Task[Check], order: StartAction, *, cancelled: bool) -> tuple[Outcome, str, Fault]:
+    """Map the result or exception of a completed kit task to an outcome, a detail text and a fault scope."""
     if task.cancelled():
-        why = "" if cancelled else "the kit cancelled itself"
-        return (Outcome.CANCELLED if cancelled else Outcome.FAILED), why, Fault.HERE
+        detail = "" if cancelled else "the kit cancelled its own action"
+        return (Outcome.CANCELLED if cancelled else Outcome.FAILED), detail, Fault.HERE
     match task.exception():
         case None:
             check = task.result()
@@ -254,10 +265,12 @@ def _ending(task: asyncio.Task[Check], order: StartAction, *, cancelled: bool) -
         case WorksInPart() as error:
             return Outcome.OK, str(error.reason), Fault.IN_PART
         case error if order.action in MAY_BE_UNKNOWN and is_shortage(error):
-            return Outcome.UNKNOWN, f"this machine is out of a resource: {error}", Fault.HERE
+            return Outcome.UNKNOWN, f"the host has run out of a system resource: {error}", Fault.HERE
         case KitError() as error:
             fault = Fault.MISSING if error.missing else Fault.EVERYWHERE if error.everywhere else Fault.HERE
             return Outcome.FAILED, str(error.reason), fault
-        case error:  # a kit's bug must not take the agent down, nor be hidden
-            _journal.error("%s: %s: the kit has a defect", order.tag, order.action.value, exc_info=error)
+        case error:  # A bug in a kit must be reported, but must not crash the agent.
+            _journal.error(
+                "%s: %s failed because of a bug in the kit", order.tag, order.action.value, exc_info=error
+            )
             return Outcome.FAILED, f"the kit has a defect: {type(error).__name__}: {error}", Fault.HERE

@@ -1,7 +1,12 @@
-"""What kits do between actions: attend what is in service here, stand by where it certainly isn't.
+"""Runs the background tasks of recovery kits between actions.
 
-Keeps: at most one duty for a resource, and none while an action changes it; a duty that breaks is begun again
-after a pause, is told once, and takes nothing down; only what is certainly out of service here is withdrawn.
+`Kit.attend` runs while a resource is in service on this node, `Kit.stand_by` while it is known to be out of
+service, and `Kit.withdraw` after it has been removed from the configuration.
+
+Invariants:
+- A resource has at most one background task, and none while an action starts or stops the resource.
+- A task that raises an exception is reported once and restarted with backoff. It never crashes the agent.
+- A resource is withdrawn only if it is known to be out of service on this node.
 """
 
 from __future__ import annotations
@@ -20,29 +25,29 @@ from agent.core.state import Activity, Goal, ResourceLife
 from agent.executor.standby_records import StandbyRecords
 from recovery_kits.contract import Kit, KitError
 
-PAUSES_S = (1.0, 2.0, 5.0, 10.0, 30.0)  # after each break in a row; the last one then stays
-END_WITHIN_S = 10.0  # a duty that was cancelled; then the action goes on without its end
+PAUSES_S = (1.0, 2.0, 5.0, 10.0, 30.0)  # Delays after consecutive failures; the last value repeats.
+END_WITHIN_S = 10.0  # How long an action waits for a cancelled background task before it starts anyway.
 
 _journal = logging.getLogger(__name__)
-_LOOKS = frozenset({Action.CHECK, Action.REASSERT})  # actions that don't change whether it runs here
-_Resource = tuple[Tag, str]  # with its kit's kind: under the same name another kit is another resource
+_LOOKS = frozenset({Action.CHECK, Action.REASSERT})  # Actions that neither start nor stop a resource.
+_Resource = tuple[Tag, str]  # A tag and a kit kind. The same tag with another kit is a different resource.
 
 
 class Duty(Enum):
-    """What a resource's kit is doing between actions."""
+    """The background task that a resource's kit should be running between actions."""
 
     NONE = "none"
-    WAIT = "wait"  # nothing either: it is out of service in a hierarchy that is to run here
+    WAIT = "wait"  # No task: the resource is out of service, but its hierarchy should run on this node.
     ATTEND = "attend"
     STAND_BY = "stand-by"
-    WITHDRAW = "withdraw"  # it is gone from this node's configuration
+    WITHDRAW = "withdraw"  # The resource was removed from this node's configuration.
 
 
 _OUT_OF_SERVICE = frozenset({Duty.WAIT, Duty.STAND_BY})
 
 
 class BackgroundTasks:
-    """One task for each resource whose kit has such duties."""
+    """Runs one task for each resource whose kit implements `attend`, `stand_by` or `withdraw`."""
 
     def __init__(
         self, group: asyncio.TaskGroup, broken: Callable[[Tag, str], None], records: StandbyRecords
@@ -51,74 +56,84 @@ class BackgroundTasks:
         self._kits: dict[Tag, Kit[Any]] = {}
         self._now: dict[_Resource, tuple[Duty, Kit[Any]]] = {}
         self._tasks: dict[_Resource, asyncio.Task[None]] = {}
-        self._ending: dict[Tag, set[asyncio.Task[None]]] = {}  # cancelled, and not gone yet
+        self._ending: dict[Tag, set[asyncio.Task[None]]] = {}  # Cancelled tasks that have not exited yet.
 
     def use(self, kits: Mapping[Tag, Kit[Any]]) -> None:
-        """From now on these kits; those in progress end with the next `see`."""
+        """Replace the set of kits. The next `after_step` call cancels the replaced kits' tasks."""
         self._kits = {tag: kit for tag, kit in kits.items() if _has_duties(kit)}
 
     def withdraw_removed(self, kits: Mapping[Tag, Kit[Any]]) -> None:
-        """Have the next `see` withdraw resources that stood by in the previous run and are not configured."""
+        """Register resources that were on standby in the agent's previous run and are no longer configured.
+
+        The next `after_step` call runs `Kit.withdraw` for them.
+        """
         self._now |= {(tag, kit.kind): (Duty.STAND_BY, kit) for tag, kit in kits.items()}
 
     def see(self, parts: NodeContext) -> None:
-        """The core has taken a step: begin and end what follows from it."""
+        """Start and cancel background tasks to match the resources' states after a step of the core."""
         if not self._kits and not self._now:
             return
         wanted = {
-            (tag, kit.kind): (_duty(machine, life), kit)
+            (tag, kit.kind): (_duty(machine, record), kit)
             for machine in parts.machines.values()
-            for tag, life in machine.life.resources.items()
+            for tag, record in machine.life.resources.items()
             if (kit := self._kits.get(tag)) is not None
         }
-        for each in self._now | wanted:
-            if (now := wanted.get(each)) != self._now.get(each):
-                self._change(each, now)
+        for resource in self._now | wanted:
+            if (desired := wanted.get(resource)) != self._now.get(resource):
+                self._change(resource, desired)
 
     async def suspended(self, tag: Tag) -> None:
-        """Return when nothing of the duty is left that `see` has ended because an action begins."""
-        if ending := self._ending.get(tag):
-            await asyncio.wait(set(ending), timeout=END_WITHIN_S)
+        """Wait until a resource's cancelled background tasks have exited, for at most `CANCEL_TIMEOUT_S`."""
+        if cancelled := self._ending.get(tag):
+            await asyncio.wait(set(cancelled), timeout=END_WITHIN_S)
 
     def abandon(self) -> None:
-        """The agent ends: what was begun is left as it is."""
+        """Cancel all background tasks because the agent is exiting. Their processes keep running."""
         for task in self._tasks.values():
             task.cancel()
 
     def _change(self, resource: _Resource, now: tuple[Duty, Kit[Any]] | None) -> None:
+        """Cancel a resource's background task, update its standby record, and start the task that is now due.
+
+        `desired` is None if the resource is no longer configured.
+        """
         tag, _ = resource
-        ending = self._ending.setdefault(tag, set())
-        if (before := self._tasks.pop(resource, None)) is not None and before.cancel():
-            ending.add(before)
-            before.add_done_callback(ending.discard)
+        cancelled = self._ending.setdefault(tag, set())
+        if (previous := self._tasks.pop(resource, None)) is not None and previous.cancel():
+            cancelled.add(previous)
+            previous.add_done_callback(cancelled.discard)
         is_first = resource not in self._now
         if now is None:
             last, kit = self._now.pop(resource)
-            duty = Duty.WITHDRAW if last in _OUT_OF_SERVICE else Duty.NONE
+            task_kind = Duty.WITHDRAW if last in _OUT_OF_SERVICE else Duty.NONE
         else:
-            duty, kit = self._now[resource] = now
-        if duty in _OUT_OF_SERVICE:
+            task_kind, kit = self._now[resource] = now
+        if task_kind in _OUT_OF_SERVICE:
             self._records.add(tag, kit)
-        elif duty is Duty.ATTEND or (duty is Duty.NONE and not is_first):
+        elif task_kind is Duty.ATTEND or (task_kind is Duty.NONE and not is_first):
             # The previous run's record stays valid until the first check has a result.
             self._records.discard(tag, kit)
-        if duty not in {Duty.NONE, Duty.WAIT}:
-            follow = self._follow(tag, duty, kit, set(ending))
-            self._tasks[resource] = self._group.create_task(follow, name=f"{duty.value} {tag}")
+        if task_kind not in {Duty.NONE, Duty.WAIT}:
+            coroutine = self._follow(tag, task_kind, kit, set(cancelled))
+            self._tasks[resource] = self._group.create_task(coroutine, name=f"{task_kind.value} {tag}")
 
     async def _follow(self, tag: Tag, duty: Duty, kit: Kit[Any], before: set[asyncio.Task[None]]) -> None:
+        """Wait for the `predecessors` to exit, then run a kit's background method, retrying with backoff."""
         if before:
             await asyncio.wait(before)
-        do = {Duty.ATTEND: kit.attend, Duty.STAND_BY: kit.stand_by, Duty.WITHDRAW: kit.withdraw}[duty]
-        for breaks in range(1 << 62):
+        method = {Duty.ATTEND: kit.attend, Duty.STAND_BY: kit.stand_by, Duty.WITHDRAW: kit.withdraw}[duty]
+        for failures in range(1 << 62):
             try:
-                await do()
-            except Exception as error:  # noqa: BLE001 (a kit's bug must not take the agent down)
-                why = error.reason if isinstance(error, KitError) else f"{type(error).__name__}: {error}"
-                _journal.warning("%s: %s: %s", tag, duty.value, why)
-                if breaks == 0:
-                    self._broken(tag, f"{duty.value}: {why}")
-                await asyncio.sleep(PAUSES_S[min(breaks, len(PAUSES_S) - 1)])
+                await method()
+            except Exception as error:  # noqa: BLE001 (a bug in a kit must not crash the agent)
+                reason = error.reason if isinstance(error, KitError) else f"{type(error).__name__}: {error}"
+                _journal.warning(
+                    "%s: the background task %s failed and will be retried: %s", tag, duty.value, reason
+                )
+                if failures == 0:
+                    self._broken(tag, f"{duty.value}: {reason}")
+                await asyncio.sleep(PAUSES_S[min(failures, len(PAUSES_S) - 1)])
             else:
                 if duty is Duty.WITHDRAW:
                     self._records.discard(tag, kit)

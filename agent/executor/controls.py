@@ -1,7 +1,8 @@
-"""What operators ask of a kit alone: done beside everything else, and always answered.
+"""Runs kit-specific control requests, such as a status query or a drain, concurrently with other actions.
 
-Keeps: exactly one `KitAnswered` for every `ControlKit`, within `LIMIT_S`; a control that takes longer goes on
-only if the kit began it as a task of its own.
+Invariants:
+- Every `ControlKit` effect is answered by exactly one `KitAnswered` event within `CONTROL_TIMEOUT_S`.
+- A request that times out is cancelled. Its work continues only if the kit started a separate task for it.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ from agent.core.events import KitAnswered
 from agent.core.ids import Instant, Tag
 from recovery_kits.contract import Kit, KitError
 
-LIMIT_S = 4.0  # less than a node waits for another's answer
+LIMIT_S = 4.0  # Shorter than the time for which a node waits for the reply to a forwarded command.
 MOST_AT_ONCE = 16
 
 _journal = logging.getLogger(__name__)
 
 
 class KitControls:
-    """The kits of this node, as far as operators may ask something of them."""
+    """Dispatches control requests to this node's kits, with a timeout and a limit on concurrency."""
 
     def __init__(
         self,
@@ -38,38 +39,43 @@ class KitControls:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def use(self, kits: Mapping[Tag, Kit[Any]]) -> None:
-        """From now on ask these."""
+        """Use `kits` for new control requests."""
         self._kits = kits
 
     def start(self, order: ControlKit) -> None:
-        """Begin it; the answer is told to `answered`."""
+        """Start a control request, or reject it if too many are running. The result goes to `on_response`."""
         if len(self._tasks) >= MOST_AT_ONCE:
-            self._tell(order, accepted=False, text="this node is busy with other requests; try again")
+            self._tell(
+                order, accepted=False, text="the node is handling too many kit requests. Try again later."
+            )
             return
         task = self._group.create_task(self._follow(order), name=f"{order.verb} {order.tag}")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     def abandon(self) -> None:
-        """The agent ends: nobody waits any more."""
+        """Cancel all control requests without responding, because the agent is exiting."""
         for task in self._tasks:
             task.cancel()
 
     async def _follow(self, order: ControlKit) -> None:
         kit = self._kits.get(order.tag)
         if kit is None:
-            self._tell(order, accepted=False, text="this node has no parameters for it")
+            self._tell(order, accepted=False, text="the resource is not configured for this node")
             return
         try:
             async with asyncio.timeout(LIMIT_S):
                 text = await _ask(kit, order)
         except TimeoutError:
-            text = f"not done within {LIMIT_S:g} s, and cancelled; kage events shows why"
+            text = (
+                f"the kit request timed out after {LIMIT_S:g} s and was cancelled. "
+                "Run `kage events` to find the cause."
+            )
             self._tell(order, accepted=False, text=text)
         except KitError as error:
             self._tell(order, accepted=False, text=error.reason)
-        except Exception as error:  # noqa: BLE001 (a kit's bug must not take the agent down, nor be hidden)
-            _journal.error("%s: %s: the kit has a defect", order.tag, order.verb, exc_info=error)
+        except Exception as error:  # noqa: BLE001 (report a bug in a kit without crashing the agent)
+            _journal.error("%s: %s failed because of a bug in the kit", order.tag, order.verb, exc_info=error)
             self._tell(order, accepted=False, text=f"the kit has a defect: {type(error).__name__}: {error}")
         else:
             self._tell(order, accepted=True, text=text)

@@ -1,4 +1,4 @@
-"""All that is done with the kits while the agent runs."""
+"""The facade through which the running agent uses its recovery kits."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ from recovery_kits.contract import Kit
 
 
 class KitExecutor:
-    """Actions, duties between them, what operators and the core ask, and a watch over the applications."""
+    """Runs the kits' actions, background tasks and control requests, and monitors their applications.
+
+    The monitors detect killed application processes and poll the reachability of the kits' network targets.
+    """
 
     def __init__(
         self,
@@ -48,21 +51,21 @@ class KitExecutor:
         self._deaths.open()
 
     def use(self, kits: Mapping[Tag, Kit[Any]]) -> None:
-        """From now on these; what is in progress goes on with those before."""
+        """Use `kits` for new work. Actions and control requests in progress keep their old kits."""
         self._kits = kits
-        for each in (self.actions, self.duties, self.controls, self._reaching):
-            each.use(kits)
+        for component in (self.actions, self.duties, self.controls, self._reaching):
+            component.use(kits)
 
     def see(self, parts: NodeContext) -> None:
-        """The core has taken a step."""
+        """Update the background tasks and the reachability monitor after a step of the core."""
         self.duties.see(parts)
         self._reaching.see(parts)
 
     def abandon(self) -> None:
-        """The agent ends: what is in progress is left as it is."""
-        for each in (self.actions, self.duties, self.controls, self._reaching):
-            each.abandon()
+        """Cancel all kit tasks because the agent is exiting. Resources stay in their current state."""
+        for component in (self.actions, self.duties, self.controls, self._reaching):
+            component.abandon()
 
     def close(self) -> None:
-        """Watch applications no more."""
+        """Stop monitoring application processes."""
         self._deaths.close()

@@ -1,13 +1,14 @@
-"""Applications that are killed: the kernel tells it at once, and a check says what that means.
+"""Detects killed application processes immediately and triggers a quick check of their resource.
 
-The kernel's process connector tells of each process that ends (linux/cn_proc.h). A filter in the kernel lets
-through those that a signal has ended, so that a busy machine costs nothing.
+The kernel's netlink process connector (linux/cn_proc.h) reports every process exit. A BPF socket filter
+passes only exits that a signal caused, so a busy host adds no load to the agent.
 
-Keeps:
-- a death decides nothing: it has its resource checked now instead of at its next turn;
-- only what nobody asks for politely counts. After a TERM, or an end by itself, a script may be restarting the
-  application, and a repair would come in its way: that is found by the next regular check;
-- what the kernel doesn't tell (in a container, without CAP_NET_ADMIN) is found by the next regular check too.
+Invariants:
+- An exit does not mark a resource as failed. It only causes the next quick check to run now.
+- Normal exits and termination requests such as SIGTERM are left to the next periodic check, because a script
+  may be restarting the application and a recovery would interfere with it.
+- If the connector is unavailable (in a container, or without CAP_NET_ADMIN), the next periodic check detects
+  the failure.
 """
 
 from __future__ import annotations
@@ -27,13 +28,14 @@ from typing import Any
 from agent.core.ids import Tag
 from recovery_kits.contract import Kit
 
-_CONNECTOR, _PROCESSES = 11, 1  # NETLINK_CONNECTOR; CN_IDX_PROC, which is CN_VAL_PROC and the group as well
-_LISTEN, _IGNORE = 1, 2  # PROC_CN_MCAST_…
+# NETLINK_CONNECTOR; CN_IDX_PROC, which equals CN_VAL_PROC and the multicast group.
+_CONNECTOR, _PROCESSES = 11, 1
+_LISTEN, _IGNORE = 1, 2  # PROC_CN_MCAST_LISTEN, PROC_CN_MCAST_IGNORE
 _EXIT = 0x8000_0000  # PROC_EVENT_EXIT
 _HEADERS = struct.Struct("=IHHII IIIIHH")  # struct nlmsghdr, struct cn_msg
-_WHAT, _PID, _TGID, _CODE = 36, 52, 56, 60  # where struct proc_event has them in a message
+_WHAT, _PID, _TGID, _CODE = 36, 52, 56, 60  # Byte offsets of the fields of struct proc_event in a message.
 _NUMBER = struct.Struct("=I")
-_REQUESTS = {1, 2, 3, 13, 14, 15}  # HUP, INT, QUIT, PIPE, ALRM, TERM: an end that was asked for
+_REQUESTS = {1, 2, 3, 13, 14, 15}  # Signals that request termination: HUP, INT, QUIT, PIPE, ALRM, TERM.
 _MESSAGES_AT_ONCE = 64
 _REAPED_WITHIN_S, _LOOK_S = 1.0, 0.01
 
@@ -41,16 +43,16 @@ _log = logging.getLogger(__name__)
 
 
 def processes_of(tag: Tag, kit: Kit[Any]) -> Collection[int]:
-    """Those that its kit names now."""
+    """Return the PIDs of a resource's application according to its kit, or no PIDs if the kit raises."""
     try:
         return kit.processes()
-    except Exception as error:  # noqa: BLE001 (somebody else's code runs here: anything may come out)
-        _log.warning("%s: its kit can't list its processes: %r", tag, error)
+    except Exception as error:  # noqa: BLE001 (a third-party kit may raise any exception)
+        _log.warning("%s: the kit cannot list the resource's processes: %r", tag, error)
         return ()
 
 
 class ExitMonitor:
-    """Knows the processes of each resource's application, and says when one of them is killed."""
+    """Tracks the PIDs of each resource's application, and calls `on_killed` when one of them is killed."""
 
     def __init__(self, kits: Callable[[], Mapping[Tag, Kit[Any]]], killed: Callable[[Tag], None]) -> None:
         self._kits, self._killed = kits, killed
@@ -58,25 +60,29 @@ class ExitMonitor:
         self._socket: socket.socket | None = None
 
     def open(self) -> None:
-        """Listen, if this kernel tells."""
+        """Subscribe to the kernel's process events. If they are unavailable, log that and continue."""
         try:
             self._socket = _connected()
         except OSError as error:
-            _log.info("an application that is killed is noticed at its next check: %s", error.strerror)
+            _log.info(
+                "Cannot subscribe to process exit events, so a killed application is detected only by "
+                "its next periodic check: %s",
+                error.strerror,
+            )
             return
         asyncio.get_running_loop().add_reader(self._socket, self._hear, self._socket)
 
     def close(self) -> None:
-        """Listen no more."""
+        """Unsubscribe from the kernel's process events and close the socket."""
         if self._socket is not None:
             asyncio.get_running_loop().remove_reader(self._socket)
             with suppress(OSError):
-                _ask(self._socket, _IGNORE)  # else an older kernel goes on telling nobody
+                _ask(self._socket, _IGNORE)  # Otherwise, an older kernel keeps generating events.
             self._socket.close()
             self._socket = None
 
     def look(self, tag: Tag) -> None:
-        """An action has ended: its application may have other processes."""
+        """Refresh the tracked PIDs of a resource, because an action may have started or stopped processes."""
         if self._socket is not None and (kit := self._kits().get(tag)) is not None:
             self._known[tag] = processes_of(tag, kit)
 
@@ -86,7 +92,7 @@ class ExitMonitor:
                 message = told.recv(1_024)
             except BlockingIOError:
                 return
-            except OSError:  # there were more than it holds
+            except OSError:  # The socket's receive buffer overflowed, and events were lost.
                 continue
             if len(message) > _CODE and message[_CODE] & 0x7F not in _REQUESTS:
                 (pid,) = _NUMBER.unpack_from(message, _PID)
@@ -94,7 +100,10 @@ class ExitMonitor:
                     self._tell(tag, pid, time.monotonic() + _REAPED_WITHIN_S)
 
     def _tell(self, tag: Tag, pid: int, until: float) -> None:
-        """Once its parent has taken notice: a check that signals it would find it alive before."""
+        """Call `on_killed` once the parent has reaped the process, or at the deadline.
+
+        A quick check that probes the PID with a signal would find an unreaped zombie alive.
+        """
         if self._socket is None:
             return
         if time.monotonic() < until and Path(f"/proc/{pid}").exists():
@@ -104,42 +113,49 @@ class ExitMonitor:
 
 
 def _connected() -> socket.socket:
-    """Raises OSError where it isn't permitted, or the kernel has no such thing."""
-    made = socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, _CONNECTOR)
+    """Return a netlink socket that is subscribed to process exit events.
+
+    Raise OSError if that is not permitted or the kernel has no process connector.
+    """
+    sock = socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK, _CONNECTOR)
     try:
-        _filter(made)
-        made.bind((0, _PROCESSES))
-        _ask(made, _LISTEN)
+        _filter(sock)
+        sock.bind((0, _PROCESSES))
+        _ask(sock, _LISTEN)
     except OSError:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock
 
 
 def _ask(made: socket.socket, what: int) -> None:
+    """Send a subscribe or unsubscribe operation to the kernel's process connector."""
     body = _NUMBER.pack(what)
     length = _HEADERS.size + len(body)
     made.send(_HEADERS.pack(length, 3, 0, 0, os.getpid(), _PROCESSES, _PROCESSES, 0, 0, len(body), 0) + body)
 
 
 def _filter(made: socket.socket) -> None:
-    """Let through only whole processes that a signal ends. It reads numbers in the order of networks."""
-    load, load_byte, both, copy = 0x20, 0x30, 0x54, 0x07  # ld [k], ldb [k], and #k, tax
-    equal, equal_x, give = 0x15, 0x1D, 0x06  # jeq #k, jeq x, ret #k
+    """Attach a BPF filter that passes only the exits of processes (not threads) that a signal caused.
+
+    BPF loads words in network byte order, so the event constant is converted with `htonl`.
+    """
+    load, load_byte, bit_and, copy_to_x = 0x20, 0x30, 0x54, 0x07  # ld [k], ldb [k], and #k, tax
+    equal, equal_x, ret = 0x15, 0x1D, 0x06  # jeq #k, jeq x, ret #k
     program = (
         (load, 0, 0, _WHAT),
         (equal, 0, 7, socket.htonl(_EXIT)),
         (load, 0, 0, _PID),
-        (copy, 0, 0, 0),
+        (copy_to_x, 0, 0, 0),
         (load, 0, 0, _TGID),
-        (equal_x, 0, 3, 0),  # one of its threads
+        (equal_x, 0, 3, 0),  # Drop the exit of a thread, whose PID differs from its TGID.
         (load_byte, 0, 0, _CODE),
-        (both, 0, 0, 0x7F),
-        (equal, 0, 1, 0),  # it ended by itself
-        (give, 0, 0, 0),
-        (give, 0, 0, 0xFFFF),
+        (bit_and, 0, 0, 0x7F),
+        (equal, 0, 1, 0),  # Drop a normal exit, which has no signal number.
+        (ret, 0, 0, 0),
+        (ret, 0, 0, 0xFFFF),
     )
-    code = b"".join(struct.pack("=HBBI", *each) for each in program)
+    code = b"".join(struct.pack("=HBBI", *instruction) for instruction in program)
     memory = ctypes.create_string_buffer(code, len(code))
-    place = struct.pack("@HP", len(program), ctypes.addressof(memory))
-    made.setsockopt(socket.SOL_SOCKET, 26, place)  # SO_ATTACH_FILTER
+    sock_fprog = struct.pack("@HP", len(program), ctypes.addressof(memory))
+    made.setsockopt(socket.SOL_SOCKET, 26, sock_fprog)  # SO_ATTACH_FILTER

@@ -1,4 +1,4 @@
-"""Makes the kits of a configuration, with the tools they share on this node."""
+"""Instantiates the recovery kits of a configuration and provides the tools that they share on this node."""
 
 from __future__ import annotations
 
@@ -24,47 +24,47 @@ from agent.process.runner import Runner
 from recovery_kits.contract import NOT_REPLICATED, Kit, PoolEvent, Replicas, Site, Tools
 from recovery_kits.registry import kits
 
-WARM_UP_PAUSES_S = (2.0, 5.0, 10.0, 30.0)  # after each failure in a row; the last one stays
+WARM_UP_PAUSES_S = (2.0, 5.0, 10.0, 30.0)  # Delays after consecutive failures; the last value repeats.
 
 _log = logging.getLogger(__name__)
 
 
 class KitBroken(Exception):
-    """A kit refused, or failed, to be made for a resource."""
+    """The constructor of a recovery kit raised an exception for a resource."""
 
 
 @dataclass(frozen=True)
 class HierarchyAuthority:
-    """This node's authority over one hierarchy, as its kits ask for it."""
+    """Lets a recovery kit query how long this node's lease on one hierarchy remains valid."""
 
     hierarchy: HierarchyId
     time_left_ms: Callable[[HierarchyId], int]
 
     def ms_left(self) -> int:
-        """For how long this node may still act; 0 or less: not any more."""
+        """Return how many milliseconds of this node's lease remain. Zero or less means that it expired."""
         return self.time_left_ms(self.hierarchy)
 
 
 def none_replicated(_hierarchy: HierarchyId, _tag: Tag) -> Replicas:
-    """The copies where no agent runs: nothing can be agreed."""
+    """Return a `Replicas` stub for kits that run without an agent and cannot commit an in-sync set."""
     return NOT_REPLICATED
 
 
 def no_secrets(_purpose: str) -> tuple[bytes, ...]:
-    """Where no agent runs there is no cluster key."""
+    """Return no secrets, because a kit that runs without an agent has no cluster key to derive them from."""
     return ()
 
 
 def always(_hierarchy: HierarchyId) -> int:
-    """The time left where no authority is asked for: it never runs out."""
+    """Return an unlimited lease time, for kits that run without an agent and so without ownership checks."""
     return FOREVER
 
 
 class KitFactory:
-    """One AWS session, one runner of commands, and the kits that use them.
+    """Builds recovery kits, which all share one AWS session and one command runner.
 
-    `time_left_ms` says for how many milliseconds this node may still act for a hierarchy; it is asked in
-    the AWS session's threads, whatever the event loop is doing.
+    `time_left_ms` returns for how many milliseconds this node may still act as the owner of a hierarchy. The
+    AWS session's threads call it concurrently with the event loop.
     """
 
     def __init__(
@@ -94,25 +94,26 @@ class KitFactory:
         )
         self._kinds = kits()
         self.made: Mapping[Tag, Kit[Any]] = {}
-        self._new = asyncio.Event()  # `made` has kits that nothing was loaded for
+        self._new = asyncio.Event()  # Set when `kits` changes, so that their AWS clients are preloaded.
 
     def make(self, config: Config) -> Mapping[Tag, Kit[Any]]:
-        """A kit for each resource that may run on this node, also in `made`.
+        """Build a kit for each resource that may run on this node, store the kits in `kits`, and return them.
 
-        Raises KitBroken; then everything is as before.
+        Raise KitCreationError if a kit cannot be built, in which case `kits` is unchanged.
         """
         return self.use(self.build(config))
 
     def use(self, made: Mapping[Tag, Kit[Any]]) -> Mapping[Tag, Kit[Any]]:
-        """Have these kits in `made`."""
+        """Make the given kits active, trigger the preloading of their AWS clients, and return them."""
         self.made = made
         self._new.set()
         return made
 
     def build(self, config: Config) -> Mapping[Tag, Kit[Any]]:
-        """As `make`, but nothing is changed.
+        """Return a kit for each resource that may run on this node, without changing the active kits.
 
-        What is the same as in `made` keeps its kit, and so what that knows: which change AWS has yet to show.
+        A resource whose configuration is unchanged reuses its active kit. This preserves the kit's state,
+        such as a change that the eventually consistent AWS API does not show yet.
         """
         return {
             resource.tag: self._make_one(config, hierarchy, resource.tag)
@@ -122,32 +123,33 @@ class KitFactory:
         }
 
     async def keep_warm(self) -> None:
-        """`warm_up` now and after each configuration that comes into force, until cancelled."""
+        """Preload the kits' AWS clients whenever a new set of kits becomes active, until cancelled."""
         while True:
             await self._new.wait()
             self._new.clear()
             await self.warm_up()
 
     async def warm_up(self) -> None:
-        """Load the AWS clients that the kits will want before they are urgent; tried until that is done.
+        """Preload the AWS clients that the kits need, so that a failover does not have to wait for them.
 
-        AWS may be away when the agent starts, and back long before a failover.
+        Retry until it succeeds, because AWS may be unreachable when the agent starts and recover long before
+        a failover.
         """
-        for tries in itertools.count():
+        for attempt in itertools.count():
             services = sorted({service for kit in self.made.values() for service in kit.aws_services})
             if not services:
                 return
             try:
                 await self._aws.warm_up(services)
             except AwsError as error:
-                log = _log.info if tries else _log.warning
-                log("AWS can't be used yet: %s", error)
+                log = _log.info if attempt else _log.warning
+                log("Cannot initialize the AWS clients yet; retrying: %s", error)
             else:
                 return
-            await asyncio.sleep(WARM_UP_PAUSES_S[min(tries, len(WARM_UP_PAUSES_S) - 1)])
+            await asyncio.sleep(WARM_UP_PAUSES_S[min(attempt, len(WARM_UP_PAUSES_S) - 1)])
 
     def close(self) -> None:
-        """Let threads go."""
+        """Close the AWS session and release its threads."""
         self._aws.close()
 
     def _make_one(self, config: Config, hierarchy: Hierarchy, tag: Tag) -> Kit[Any]:
@@ -173,14 +175,18 @@ class KitFactory:
             tell_pool=partial(self._tell_pool, tag),
             progress=partial(self._progress, tag),
         )
-        parameters, before = setup.parameters[self._me], self.made.get(tag)
-        if type(before) is kind and before.parameters == parameters and _place(before.tools) == _place(tools):
-            return before
+        parameters, previous = setup.parameters[self._me], self.made.get(tag)
+        if (
+            type(previous) is kind
+            and previous.parameters == parameters
+            and _place(previous.tools) == _place(tools)
+        ):
+            return previous
         try:
             return kind(parameters, tools)
-        except Exception as error:  # somebody else's code runs here: anything may come out
-            why = f"{type(error).__name__}: {error}"
-            raise KitBroken(f"{setup.tag}: the kit {setup.kit} can't be made: {why}") from error
+        except Exception as error:  # A third-party kit may raise any exception.
+            reason = f"{type(error).__name__}: {error}"
+            raise KitBroken(f"{setup.tag}: cannot initialize the {setup.kit} kit: {reason}") from error
 
     def _tell_pool(self, tag: Tag, event: PoolEvent, text: str) -> None:
         if event == "pool-down":
@@ -202,18 +208,19 @@ class KitFactory:
 
 
 def _limits(hierarchy: Hierarchy, tag: Tag) -> Limits:
-    return next(each.limits for each in hierarchy.resources if each.tag == tag)
+    return next(resource.limits for resource in hierarchy.resources if resource.tag == tag)
 
 
 def _place(tools: Tools) -> tuple[object, ...]:
-    """What of a kit's tools depends on the configuration."""
+    """Return the members of `tools` that depend on the configuration, for detecting a change."""
     return tools.site, tools.limits, tools.authority, tools.replicas
 
 
 def connect_timeout_ms(config: Config) -> int:
-    """As configured, but so short that a grant outlives a connection that comes to nothing.
+    """Return the AWS connect timeout, capped at half of `dead_after` if the cluster uses quorum.
 
-    Half of it is left for another try, on a network that lost the first.
+    A failed connection attempt must not outlast a lease. The other half of the lease leaves time for a retry
+    if the network drops the first attempt.
     """
     if config.cluster.quorum is Quorum.NONE:
         return config.aws.connect_timeout_ms

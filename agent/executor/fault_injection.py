@@ -1,6 +1,8 @@
-"""Failures that a drill has this node's agent believe in.
+"""Injects resource failures for drills, by failing quick checks and recoveries without calling the kit.
 
-Keeps: a pretence ends when the resource is stopped here, or by itself; whatever starts or stops it is done.
+Invariants:
+- An injected fault ends when it expires, or when the resource is restored or removed on this node.
+- Restore and remove actions are always executed for real.
 """
 
 from __future__ import annotations
@@ -13,19 +15,22 @@ _STARTS_OR_STOPS = frozenset({Action.RESTORE, Action.REMOVE, Action.FORCE_REMOVE
 
 
 class FaultInjector:
-    """Of one agent."""
+    """Holds the resource failures that drills have injected on this node, each with an expiry time."""
 
     def __init__(self) -> None:
         self._failed: dict[Tag, tuple[Instant, str]] = {}
 
     def fail(self, tag: Tag, until: Instant, why: str) -> None:
-        """The next check finds that it has failed, and it can't be repaired where it runs."""
+        """Make a resource's quick checks and local recoveries fail with `reason` until the time `until`."""
         self._failed[tag] = until, why
 
     def why_failed(self, order: StartAction, at: Instant) -> str:
-        """Why an action that is about to begin fails instead; "": it doesn't."""
-        until, why = self._failed.get(order.tag, (at, ""))
+        """Return the injected failure reason for an action that is about to start, or "" to run it normally.
+
+        Clear the fault if it has expired, or if the action restores or removes the resource.
+        """
+        until, reason = self._failed.get(order.tag, (at, ""))
         if order.action in _STARTS_OR_STOPS or at >= until:
             self._failed.pop(order.tag, None)
             return ""
-        return why if order.action in (Action.CHECK, Action.RECOVER) else ""
+        return reason if order.action in (Action.CHECK, Action.RECOVER) else ""

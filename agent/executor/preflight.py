@@ -1,6 +1,8 @@
-"""What this host has against resources that a new configuration brings: their scripts, devices and units.
+"""Preflight checks of resources against this host, such as whether their scripts, devices and units exist.
 
-Keeps: nothing is changed; what nobody can tell in time is no objection.
+Invariants:
+- The checks change nothing on the host.
+- A check that raises an exception or times out does not count against the resource.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from agent.core.ids import Tag
 from agent.core.model import Cluster, Thing
 from recovery_kits.contract import Finding, Kit, KitError, Part
 
-LOOK_LIMIT_S = 5.0  # each resource; an operator waits for the answer
+LOOK_LIMIT_S = 5.0  # The timeout per resource. It is short because an operator waits for the result.
 
 _log = logging.getLogger(__name__)
 
@@ -22,65 +24,92 @@ _log = logging.getLogger(__name__)
 async def objections(
     cluster: Cluster, kits: Mapping[Tag, Kit[Any]], tags: Collection[Tag], active: Collection[Tag]
 ) -> list[str]:
-    """What speaks against these, in words; `active` is what runs here."""
+    """Return one message for each problem that would keep the resources `tags` from working on this host.
+
+    `active` lists the resources that are in service on this node.
+    """
     found = [*await findings(cluster, kits, tags, active), *await doubles(kits, tags)]
-    return [f"{tag}: {each.problem} ({each.remedy})" for tag, each in found]
+    return [f"{tag}: {finding.problem} ({finding.remedy})" for tag, finding in found]
 
 
 async def findings(
     cluster: Cluster, kits: Mapping[Tag, Kit[Any]], tags: Collection[Tag], active: Collection[Tag]
 ) -> list[tuple[Tag, Finding]]:
-    """What certainly would make an action of these fail, with what fixes it."""
-    known = [tag for tag in tags if tag in kits]
-    found = await asyncio.gather(*(_validate(tag, kits[tag]) for tag in known))
+    """Validate the resources `tags`, and return the findings that would certainly make an action fail.
+
+    Omit findings about anything that an inactive dependency provides, such as a script on a filesystem that
+    is not mounted on this node.
+    """
+    local_tags = [tag for tag in tags if tag in kits]
+    found = await asyncio.gather(*(_validate(tag, kits[tag]) for tag in local_tags))
     return [
-        (tag, each)
-        for tag, its in zip(known, found, strict=True)
-        for each in its
-        if absent(cluster, kits, tag, active).isdisjoint([each.of] if each.of else kits[tag].looks_at)
+        (tag, finding)
+        for tag, tag_findings in zip(local_tags, found, strict=True)
+        for finding in tag_findings
+        if absent(cluster, kits, tag, active).isdisjoint([finding.of] if finding.of else kits[tag].looks_at)
     ]
 
 
 async def doubles(kits: Mapping[Tag, Kit[Any]], tags: Collection[Tag]) -> list[tuple[Tag, Finding]]:
-    """Which of these are another resource's, under a name that only this host sees through."""
-    known = dict(zip(kits, await asyncio.gather(*map(_things, kits, kits.values())), strict=True))
+    """Return a finding for each resource in `tags` that manages the same object as another resource.
+
+    This detects aliases that only the host can resolve, such as two paths to one device.
+    """
+    objects_by_tag = dict(zip(kits, await asyncio.gather(*map(_things, kits, kits.values())), strict=True))
     holders, found = dict[Thing, Tag](), list[tuple[Tag, Finding]]()
-    for tag in sorted(kits, key=lambda each: each in tags):  # those that are there already come first
-        for thing in known[tag]:
-            holder = holders.setdefault(thing, tag)
+    for tag in sorted(kits, key=lambda other: other in tags):  # Existing resources claim their objects first.
+        for managed in objects_by_tag[tag]:
+            holder = holders.setdefault(managed, tag)
             if holder != tag and tag in tags:
-                problem = f"{holder} uses {thing.name} too, under another name"
-                found.append((tag, Finding(problem, "correct or delete one of the two")))
+                problem = f"the resource {holder} already uses {managed.name} under another name"
+                found.append((tag, Finding(problem, "correct or delete one of the two resources")))
     return found
 
 
 def absent(cluster: Cluster, kits: Mapping[Tag, Kit[Any]], tag: Tag, active: Collection[Tag]) -> set[Part]:
-    """What may be missing only since it comes with something that runs elsewhere: scripts on a filesystem."""
-    return {part for each in below(cluster, tag) if each not in active for part in kits[each].brings}
+    """Return the parts of the host that a resource's inactive dependencies would provide.
+
+    For example, a script may be missing only because its filesystem is mounted on another node.
+    """
+    return {
+        part
+        for dependency in below(cluster, tag)
+        if dependency not in active
+        for part in kits[dependency].brings
+    }
 
 
 def below(cluster: Cluster, tag: Tag) -> set[Tag]:
-    """All resources that this one rests on."""
-    spec = next(each for each in cluster.hierarchies if any(one.tag == tag for one in each.resources))
-    rests_on = {each.tag: each.depends_on for each in spec.resources}
+    """Return the direct and transitive dependencies of a resource."""
+    spec = next(
+        spec for spec in cluster.hierarchies if any(resource.tag == tag for resource in spec.resources)
+    )
+    depends_on = {resource.tag: resource.depends_on for resource in spec.resources}
     found, todo = set[Tag](), [tag]
     while todo:
-        new = set(rests_on[todo.pop()]) - found
+        new = set(depends_on[todo.pop()]) - found
         found |= new
         todo += new
     return found
 
 
 async def _things(tag: Tag, kit: Kit[Any]) -> Sequence[Thing]:
+    """Return the objects that a resource manages under their host-specific names, or none if that fails."""
     if type(kit).touches_here is Kit.touches_here:
-        return ()  # its names are the same everywhere: agent.config.resolve.conflicts has compared them
+        # The names are the same on every host, so agent.config.resolve.conflicts has compared them.
+        return ()
     try:
         async with asyncio.timeout(LOOK_LIMIT_S):
             return await kit.touches_here()
     except (KitError, TimeoutError):
         return ()
-    except Exception as error:  # noqa: BLE001 (somebody else's code runs here: anything may come out)
-        _log.warning("%s couldn't be checked: %s: %s", tag, type(error).__name__, error)
+    except Exception as error:  # noqa: BLE001 (a third-party kit may raise any exception)
+        _log.warning(
+            "Cannot check the resource %s for conflicts with other resources: %s: %s",
+            tag,
+            type(error).__name__,
+            error,
+        )
         return ()
 
 
@@ -89,9 +118,11 @@ async def _validate(tag: Tag, kit: Kit[Any]) -> list[Finding]:
         async with asyncio.timeout(LOOK_LIMIT_S):
             findings = await kit.validate()
     except (KitError, TimeoutError) as error:
-        _log.info("%s couldn't be checked: %s", tag, str(error) or "it took too long")
+        _log.info(
+            "Cannot validate the resource %s on this host: %s", tag, str(error) or "the check timed out"
+        )
         return []
-    except Exception as error:  # noqa: BLE001 (somebody else's code runs here: anything may come out)
-        _log.warning("%s couldn't be checked: %s: %s", tag, type(error).__name__, error)
+    except Exception as error:  # noqa: BLE001 (a third-party kit may raise any exception)
+        _log.warning("Cannot validate the resource %s on this host: %s: %s", tag, type(error).__name__, error)
         return []
-    return [each for each in findings if each.certain and not each.note]
+    return [finding for finding in findings if finding.certain and not finding.note]

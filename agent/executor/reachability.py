@@ -1,7 +1,10 @@
-"""Counts what this node reaches of each hierarchy's targets, by what its kits say; see
-`agent.core.policy.reachability`.
+"""Polls the recovery kits for the network targets that this node can reach, and counts them per hierarchy.
 
-Keeps: the core is told when the number changes, and that nobody can tell where a kit fails or takes too long.
+`agent.core.policy.reachability` uses the counts to move a hierarchy to a node that reaches more targets.
+
+Invariants:
+- The core receives an event whenever a hierarchy's count changes.
+- If a kit fails or times out, the count is reported as unknown.
 """
 
 from __future__ import annotations
@@ -27,74 +30,75 @@ _log = logging.getLogger(__name__)
 
 
 class ReachabilityMonitor:
-    """Of one agent."""
+    """Polls `Kit.reach` every second and reports changes in the reachable network targets to the core."""
 
     def __init__(self, group: asyncio.TaskGroup, feed: Callable[[ReachFound], None]) -> None:
         self._feed = feed
         self._kits: Mapping[Tag, Kit[Any]] = {}
         self._parts: NodeContext | None = None
-        self._troubles = dict[Tag, str]()  # why kits can't tell
+        self._troubles = dict[Tag, str]()  # The last logged error of each kit whose poll is failing.
         self._task = group.create_task(self._run(), name="reach")
 
     def use(self, kits: Mapping[Tag, Kit[Any]]) -> None:
-        """From now on these kits."""
+        """Replace the polled kits with those in `kits` that implement `reach`."""
         self._kits = {tag: kit for tag, kit in kits.items() if type(kit).reach is not Kit.reach}
 
     def see(self, parts: NodeContext) -> None:
-        """The core has taken a step."""
+        """Store the core's node context after a step. Polling starts after the first call."""
         self._parts = parts
 
     def abandon(self) -> None:
-        """The agent ends."""
+        """Stop polling, because the agent is exiting."""
         self._task.cancel()
 
     async def _run(self) -> None:
         while True:
             if (parts := self._parts) is not None:
-                concerned = [each for each in parts.state.cluster.hierarchies if self._concerns(parts, each)]
-                await asyncio.gather(*(self._count(parts, each) for each in concerned))
+                specs = [spec for spec in parts.state.cluster.hierarchies if self._concerns(parts, spec)]
+                await asyncio.gather(*(self._count(parts, spec) for spec in specs))
             await asyncio.sleep(EVERY_S)
 
     def _concerns(self, parts: NodeContext, spec: Hierarchy) -> bool:
-        """Can a kit tell anything, or was something told that nobody says any more?"""
+        """Return whether a hierarchy has a kit to poll, or an earlier count that must be cleared."""
         known = parts.machines[spec.name].life.reach
-        return known is not None or any(each.tag in self._kits for each in spec.resources)
+        return known is not None or any(resource.tag in self._kits for resource in spec.resources)
 
     async def _count(self, parts: NodeContext, spec: Hierarchy) -> None:
-        kits = [self._kits[each.tag] for each in spec.resources if each.tag in self._kits]
+        kits = [self._kits[resource.tag] for resource in spec.resources if resource.tag in self._kits]
         reach = _sum(await asyncio.gather(*map(self._ask, kits)))
-        machine = parts.machines.get(spec.name)  # a reload may have taken it away
+        machine = parts.machines.get(spec.name)  # A reload may have removed the hierarchy during the poll.
         if machine is not None and machine.life.reach != reach:
             self._feed(ReachFound(boottime_ms(), spec.name, reach))
 
     async def _ask(self, kit: Kit[Any]) -> Mapping[str, bool] | None:
-        """None: it can't tell."""
+        """Return whether each of a kit's targets is reachable, or None if the kit fails or times out."""
         tag = Tag(kit.tools.tag)
         try:
             async with asyncio.timeout(WITHIN_S):
-                told = await kit.reach()
+                targets = await kit.reach()
         except KitError as error:
-            why = error.reason
+            reason = error.reason
         except TimeoutError:
-            why = f"no answer within {WITHIN_S:g} s"
-        except Exception as error:  # noqa: BLE001 (a kit's bug must not take the agent down)
-            why = f"{type(error).__name__}: {error}"
+            reason = f"the kit did not respond within {WITHIN_S:g} s"
+        except Exception as error:  # noqa: BLE001 (a bug in a kit must not crash the agent)
+            reason = f"{type(error).__name__}: {error}"
         else:
             self._troubles.pop(tag, None)
-            return {f"{tag} {name}": reached for name, reached in told.items()}
-        if why != self._troubles.get(tag):
-            _log.warning("%s: it is unknown what it reaches: %s", tag, why)
-            self._troubles[tag] = why
+            return {f"{tag} {name}": reached for name, reached in targets.items()}
+        if reason != self._troubles.get(tag):
+            _log.warning("%s: cannot determine which network targets are reachable: %s", tag, reason)
+            self._troubles[tag] = reason
         return None
 
 
 def _sum(told: Iterable[Mapping[str, bool] | None]) -> Reach | None:
+    """Sum the kits' reachability results. Return None if any is unknown or there are no targets."""
     targets = dict[str, bool]()
-    for each in told:
-        if each is None:
+    for result in told:
+        if result is None:
             return None
-        targets |= each
+        targets |= result
     if not targets:
         return None
-    mark = zlib.crc32("\n".join(sorted(targets)).encode())
-    return Reach(reached=sum(targets.values()), asked=len(targets), mark=f"{mark:08x}")
+    fingerprint = zlib.crc32("\n".join(sorted(targets)).encode())
+    return Reach(reached=sum(targets.values()), asked=len(targets), mark=f"{fingerprint:08x}")

@@ -1,6 +1,8 @@
-"""What a kit says of its copies, told to the core; and the core's answer, waited for.
+"""Passes a kit's reports about its replicas to the core, and waits until the core commits the in-sync set.
 
-Keeps: `agree` returns only while the core says that it is agreed, after the kit's newest word was fed to it.
+Invariants:
+- `commit` returns only after the kit's latest in-sync set has been sent to the core, and only while the core
+  reports that set as committed.
 """
 
 from __future__ import annotations
@@ -18,54 +20,58 @@ from agent.core.messages import CopyReport
 from agent.core.policy import in_sync_set
 from recovery_kits.contract import NotAgreed
 
-AGAIN_S = 0.5  # the core may have had no authority when it was told
+AGAIN_S = 0.5  # The interval for resending a change, because the core may have had no lease at first.
 
 
 class Agreements:
-    """The core, as far as kits with replicated data ask it something."""
+    """Lets kits that replicate data read and change a hierarchy's in-sync set, which the core stores."""
 
     def __init__(
         self, feed: Callable[[ReplicasChanged | CopyFound], None], clock_ms: Callable[[], Instant]
     ) -> None:
         self._feed, self._clock_ms = feed, clock_ms
         self._parts: NodeContext | None = None
-        self._next_step: asyncio.Event | None = None  # while somebody waits for it
+        # Exists only while a caller waits for the core's next step.
+        self._next_step: asyncio.Event | None = None
 
     def stepped(self, parts: NodeContext) -> None:
-        """The core has taken a step: what waits looks again."""
+        """Store the node context after a step of the core, and wake the callers that wait for a commit."""
         self._parts = parts
         if self._next_step is not None:
             self._next_step.set()
             self._next_step = None
 
     def of(self, hierarchy: HierarchyId, tag: Tag) -> ResourceReplicas:
-        """One resource's copies, as its kit sees them (`recovery_kits.contract.Replicas`)."""
+        """Return the implementation of `recovery_kits.contract.Replicas` for one resource."""
         return ResourceReplicas(self, hierarchy, tag)
 
     def in_sync(self, hierarchy: HierarchyId) -> tuple[NodeId, ...]:
-        """The newest register's, as this node knows it."""
+        """Return the in-sync nodes from the newest ownership record of a hierarchy that this node knows."""
         known = self._parts is not None and hierarchy in self._parts.machines
         return self._parts.authority.register(hierarchy).in_sync if self._parts and known else ()
 
     def found(self, hierarchy: HierarchyId, copy: CopyReport) -> None:
-        """What this node's disk holds."""
+        """Report the state of the replica on this node's disk to the core."""
         self._feed(CopyFound(self._clock_ms(), hierarchy, copy))
 
     async def agree(self, hierarchy: HierarchyId, tag: Tag, nodes: tuple[NodeId, ...]) -> None:
-        """See `Replicas.agree`."""
+        """Propose `nodes` as the in-sync set, and resend the proposal until the core has committed it.
+
+        Raise NotAgreed if the hierarchy is not configured or this node does not own it.
+        """
         while True:
-            stepped = self._step_to_come()  # before the core is told: that is a step, too
+            next_step = self._step_to_come()  # Subscribe first, because the event below also causes a step.
             self._feed(ReplicasChanged(self._clock_ms(), hierarchy, tag, nodes))
-            until = self._clock_ms() + round(AGAIN_S * 1_000)
-            while (left_ms := until - self._clock_ms()) > 0:
+            retry_at = self._clock_ms() + round(AGAIN_S * 1_000)
+            while (left_ms := retry_at - self._clock_ms()) > 0:
                 if self._is_agreed(hierarchy, nodes):
                     return
                 try:
                     async with asyncio.timeout(left_ms / 1_000):
-                        await stepped.wait()
+                        await next_step.wait()
                 except TimeoutError:
                     break
-                stepped = self._step_to_come()
+                next_step = self._step_to_come()
 
     def _step_to_come(self) -> asyncio.Event:
         self._next_step = self._next_step or asyncio.Event()
@@ -74,29 +80,29 @@ class Agreements:
     def _is_agreed(self, hierarchy: HierarchyId, nodes: tuple[NodeId, ...]) -> bool:
         parts, at = self._parts, self._clock_ms()
         if parts is None or hierarchy not in parts.machines:
-            raise NotAgreed(f"the agent doesn't manage {hierarchy}")
+            raise NotAgreed(f"the agent does not manage the hierarchy {hierarchy}")
         if parts.authority.standing(hierarchy, at) is Standing.NONE:
-            raise NotAgreed(f"this node doesn't own {hierarchy}")
+            raise NotAgreed(f"this node does not own the hierarchy {hierarchy}")
         return in_sync_set.agreed(parts, hierarchy, nodes, at)
 
 
 @dataclass(frozen=True)
 class ResourceReplicas:
-    """The copies of one resource's data."""
+    """Implements the kit contract's `Replicas` interface for one resource by delegating to the core."""
 
     agreements: Agreements
     hierarchy: HierarchyId
     tag: Tag
 
     def in_sync(self) -> tuple[str, ...]:
-        """The nodes whose copies are whole, as far as this one knows."""
+        """Return the nodes that have an in-sync replica, according to this node's latest information."""
         return self.agreements.in_sync(self.hierarchy)
 
     async def agree(self, nodes: Collection[str]) -> None:
-        """Have it agreed that exactly these nodes' copies are whole; see `Replicas.agree`."""
+        """Wait until the cluster has committed exactly `nodes` as the in-sync set. See `Replicas.agree`."""
         names = tuple(NodeId(node) for node in sorted(nodes))
         await self.agreements.agree(self.hierarchy, self.tag, names)
 
     def found(self, holds: Holds, as_of_s: int = 0) -> None:
-        """See `Replicas.found`."""
+        """Report to the core which data this node's replica holds. See `Replicas.found`."""
         self.agreements.found(self.hierarchy, CopyReport(tag=self.tag, holds=holds, as_of_s=as_of_s))

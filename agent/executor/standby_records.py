@@ -36,7 +36,7 @@ class _Record(msgspec.Struct, frozen=True):
 
 
 class StandbyRecords:
-    """One file for each resource that is out of service here and whose kit implements `withdraw`."""
+    """Stores one file for each resource that is out of service on this node and whose kit has `withdraw`."""
 
     def __init__(self, directory: Path, active_config: Callable[[], Config]) -> None:
         self._directory, self._active_config = directory, active_config
@@ -52,14 +52,14 @@ class StandbyRecords:
             temporary.write_bytes(msgspec.json.encode(_Record(tag, kit.kind, self._active_config().text)))
             temporary.replace(path)
         except OSError as error:
-            _log.warning("%s: cannot record the standby for the agent's next run: %s", tag, error)
+            _log.warning("%s: cannot write the standby record for the agent's next run: %s", tag, error)
 
     def discard(self, tag: Tag, kit: Kit[Any]) -> None:
         """Delete a resource's record, if there is one. A failure is only logged."""
         _delete(self._path(tag, kit.kind))
 
     def removed_kits(self, me: NodeId, box: KitFactory) -> Mapping[Tag, Kit[Any]]:
-        """Build the kits of the recorded resources that `box` no longer has. Delete unusable records."""
+        """Build the kits of the recorded resources that `factory` no longer has. Delete unusable records."""
         configured = {self._path(tag, kit.kind) for tag, kit in box.made.items()}
         removed = {}
         for path in sorted(set(self._directory.glob("*.json")) - configured):
@@ -68,7 +68,11 @@ class StandbyRecords:
                 config = parse(record.config, self._active_config().source, kits(), None)
                 removed[record.tag] = box.build(seen_by(me, config))[record.tag]
             except (OSError, ValueError, KeyError, msgspec.DecodeError, ConfigError, KitBroken) as error:
-                _log.warning("cannot withdraw %s; its processes may run until a reboot: %s", path.stem, error)
+                _log.warning(
+                    "Cannot clean up the removed resource %s; its processes may run until a reboot: %s",
+                    path.stem,
+                    error,
+                )
                 _delete(path)
         return removed
 
@@ -80,4 +84,4 @@ def _delete(path: Path) -> None:
     try:
         path.unlink(missing_ok=True)
     except OSError as error:
-        _log.warning("cannot delete the standby record %s: %s", path, error.strerror)
+        _log.warning("Cannot delete the standby record %s: %s", path, error.strerror)

@@ -1,4 +1,4 @@
-"""What a hierarchy takes on this node: processors, memory, and time for its checks. None: nobody can tell."""
+"""Measures the CPU time, memory use and quick check duration of the hierarchies on this node."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from recovery_kits.contract import Kit
 
 
 class Consumption:
-    """Of all that runs here."""
+    """Reads each hierarchy's resource usage on this node. A measurement is None if it is unavailable."""
 
     def __init__(
         self, kits: Callable[[], Mapping[Tag, Kit[Any]]], checked_ms: Callable[[], Mapping[Tag, int]]
@@ -24,29 +24,41 @@ class Consumption:
         self._kits, self._checked_ms = kits, checked_ms
 
     def cpu_s(self, spec: Hierarchy) -> float | None:
-        """The processor time of what its resources have started here."""
-        used = [each.cpu_s() for each in self._groups(spec)]
-        known = [each for each in used if each is not None]
+        """Return the cumulative CPU time, in seconds, of the control groups of a hierarchy's resources."""
+        used = [group.cpu_s() for group in self._groups(spec)]
+        known = [seconds for seconds in used if seconds is not None]
         return sum(known) if known else None
 
     def memory_percent(self, spec: Hierarchy) -> float | None:
-        """How much of their memory the processes of one of its resources have, the fullest."""
+        """Return the highest memory use among the control groups of a hierarchy's resources.
+
+        The value is a percentage of the group's memory limit, or of the host's memory if the group has no
+        limit.
+        """
         total = psutil.virtual_memory().total
-        known = [each.memory() for each in self._groups(spec)]
-        return max((100 * has / (most or total) for has, most in known if has), default=None)
+        usages = [group.memory() for group in self._groups(spec)]
+        return max((100 * used / (limit or total) for used, limit in usages if used), default=None)
 
     def check_ms(self, spec: Hierarchy) -> int | None:
-        """How long the last check of one of its resources took, the slowest."""
+        """Return the duration of the slowest of the most recent quick checks of a hierarchy's resources."""
         took_ms = self._checked_ms()
-        return max((took_ms[each.tag] for each in spec.resources if each.tag in took_ms), default=None)
+        return max(
+            (took_ms[resource.tag] for resource in spec.resources if resource.tag in took_ms), default=None
+        )
 
     def _groups(self, spec: Hierarchy) -> Iterator[ControlGroup]:
-        """The agent's own, or those of whoever started the processes for it: systemd, a container engine."""
-        for each in spec.resources:
-            kit = self._kits()[each.tag]
-            own = kit.tools.group if isinstance(kit.tools.group, ResourceGroup) else None
-            processes = set(processes_of(each.tag, kit)).difference(own.processes() if own else ())
+        """Yield the control groups that contain the processes of a hierarchy's resources.
+
+        If a resource has processes outside the group that the agent created for it, yield the groups of those
+        processes instead. This happens when systemd or a container engine starts them.
+        """
+        for resource in spec.resources:
+            kit = self._kits()[resource.tag]
+            own_group = kit.tools.group if isinstance(kit.tools.group, ResourceGroup) else None
+            processes = set(processes_of(resource.tag, kit)).difference(
+                own_group.processes() if own_group else ()
+            )
             if processes:
                 yield from map(ControlGroup, {*filter(None, map(group_of, processes))})
-            elif own is not None:
-                yield own
+            elif own_group is not None:
+                yield own_group

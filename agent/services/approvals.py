@@ -1,6 +1,8 @@
-"""What waits for an operator's word: the open questions of all nodes, in one list that any node shows.
+"""Approval tasks: yes/no decisions that wait for an operator, which `kage tasks` lists on any node.
 
-Keeps: a question is in the list for as long as its reason; its own node takes the answer, and takes one.
+Invariants:
+- A task is listed for as long as the condition that caused it holds.
+- Only the node that created a task applies the operator's decision, and it applies at most one.
 """
 
 from __future__ import annotations
@@ -24,18 +26,18 @@ LISTED_WITHIN_S, ANSWERED_WITHIN_S = 2.0, 6.0
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True):
-    """One question to operators."""
+    """A yes/no question that an operator answers with `kage accept` or `kage deny`."""
 
-    number: int  # the same on every node; another question has another one
-    node: str  # which asks
+    number: int  # Identifies the task on every node. It is a hash; see `task_number`.
+    node: str  # The node that created the task.
     question: str
-    default: bool | None = None  # the answer when nobody gives one until …
+    default: bool | None = None  # The decision that applies if no operator has answered by `default_time`.
     default_time: float | None = None
-    confirms: str | None = None  # the hierarchy, where it is `confirm_failover` that asks
+    confirms: str | None = None  # The hierarchy, if the task is a `confirm_failover` confirmation.
 
 
 class Given(msgspec.Struct, frozen=True, kw_only=True):
-    """An answer, on its way to the node that asked."""
+    """An operator's decision on an approval task, which is sent to the node that created the task."""
 
     number: int
     accept: bool
@@ -47,14 +49,14 @@ ANSWER = Method("task-answer", json_of(Given), RESULT, ANSWERED_WITHIN_S)
 
 
 class Open(NamedTuple):
-    """A question of this node, and what an answer does."""
+    """An approval task of this node, with the callback that applies the operator's decision."""
 
     task: Task
     take: Callable[[bool], Awaitable[Result]]
 
 
 def number_of(*key: str | int | tuple[str, str] | None) -> int:
-    """Derive a task's four-digit number from its key, because no node could count tasks for all nodes.
+    """Hash an approval task's key to a four-digit number, because there is no cluster-wide counter.
 
     A task keeps its number across an upgrade, so the hashed text must never change. A pair in the key is the
     name and node of a health policy's subject.
@@ -67,7 +69,10 @@ def number_of(*key: str | int | tuple[str, str] | None) -> int:
 
 
 class Tasks:
-    """Of one agent; `sources` tell its own questions."""
+    """Lists the approval tasks of all nodes, and routes an operator's decision to the task's node.
+
+    Each of the `sources` returns pending tasks of this node.
+    """
 
     def __init__(self, context: ServiceContext, *sources: Callable[[], Iterable[Open]]) -> None:
         self._context, self._sources = context, (self._confirmations, *sources)
@@ -75,60 +80,65 @@ class Tasks:
         context.rpc.register(ANSWER, self._take)
 
     async def all(self) -> tuple[list[Task], dict[str, str]]:
-        """Those of every node; and why there may be more, by node."""
+        """Return the pending tasks of all nodes, and the error for each peer that could not be queried."""
         replies, failures = await self._context.rpc.call_all(self._context.peers, LIST, None)
-        silent = {str(peer): str(failure) for peer, failure in failures.items()}
+        errors = {str(peer): str(failure) for peer, failure in failures.items()}
         others = [task for tasks in replies.values() for task in tasks]
-        return [*(each.task for each in self._here()), *others], silent
+        return [*(pending.task for pending in self._here()), *others], errors
 
     async def answer(self, number: int, *, accept: bool, user: str = "") -> Result:
-        """Tell the node that asked what `user` says."""
-        tasks, silent = await self.all()
-        found = [each for each in tasks if each.number == number]
+        """Apply `user`'s decision to the task `number`, forwarding it to the node that created the task."""
+        tasks, errors = await self.all()
+        found = [task for task in tasks if task.number == number]
         if not found:
-            unsure = [say("node-unavailable", node=node, why=why) for node, why in silent.items()]
-            gone = say("task-unknown", number=number)
-            return Result.rejected(say("clauses", clauses=[gone, *unsure]))
-        node, given = NodeId(found[0].node), Given(number=number, accept=accept, user=user)
+            unreachable = [say("node-unavailable", node=node, why=reason) for node, reason in errors.items()]
+            not_found = say("task-unknown", number=number)
+            return Result.rejected(say("clauses", clauses=[not_found, *unreachable]))
+        node, decision = NodeId(found[0].node), Given(number=number, accept=accept, user=user)
         if node == self._context.me:
-            return await self._take(given)
+            return await self._take(decision)
         try:
-            return await self._context.rpc.call(node, ANSWER, given)
-        except PeerUnavailableError as silence:
-            return Result.rejected(say("task-node-unavailable", node=node, why=str(silence)))
+            return await self._context.rpc.call(node, ANSWER, decision)
+        except PeerUnavailableError as error:
+            return Result.rejected(say("task-node-unavailable", node=node, why=str(error)))
 
     async def _list(self, _request: None) -> list[Task]:
-        return [each.task for each in self._here()]
+        return [pending.task for pending in self._here()]
 
     async def _take(self, given: Given) -> Result:
-        """Nothing else happens between the look and the answer, so that a second one finds no question."""
-        asked = next((each for each in self._here() if each.task.number == given.number), None)
-        if asked is None:
+        """Apply an operator's decision to one of this node's tasks, and emit a notice that records it.
+
+        There is no await between the lookup and the callback, so a second decision finds the task gone.
+        """
+        pending = next(
+            (candidate for candidate in self._here() if candidate.task.number == given.number), None
+        )
+        if pending is None:
             return Result.rejected(say("task-answered", number=given.number))
-        result = await asked.take(given.accept)
-        what = f"{'accept' if given.accept else 'deny'} {given.number}"
-        by = say("asked-by", what=what, user=given.user or say("an-operator"))
-        self._context.emit(Kind.COMMAND, Severity.INFO, say("about", what=by, why=result.message))
+        result = await pending.take(given.accept)
+        command = f"{'accept' if given.accept else 'deny'} {given.number}"
+        attribution = say("asked-by", what=command, user=given.user or say("an-operator"))
+        self._context.emit(Kind.COMMAND, Severity.INFO, say("about", what=attribution, why=result.message))
         return result
 
     def _here(self) -> list[Open]:
-        return [each for source in self._sources for each in source()]
+        return [pending for source in self._sources for pending in source()]
 
     def _confirmations(self) -> Iterator[Open]:
-        """`confirm_failover`: shall this node take over what a lost one ran?"""
+        """Yield a task for each takeover from a lost node that `confirm_failover` holds for approval."""
         me = self._context.me
-        for name, question in self._context.cluster.pending_confirmations().items():
-            asked, left_ms = question.asked, question.until - self._context.clock.boottime_ms()
+        for name, confirmation in self._context.cluster.pending_confirmations().items():
+            request, left_ms = confirmation.asked, confirmation.until - self._context.clock.boottime_ms()
             task = Task(
-                number=number_of(me, name, asked.owner, asked.since),
+                number=number_of(me, name, request.owner, request.since),
                 node=me,
-                question=f"{asked.owner} is lost. Shall {me} take {name} over?",
-                default=question.default,
+                question=f"{request.owner} is unreachable. Fail {name} over to {me}?",
+                default=confirmation.default,
                 default_time=self._context.clock.time() + left_ms / 1_000,
                 confirms=name,
             )
             yield Open(task, partial(self._confirm, name))
 
     async def _confirm(self, name: HierarchyId, accept: bool) -> Result:
-        answer = await self._context.submit(Confirm(hierarchy=name, take=accept))
-        return Result.from_answer(answer.accepted, answer.text)
+        response = await self._context.submit(Confirm(hierarchy=name, take=accept))
+        return Result.from_answer(response.accepted, response.text)

@@ -1,6 +1,8 @@
-"""Reports of drills, each beside its picture: this node's on its disk, the others' by asking them.
+"""Stores the reports and SVG timelines of this node's drills, and fetches other nodes' reports by RPC.
 
-Keeps: the newest `MOST`, and no more; a disk that is full or hangs costs a report, and no heartbeat.
+Invariants:
+- Only the newest `MAX_STORED` reports are kept.
+- A full or hung disk can lose a report, but never delays a heartbeat.
 """
 
 from __future__ import annotations
@@ -17,26 +19,26 @@ from agent.runtime.context import ServiceContext
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import Disk
 
-FOLDER = "drills"  # in the state directory
+FOLDER = "drills"  # Relative to the state directory.
 MOST = 100
-SHOWN = 20  # of each node
-SHOWN_BYTES = 1 << 20  # of their reports together, in a letter
-MOST_BYTES = 2 * SHOWN_BYTES  # of a peer's
+SHOWN = 20  # The maximum number of reports that each node returns.
+SHOWN_BYTES = 1 << 20  # The maximum total size of the reports that a node returns.
+MOST_BYTES = 2 * SHOWN_BYTES  # The maximum decompressed size of a peer's response.
 DISK_S, WITHIN_S = 3.0, 2.0
 
 REPORTS = Method("drills", EMPTY, compressed(json_of(list[msgspec.Raw]), MOST_BYTES), WITHIN_S)
-_ENCODED_REPORTS = Method(REPORTS.topic, EMPTY, BYTES, WITHIN_S)  # the handler encodes in the disk thread
+_ENCODED_REPORTS = Method(REPORTS.topic, EMPTY, BYTES, WITHIN_S)  # Its handler encodes in the disk thread.
 
 
 class Kept(NamedTuple):
-    """What is known of all nodes' drills."""
+    """The drill reports that were collected from all nodes."""
 
     reports: Sequence[bytes]
-    silent: dict[str, str]  # who may know of more, and why he doesn't say
+    silent: dict[str, str]  # The error for each node whose reports could not be read.
 
 
 class DrillBook:
-    """Of one agent."""
+    """Saves this node's drill reports in the state directory and collects the reports of all nodes."""
 
     def __init__(self, context: ServiceContext) -> None:
         self._context, self._disk = context, Disk(DISK_S)
@@ -44,11 +46,11 @@ class DrillBook:
         context.rpc.register(_ENCODED_REPORTS, self._tell)
 
     def place(self, event: str) -> Path:
-        """Where the picture of a drill that is over lies; its report has the same name."""
+        """Return a timestamped path for a finished drill's SVG timeline. Its report has the same stem."""
         return self._folder / f"{time.strftime('%Y%m%d-%H%M%S')}-{event}.svg"
 
     async def keep(self, picture: Path, drawn: str, report: bytes) -> None:
-        """Return when both are on disk; raises OSError."""
+        """Write a drill's SVG timeline and JSON report, and prune old ones. Raise OSError on failure."""
 
         def write() -> None:
             replace_file(picture, drawn.encode())
@@ -60,34 +62,37 @@ class DrillBook:
         await self._disk.do(write)
 
     async def all(self) -> Kept:
-        """The newest of every node; returns within `WITHIN_S`, or `DISK_S`."""
+        """Return the newest reports of every node. The call is bounded by the RPC and disk timeouts."""
         replies, failures = await self._context.rpc.call_all(self._context.peers, REPORTS, None)
-        known, silent = [*replies.values()], {str(peer): str(failure) for peer, failure in failures.items()}
+        report_lists, errors = (
+            [*replies.values()],
+            {str(peer): str(failure) for peer, failure in failures.items()},
+        )
         try:
-            known.append(await self._disk.do(self._newest))
+            report_lists.append(await self._disk.do(self._newest))
         except OSError as error:
-            silent[self._context.me] = f"{self._folder} can't be read: {error.strerror}"
-        return Kept([bytes(report) for reports in known for report in reports], silent)
+            errors[self._context.me] = f"cannot read {self._folder}: {error.strerror}"
+        return Kept([bytes(report) for reports in report_lists for report in reports], errors)
 
     async def _tell(self, _request: None) -> bytes:
-        """Return the newest reports, encoded as the response of `REPORTS`."""
+        """Handle a peer's request for this node's newest drill reports, and return the encoded response."""
         try:
             return await self._disk.do(lambda: REPORTS.response.encode(self._newest()))
         except OSError:
             return REPORTS.response.encode([])
 
     def _newest(self) -> list[msgspec.Raw]:
-        return [msgspec.Raw(each) for each in self._read()]
+        return [msgspec.Raw(report) for report in self._read()]
 
     def _read(self) -> Iterator[bytes]:
-        room = SHOWN_BYTES
-        for each in self._reports()[:SHOWN]:
-            report = each.read_bytes()
-            room -= len(report)
-            if room < 0:
+        remaining_bytes = SHOWN_BYTES
+        for path in self._reports()[:SHOWN]:
+            report = path.read_bytes()
+            remaining_bytes -= len(report)
+            if remaining_bytes < 0:
                 return
             yield report
 
     def _reports(self) -> list[Path]:
-        """The newest first."""
+        """Return the paths of the stored drill reports, newest first."""
         return sorted(self._folder.glob("*.json"), reverse=True)

@@ -1,7 +1,8 @@
-"""What operators try out, done for real by the nodes that it concerns.
+"""Starts failover drills, which inject a real fault on the nodes that they affect.
 
-Keeps: each node does it to itself, so every rule holds as ever; each drill ends by itself, also if whoever
-asked for it is gone.
+Invariants:
+- Each node injects the fault into itself, so all of the cluster's safety rules still apply.
+- Every drill ends automatically, even if the client or node that requested it is gone.
 """
 
 from __future__ import annotations
@@ -24,14 +25,16 @@ from agent.runtime.context import ServiceContext
 from agent.runtime.result import REJECTION, Rejection, Result, Status
 
 WITHIN_S = 2.0
-FIRST_S = 0.1  # for the answer to be sent
-PATH_FOR = 3  # times `dead_after`: it is down for the last two
-FOUND_WITHIN_MS = 60_000  # beside two intervals of its check, on a busy machine
+FIRST_S = 0.1  # The delay before self-fencing, so that the RPC response can be sent first.
+# How long a comm path is ignored, in multiples of `dead_after`. It counts as down for the last two.
+PATH_FOR = 3
+# How long an injected failure lasts beyond two check intervals, to allow for a busy host.
+FOUND_WITHIN_MS = 60_000
 LEFT_WITHIN_S, LOOK_EVERY_S = 300.0, 0.25
 
 
 class _DrillRequest(msgspec.Struct, frozen=True):
-    """What shall happen, in the words of `kage plan`."""
+    """The RPC request that starts a drill on a node. `event` and `name` are the arguments of `kage plan`."""
 
     by: NodeId
     event: str
@@ -40,7 +43,7 @@ class _DrillRequest(msgspec.Struct, frozen=True):
 
     @property
     def whence(self) -> Phrase:
-        """Whose wish it is, for people."""
+        """Return a message that names the user and the node that requested the drill."""
         return (
             say("asked-by-at", user=self.user, node=self.by) if self.user else say("asked-at", node=self.by)
         )
@@ -53,37 +56,39 @@ DRILL = Method("drill", json_of(_DrillRequest), REJECTION, WITHIN_S)
 class Faults:
     """The faults that a drill can inject on this node."""
 
-    fence_this_node: Callable[[str], None]  # takes the reason
-    drop_path: Callable[[PathId, int], None]  # ignores a comm path for that many milliseconds
-    fail_resource: Callable[[Tag, Instant, str], None]  # fails its checks until then, with that reason
+    fence_this_node: Callable[[str], None]  # Self-fences this node with the given reason.
+    drop_path: Callable[[PathId, int], None]  # Ignores a comm path for the given number of milliseconds.
+    # Fails a resource's checks until the given time, with the given reason.
+    fail_resource: Callable[[Tag, Instant, str], None]
     depart: Callable[[Departing], None]
 
 
 class Drilling:
-    """Of one agent."""
+    """Sends drill requests to the affected nodes, and injects the faults that are requested of this node."""
 
     def __init__(self, context: ServiceContext, faults: Faults) -> None:
         self._context, self._faults = context, faults
         context.rpc.register(DRILL, self._begin)
 
     async def begin(self, event: str, name: str, user: str) -> Result:
-        """Start a drill for `user` on the nodes that it concerns."""
-        asked = _DrillRequest(self._context.me, event, name, user)
+        """Start a drill for `user` on all affected nodes. The result is rejected if any node refuses."""
+        request = _DrillRequest(self._context.me, event, name, user)
         nodes = self._concerned(event, name)
-        outcomes = await asyncio.gather(*(self._ask(node, asked) for node in nodes))
+        outcomes = await asyncio.gather(*(self._ask(node, request) for node in nodes))
         if reasons := [rejection.message for rejection in outcomes if rejection]:
             return Result.rejected(say("clauses", clauses=reasons))
         return Result(Status.PENDING, say("drill-accepted", event=event, name=name))
 
     def _concerned(self, event: str, name: str) -> Sequence[NodeId]:
+        """Return the nodes that must inject the fault for a drill."""
         cluster = self._context.cluster
         if event == "path-lost":
             return self._context.me, *cluster.alive_peers()
         if event == "resource-failed":
             owner = next(
-                cluster.owner_of(each.name)
-                for each in self._context.config.cluster.hierarchies
-                if any(resource.tag == name for resource in each.resources)
+                cluster.owner_of(spec.name)
+                for spec in self._context.config.cluster.hierarchies
+                if any(resource.tag == name for resource in spec.resources)
             )
             return () if owner is None else (owner,)
         return (NodeId(name),)
@@ -93,25 +98,25 @@ class Drilling:
             return await self._begin(asked)
         try:
             return await self._context.rpc.call(node, DRILL, asked)
-        except PeerUnavailableError as silent:
-            return Rejection(say("drill-node-unavailable", node=node, why=str(silent)))
+        except PeerUnavailableError as error:
+            return Rejection(say("drill-node-unavailable", node=node, why=str(error)))
 
     async def _begin(self, asked: _DrillRequest) -> Rejection | None:
-        """Inject the drill's fault on this node, unless it is rejected."""
+        """Inject a drill's fault on this node. Return a rejection if that fails, and otherwise None."""
         context = self._context
         drill = say("drill", whence=asked.whence)
-        why = in_english(drill)
+        reason = in_english(drill)
         loop = asyncio.get_running_loop()
         match asked.event:
             case "node-lost":
                 context.emit(Kind.FENCING_MYSELF, Severity.ALARM, drill)
-                loop.call_later(FIRST_S, self._faults.fence_this_node, why)
+                loop.call_later(FIRST_S, self._faults.fence_this_node, reason)
             case "path-lost":
                 self._faults.drop_path(
                     PathId(asked.name), PATH_FOR * context.config.cluster.heartbeat.dead_after_ms
                 )
             case "resource-failed":
-                if rejection := self._fail(Tag(asked.name), why):
+                if rejection := self._fail(Tag(asked.name), reason):
                     return rejection
             case "leave":
                 self._faults.depart(Departing(self._context.clock.boottime_ms()))
@@ -126,8 +131,11 @@ class Drilling:
         return None
 
     def _fail(self, tag: Tag, why: str) -> Rejection | None:
-        resources = (each for spec in self._context.config.cluster.hierarchies for each in spec.resources)
-        interval_ms = next((each.check_interval_ms for each in resources if each.tag == tag), 0)
+        """Make a resource's checks fail temporarily. Return a rejection if it has no periodic check."""
+        resources = (
+            resource for spec in self._context.config.cluster.hierarchies for resource in spec.resources
+        )
+        interval_ms = next((resource.check_interval_ms for resource in resources if resource.tag == tag), 0)
         if not interval_ms:
             return Rejection(say("drill-unchecked", tag=tag))
         self._faults.fail_resource(
@@ -136,11 +144,17 @@ class Drilling:
         return None
 
     def _restart_once_left(self, until_s: float) -> None:
-        """A machine that stops doesn't come back before its agent begins anew: systemd starts it again."""
+        """Terminate the agent once all hierarchies have left this node, or at the deadline.
+
+        A node that has announced its shutdown rejoins the cluster only after its agent restarts. systemd
+        starts the agent again.
+        """
         loop = asyncio.get_running_loop()
         hierarchies = self._context.cluster.local_hierarchies().values()
-        left = all(each.phase is Phase.STOPPED and not each.is_leaving for each in hierarchies)
-        if left or loop.time() >= until_s:
-            signal.raise_signal(signal.SIGTERM)  # as `systemctl restart`
+        all_stopped = all(
+            hierarchy.phase is Phase.STOPPED and not hierarchy.is_leaving for hierarchy in hierarchies
+        )
+        if all_stopped or loop.time() >= until_s:
+            signal.raise_signal(signal.SIGTERM)  # This is the signal that `systemctl restart` sends.
         else:
             loop.call_later(LOOK_EVERY_S, self._restart_once_left, until_s)

@@ -1,4 +1,7 @@
-"""Why a hierarchy runs on a node or not, as each node answers for itself (`agent.core.policy.takeover`)."""
+"""Collects each node's explanation of why it does or does not run a hierarchy.
+
+The explanations are based on the takeover rules in `agent.core.policy.takeover`.
+"""
 
 from __future__ import annotations
 
@@ -14,27 +17,27 @@ WITHIN_S = 2.0
 
 
 class Explanation(msgspec.Struct, frozen=True, kw_only=True):
-    """One node's answer."""
+    """One node's explanation of why it does or does not run a hierarchy."""
 
     node: str
     owns: bool = False
-    reason: str = ""  # a word for programs, such as "owner-runs-it"; "" where the node didn't answer
-    why: str = ""  # for people
-    left_ms: int | None = None  # it is over then, if nothing else happens
+    reason: str = ""  # A machine-readable code such as "owner-runs-it", or "" if the node could not explain.
+    why: str = ""  # The human-readable explanation.
+    left_ms: int | None = None  # The time until this reason expires, if nothing else changes.
 
 
-EXPLAIN = Method("explain", TEXT, json_of(Explanation), WITHIN_S)  # the request is a hierarchy's name
+EXPLAIN = Method("explain", TEXT, json_of(Explanation), WITHIN_S)  # The request is a hierarchy's name.
 
 
 class Explaining:
-    """Of one agent."""
+    """Queries all nodes for why they do or do not run a hierarchy, and answers such queries from peers."""
 
     def __init__(self, context: ServiceContext) -> None:
         self._context = context
         context.rpc.register(EXPLAIN, self._tell)
 
     async def all(self, name: HierarchyId) -> list[Explanation]:
-        """Every node that may run it, by priority."""
+        """Return an explanation from every node that may run the hierarchy, in priority order."""
         nodes = self._context.config.cluster.hierarchy(name).nodes
         return list(await asyncio.gather(*(self._of(node, name) for node in nodes)))
 
@@ -43,16 +46,16 @@ class Explaining:
             return self._here(name)
         try:
             return await self._context.rpc.call(node, EXPLAIN, name)
-        except PeerUnavailableError as silent:
-            return Explanation(node=node, why=str(silent))
+        except PeerUnavailableError as error:
+            return Explanation(node=node, why=str(error))
 
     async def _tell(self, name: str) -> Explanation:
         return self._here(HierarchyId(name))
 
     def _here(self, name: HierarchyId) -> Explanation:
         me, at = self._context.me, self._context.clock.boottime_ms()
-        if (answer := self._context.cluster.explain(name, at)) is None:
-            return Explanation(node=me, why="it isn't in this node's configuration")
-        owns, reason, text, until = answer
+        if (result := self._context.cluster.explain(name, at)) is None:
+            return Explanation(node=me, why=f"{name} is not in the configuration of {me}")
+        owns, reason, text, until = result
         left_ms = until - at if until < FOREVER else None
         return Explanation(node=me, owns=owns, reason=reason.word, why=text, left_ms=left_ms)

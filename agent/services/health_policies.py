@@ -1,10 +1,13 @@
-"""Health policies at work: what breaches one is told, asked about, or begun anew.
+"""Enforces health policies, which limit an application's age, memory use, response time or request count.
 
-One watch is for the hierarchies that this node has in service, another, on the node that plans, for instances
-of pools. What was begun anew is remembered by that node alone: another one begins to count again.
+Depending on the policy's mode, a violation is only reported, causes a restart after an operator approves, or
+causes an automatic restart. Each node monitors the hierarchies that it has in service, and the node that
+plans pools also monitors their instances. Restart counts are kept in that node's memory, so another node
+counts from zero.
 
-Keeps: nothing is begun anew at hours that the file spares, nor while operators want it left alone; it is
-afterwards, if it is still true.
+Invariants:
+- No restart is started or proposed during a policy's `not_between` hours, during maintenance, or in a manual
+  pool. A violation that persists is handled afterwards.
 """
 
 from __future__ import annotations
@@ -46,19 +49,21 @@ LOOK_S = 10.0
 
 
 class PolicySubject(NamedTuple):
-    """What a policy is about: an instance, or a hierarchy where it is in service."""
+    """The pool instance or in-service hierarchy that a health policy monitors on a given node."""
 
     name: HierarchyId
     node: NodeId
 
 
 Restart = Callable[[Policy, PolicySubject], Awaitable[Rejection | None]]
-Spares = Callable[[Policy, PolicySubject], bool]  # is it left alone now, whatever is wrong with it?
-Hinders = Callable[[PolicySubject], Rejection | None]  # what an operator has to resolve before a restart
+# Returns whether a subject is currently exempt from restarts.
+Spares = Callable[[Policy, PolicySubject], bool]
+# Returns the problem that an operator must resolve before a restart, if any.
+Hinders = Callable[[PolicySubject], Rejection | None]
 
 
 class HealthWatch:
-    """Holds figures against the file's policies."""
+    """Evaluates metrics against the configured health policies, reports violations and starts restarts."""
 
     def __init__(
         self,
@@ -66,74 +71,92 @@ class HealthWatch:
         restart: Restart,
         spares: Spares,
         *,
-        hinders: Hinders = lambda _thing: None,
+        hinders: Hinders = lambda _subject: None,
     ) -> None:
         self._context, self._restart, self._spares, self._hinders = context, restart, spares, hinders
         self._records: dict[tuple[str, PolicySubject], HealthRecord] = {}
-        self._told: dict[tuple[str, PolicySubject], tuple[Words, Phrase | None]] = {}  # why, and what follows
+        # The most recently reported violation and follow-up text, by policy name and subject.
+        self._told: dict[tuple[str, PolicySubject], tuple[Words, Phrase | None]] = {}
         self._asked: dict[int, tuple[HealthSetup, PolicySubject, Words]] = {}
-        self._breached: dict[tuple[str, PolicySubject], bool] = {}  # of all at the last look
+        self._breached: dict[tuple[str, PolicySubject], bool] = {}  # The results of the latest evaluation.
         self._restarts = Counter[tuple[str, PolicySubject]]()
 
     async def look(self, figures: Mapping[PolicySubject, Figures]) -> None:
-        """At all of them, as they are now."""
-        asked, breached = (
+        """Evaluate every policy against the current `metrics`, and report, propose or start restarts."""
+        pending, breached = (
             dict[int, tuple[HealthSetup, PolicySubject, Words]](),
             dict[tuple[str, PolicySubject], bool](),
         )
         for setup in self._context.config.health:
-            things = [each for each in figures if each.name in setup.policy.of]
-            self._see(setup.policy, things, figures)
-            for thing in things:
-                record = self._records[setup.policy.name, thing]
-                why = breach(setup.policy, record, figures[thing], self._context.clock.time_ms()) or ""
-                breached[setup.policy.name, thing] = bool(why)
-                mode = setup.policy.mode if why and self._may_begin_anew(setup, thing) else None
-                number = number_of("health", setup.policy.name, thing)
+            subjects = [candidate for candidate in figures if candidate.name in setup.policy.of]
+            self._see(setup.policy, subjects, figures)
+            for subject in subjects:
+                record = self._records[setup.policy.name, subject]
+                violation = (
+                    breach(setup.policy, record, figures[subject], self._context.clock.time_ms()) or ""
+                )
+                breached[setup.policy.name, subject] = bool(violation)
+                mode = setup.policy.mode if violation and self._may_begin_anew(setup, subject) else None
+                number = number_of("health", setup.policy.name, subject)
                 if mode is PolicyMode.SUPERVISED:
-                    asked[number] = setup, thing, why
-                self._tell(setup.policy, thing, why, number if number in asked else None)
+                    pending[number] = setup, subject, violation
+                self._tell(setup.policy, subject, violation, number if number in pending else None)
                 if mode is PolicyMode.AUTOMATIC:
-                    await self._begin_anew(setup, thing, why)
-        self._asked, self._breached = asked, breached
+                    await self._begin_anew(setup, subject, violation)
+        self._asked, self._breached = pending, breached
 
     def forget(self) -> None:
-        """Another node asks from now on."""
+        """Discard the pending restart approvals, because another node has taken over the monitoring."""
         self._asked.clear()
 
     def views(self) -> list[PolicyShown]:
-        """As of the last look."""
+        """Return the status of every policy for each of its subjects, as of the latest evaluation."""
         return [
             PolicyShown(
                 policy=policy,
-                name=thing.name,
-                node=thing.node,
+                name=subject.name,
+                node=subject.node,
                 breached=breached,
-                restarts=self._restarts[policy, thing],
+                restarts=self._restarts[policy, subject],
             )
-            for (policy, thing), breached in self._breached.items()
+            for (policy, subject), breached in self._breached.items()
         ]
 
     def open(self) -> Iterator[Open]:
-        """What operators are asked."""
-        for number, (setup, thing, why) in self._asked.items():
-            what = say("unwell", name=thing.name, node=thing.node, why=why, policy=setup.policy.name, then="")
-            task = Task(number=number, node=self._context.me, question=f"{in_english(what)}. Restart it?")
+        """Yield an approval task for each restart that waits for an operator's decision."""
+        for number, (setup, subject, violation) in self._asked.items():
+            description = say(
+                "unwell",
+                name=subject.name,
+                node=subject.node,
+                why=violation,
+                policy=setup.policy.name,
+                then="",
+            )
+            task = Task(
+                number=number, node=self._context.me, question=f"{in_english(description)}. Restart it?"
+            )
             yield Open(task, partial(self._answer, number))
 
     def _see(
         self, policy: Policy, things: Iterable[PolicySubject], figures: Mapping[PolicySubject, Figures]
     ) -> None:
-        """These, and those that it knows and that aren't up: of them nothing is known now."""
-        known = [thing for name, thing in self._records if name == policy.name]
-        for thing in {*things, *known}:
-            record = self._records.get((policy.name, thing), HealthRecord())
-            now = seen(policy, record, figures.get(thing, Figures()), self._context.clock.time_ms())
-            self._records[policy.name, thing] = now
+        """Update a policy's health records with the current metrics.
+
+        A subject that has a record but is no longer running is updated with unknown metrics.
+        """
+        known = [subject for name, subject in self._records if name == policy.name]
+        for subject in {*things, *known}:
+            record = self._records.get((policy.name, subject), HealthRecord())
+            updated = seen(policy, record, figures.get(subject, Figures()), self._context.clock.time_ms())
+            self._records[policy.name, subject] = updated
 
     def _tell(self, policy: Policy, thing: PolicySubject, why: Words, number: int | None) -> None:
-        """What is wrong, and what operators can do: each once. `number`: of the question to them."""
-        key, then = (policy.name, thing), None
+        """Emit a notice about a violation and the operator's options, unless it has already been reported.
+
+        `number` identifies the approval task for the restart, if there is one.
+        """
+        key, follow_up = (policy.name, thing), None
         record = self._records[key]
         gives_up = (
             bool(why)
@@ -141,23 +164,24 @@ class HealthWatch:
             and is_due(policy, record, self._context.clock.time_ms())
         )
         if gives_up:
-            then = say("unwell-hopeless", restarts=record.in_a_row)
-        elif why and policy.mode is not PolicyMode.MONITOR and (hindrance := self._hinders(thing)):
-            then = say("unwell-hindered", why=hindrance.message)
+            follow_up = say("unwell-hopeless", restarts=record.in_a_row)
+        elif why and policy.mode is not PolicyMode.MONITOR and (blocker := self._hinders(thing)):
+            follow_up = say("unwell-hindered", why=blocker.message)
         elif number is not None:
-            then = say("unwell-question", number=number)
-        known_why, known_then = self._told.get(key, ("", None))
-        self._told[key] = why, then
-        if why and (why != known_why or then not in (None, known_then)):
+            follow_up = say("unwell-question", number=number)
+        last_violation, last_follow_up = self._told.get(key, ("", None))
+        self._told[key] = why, follow_up
+        if why and (why != last_violation or follow_up not in (None, last_follow_up)):
             text = say(
-                "unwell", name=thing.name, node=thing.node, why=why, policy=policy.name, then=then or ""
+                "unwell", name=thing.name, node=thing.node, why=why, policy=policy.name, then=follow_up or ""
             )
             self._context.emit(Kind.UNWELL, Severity.ALARM if gives_up else Severity.WARNING, text)
 
     def _may_begin_anew(self, setup: HealthSetup, thing: PolicySubject) -> bool:
+        """Return whether exemptions, blockers and the policy's limits allow a subject to restart now."""
         policy, record = setup.policy, self._records[setup.policy.name, thing]
         now = datetime.fromtimestamp(self._context.clock.time(), UTC)
-        if any(each.include(now) for each in setup.spared) or self._spares(policy, thing):
+        if any(window.include(now) for window in setup.spared) or self._spares(policy, thing):
             return False
         return (
             is_due(policy, record, self._context.clock.time_ms())
@@ -166,7 +190,7 @@ class HealthWatch:
         )
 
     async def _begin_anew(self, setup: HealthSetup, thing: PolicySubject, why: Words) -> Rejection | None:
-        """Start the restart and record it, unless it is rejected."""
+        """Restart a subject that violates a policy and record the restart, or return the rejection."""
         if rejection := await self._restart(setup.policy, thing):
             return rejection
         key = setup.policy.name, thing
@@ -177,21 +201,25 @@ class HealthWatch:
         return None
 
     async def _answer(self, number: int, accept: bool) -> Result:
-        asked = self._asked.pop(number, None)
-        if asked is None:
+        """Apply an operator's decision on a proposed restart."""
+        pending = self._asked.pop(number, None)
+        if pending is None:
             return Result.rejected(say("task-answered", number=number))
-        setup, thing, why = asked
+        setup, subject, violation = pending
         if not accept:
-            key = setup.policy.name, thing
+            key = setup.policy.name, subject
             now_ms = self._context.clock.time_ms()
-            self._records[key] = replace(self._records[key], restarted_ms=now_ms)  # asked again as late
+            # Treat the denial like a restart, so that the next proposal waits for `min_restart_interval`.
+            self._records[key] = replace(self._records[key], restarted_ms=now_ms)
             return Result.done(say("keeps-running"))
-        rejection = await self._begin_anew(setup, thing, why)
-        return Result.rejected(rejection) if rejection else Result.done(say("is-restarted", name=thing.name))
+        rejection = await self._begin_anew(setup, subject, violation)
+        return (
+            Result.rejected(rejection) if rejection else Result.done(say("is-restarted", name=subject.name))
+        )
 
 
 class HierarchyHealth:
-    """The watch over what this node has in service."""
+    """Applies the health policies to the hierarchies that are in service on this node."""
 
     def __init__(
         self, context: ServiceContext, consumption: Consumption, restart: Callable[[BeginningAnew], None]
@@ -201,23 +229,25 @@ class HierarchyHealth:
         self.open, self.views = self._watch.open, self._watch.views
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Evaluate the health policies every `POLL_INTERVAL_S`, until cancelled."""
         while True:
             await self.look()
             await asyncio.sleep(LOOK_S)
 
     async def look(self) -> None:
-        """At what this node has in service now."""
-        hierarchies = {each.name for each in self._context.config.cluster.hierarchies}
+        """Evaluate the health policies once for the hierarchies that are in service on this node."""
+        hierarchies = {spec.name for spec in self._context.config.cluster.hierarchies}
         if self._context.config.health:
-            here = figures_here(self._context, self._consumption)
-            found = {each: figures for each, figures in here if each.name in hierarchies}
-            await self._watch.look(found)
+            local = figures_here(self._context, self._consumption)
+            by_subject = {subject: metrics for subject, metrics in local if subject.name in hierarchies}
+            await self._watch.look(by_subject)
 
     def _spares(self, policy: Policy, thing: PolicySubject) -> bool:
-        """Operators work on it, or it may just have come here for the same reason.
+        """Return whether a hierarchy is currently exempt from health policy restarts.
 
-        Only the node that gave it away remembers that.
+        It is exempt during maintenance, while an operator has stopped one of its resources, and for
+        `min_restart_interval` after it starts on this node. The last rule is needed because the same policy
+        may have just moved it to this node, and only the previous owner has a record of that.
         """
         cluster = self._context.cluster
         hierarchy = cluster.local_hierarchies().get(thing.name)
@@ -234,28 +264,28 @@ class HierarchyHealth:
         if policy.reaction is Reaction.SWITCH_OVER:
             return await self._switch_over(thing)
         at = self._context.clock.boottime_ms()
-        if why_not := self._context.cluster.restart_blocker(thing.name, at):
-            return Rejection(why_not)
-        self._restart(BeginningAnew(at, thing.name, f"by the health policy {policy.name}"))
+        if blocker := self._context.cluster.restart_blocker(thing.name, at):
+            return Rejection(blocker)
+        self._restart(BeginningAnew(at, thing.name, f"requested by the health policy {policy.name}"))
         return None
 
     async def _switch_over(self, thing: PolicySubject) -> Rejection | None:
-        to = self._context.cluster.switchover_target(thing.name, self._context.clock.boottime_ms())
-        if to is None:
+        target = self._context.cluster.switchover_target(thing.name, self._context.clock.boottime_ms())
+        if target is None:
             return Rejection(say("no-switchover-target", name=thing.name))
-        answer = await self._context.submit(BringInService(hierarchy=thing.name, node=to))
-        return None if answer.accepted else Rejection(answer.text)
+        response = await self._context.submit(BringInService(hierarchy=thing.name, node=target))
+        return None if response.accepted else Rejection(response.text)
 
 
 def figures_here(
     context: ServiceContext, consumption: Consumption
 ) -> Iterable[tuple[PolicySubject, Figures]]:
-    """Of all that this node has in service."""
+    """Yield the health metrics of each hierarchy or pool instance that is in service on this node."""
     for name, hierarchy in context.cluster.local_hierarchies().items():
         if hierarchy.in_service:
-            figures = Figures(
+            metrics = Figures(
                 age_ms=context.clock.boottime_ms() - hierarchy.since,
                 memory=consumption.memory_percent(hierarchy.spec),
                 answer_ms=consumption.check_ms(hierarchy.spec),
             )
-            yield PolicySubject(name, context.me), figures
+            yield PolicySubject(name, context.me), metrics

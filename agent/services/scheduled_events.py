@@ -1,7 +1,11 @@
-"""What AWS announces of this machine: a question to operators, or a planned move where the file says so.
+"""Moves services off this node before an EC2 scheduled event, such as a reboot or a Spot interruption.
 
-Keeps: nothing moves unless an operator or the file wants it; who answered once isn't asked again, also by the
-agent's next life. The move itself is the node's maintenance: see `agent.core.policy.maintenance`.
+Depending on `aws.announcements`, the move is automatic or needs an operator's approval. It is carried out by
+putting the node into maintenance; see `agent.core.policy.maintenance`.
+
+Invariants:
+- Services move only if an operator approves or the configuration requests automatic moves.
+- An operator's decision is saved, so it is not requested again, even after the agent restarts.
 """
 
 from __future__ import annotations
@@ -28,9 +32,10 @@ from agent.system.blocking import Blocking, Disk
 
 LOOK_EVERY_S = 30.0
 ASK_LIMIT_S, DISK_LIMIT_S = 5.0, 5.0
-BEFORE_S = 900.0  # what runs here moves so long before
-AFTER_S = 3_600.0  # the node takes nothing over for so long after, unless AWS says before that it is done
-DOES = {  # by AWS's code; the text of each is `aws-…` in agent/i18n
+BEFORE_S = 900.0  # Services move this long before the event starts.
+# Maintenance lasts this long after the event ends, unless AWS reports its completion earlier.
+AFTER_S = 3_600.0
+DOES = {  # Maps an AWS event code to the suffix of its message ID `aws-…` in agent/i18n.
     "instance-reboot": "reboots",
     "system-reboot": "reboots-host",
     "system-maintenance": "works-on-host",
@@ -45,7 +50,7 @@ _log = logging.getLogger(__name__)
 
 
 class Announcements:
-    """Of one agent."""
+    """Polls instance metadata for EC2 scheduled events, and starts node maintenance before them."""
 
     def __init__(
         self,
@@ -59,12 +64,14 @@ class Announcements:
         )
         self._file = context.state_dir / "announcements.json"
         self._known: tuple[Announcement, ...] = ()
-        self._answers: dict[str, bool | None] = {}  # by id; None: people were told, and nobody has answered
-        self._begun = set[str]()  # what maintenance was begun for: an operator may have ended that since
+        # The decision for each event ID. None means that the event was reported and awaits a decision.
+        self._answers: dict[str, bool | None] = {}
+        # Events for which maintenance was started. It is not started again if an operator ends it.
+        self._begun = set[str]()
         self._trouble = ""
 
     async def run(self) -> None:
-        """Look now and then, where the file asks for it."""
+        """Poll for scheduled events until cancelled. Return immediately if `aws.announcements` is not set."""
         if self._context.config.aws.announcements is None:
             return
         await self.remember()
@@ -73,75 +80,92 @@ class Announcements:
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def remember(self) -> None:
-        """What an earlier life of this agent was answered."""
+        """Load the decisions on scheduled events that a previous run of the agent saved."""
         try:
-            kept = await self._disk.do(self._file.read_bytes)
-            self._answers = msgspec.json.decode(kept, type=dict[str, bool | None])
+            content = await self._disk.do(self._file.read_bytes)
+            self._answers = msgspec.json.decode(content, type=dict[str, bool | None])
         except (OSError, msgspec.MsgspecError):
-            self._answers = {}  # people are asked again
+            self._answers = {}  # Approval is requested again.
 
     async def look(self, now: float) -> None:
-        """Ask once, and do what is due."""
+        """Fetch the scheduled events once, report new ones, and start or end node maintenance as needed."""
         try:
             self._known = await self._metadata.do(self._read)
         except (AwsError, TimeoutError) as error:
             if not self._trouble:
-                _log.warning("what AWS announces for this machine can't be read: %s", error)
-            self._trouble = str(error) or "no answer"
+                _log.warning("Cannot read this instance's scheduled events from AWS: %s", error)
+            self._trouble = str(error) or "no response"
             return
         self._trouble = ""
-        for each in self._known:
-            if each.id not in self._answers:
-                await self._tell(each)
+        for event in self._known:
+            if event.id not in self._answers:
+                await self._tell(event)
         await self._move(now)
 
     def open(self) -> Iterator[Open]:
-        """The questions that wait for an answer."""
-        for each in self._known:
-            if self._answers.get(each.id, False) is None:
+        """Yield an approval task for each scheduled event on which no operator has decided yet."""
+        for event in self._known:
+            if self._answers.get(event.id, False) is None:
                 me = self._context.me
-                question = f"{in_english(self._what(each))}. Move its services to other nodes 15 min earlier?"
+                question = (
+                    f"{in_english(self._what(event))}. "
+                    "Move its services to other nodes 15 minutes before that?"
+                )
                 yield Open(
-                    Task(number=number_of(me, each.id), node=me, question=question),
-                    partial(self._answer, each),
+                    Task(number=number_of(me, event.id), node=me, question=question),
+                    partial(self._answer, event),
                 )
 
     async def _tell(self, each: Announcement) -> None:
-        asks = self._context.config.aws.announcements == "ask"
+        """Emit a notice about a new scheduled event, and record it as approved or as awaiting a decision."""
+        needs_approval = self._context.config.aws.announcements == "ask"
         number = number_of(self._context.me, each.id)
-        what = self._what(each)
-        text = say("announced-ask", what=what, number=number) if asks else say("announced-move", what=what)
-        severity = Severity.ALARM if asks else Severity.WARNING
+        description = self._what(each)
+        text = (
+            say("announced-ask", what=description, number=number)
+            if needs_approval
+            else say("announced-move", what=description)
+        )
+        severity = Severity.ALARM if needs_approval else Severity.WARNING
         self._context.emit(Kind.ANNOUNCED, severity, text)
-        await self._keep(each, None if asks else True)
+        await self._keep(each, None if needs_approval else True)
 
     async def _answer(self, each: Announcement, accept: bool) -> Result:
         await self._keep(each, accept)
         if not accept:
             return Result.done(say("keeps-services", node=self._context.me))
         await self._move(self._context.clock.time())
-        says = say("moves-services", node=self._context.me, when=_clock(each.begins - BEFORE_S))
-        return Result.done(says)
+        text = say("moves-services", node=self._context.me, when=_clock(each.begins - BEFORE_S))
+        return Result.done(text)
 
     async def _keep(self, each: Announcement, answer: bool | None) -> None:
+        """Save the decision on a scheduled event, and drop the decisions on events that no longer exist."""
         known = {other.id for other in self._known}
-        self._answers = {id_: said for id_, said in self._answers.items() if id_ in known} | {each.id: answer}
+        self._answers = {id_: saved for id_, saved in self._answers.items() if id_ in known} | {
+            each.id: answer
+        }
         content = msgspec.json.encode(self._answers)
         try:
             await self._disk.do(lambda: replace_file(self._file, content))
         except OSError as error:
-            _log.warning("%s can't be written, so people may be asked again: %s", self._file, error.strerror)
+            _log.warning(
+                "Cannot write %s, so AWS scheduled events may need approval again after a restart: %s",
+                self._file,
+                error.strerror,
+            )
 
     async def _move(self, now: float) -> None:
-        """Begin maintenance when it is time, and end what was begun for that once AWS is done."""
+        """Start node maintenance when an approved event is due, and end it once AWS drops the event."""
         me = self._context.me
-        due = [each for each in self._known if self._answers.get(each.id) and now >= each.begins - BEFORE_S]
-        word = self._context.cluster.node_maintenance(me)
+        due = [
+            event for event in self._known if self._answers.get(event.id) and now >= event.begins - BEFORE_S
+        ]
+        current = self._context.cluster.node_maintenance(me)
         now_ms = round(now * 1_000)
-        if word is None and not self._begun.issuperset(each.id for each in due):
-            self._begun.update(each.id for each in due)
-            until_ms = round((max(each.ends for each in due) + AFTER_S) * 1_000)
-            begun = Maintenance(
+        if current is None and not self._begun.issuperset(event.id for event in due):
+            self._begun.update(event.id for event in due)
+            until_ms = round((max(event.ends for event in due) + AFTER_S) * 1_000)
+            maintenance = Maintenance(
                 node=me,
                 since_ms=now_ms,
                 until_ms=max(until_ms, now_ms + 1),
@@ -149,8 +173,8 @@ class Announcements:
                 moves=True,
                 announced=True,
             )
-            await self._context.submit(Maintain(word=begun))
-        elif not due and word is not None and word.announced:
+            await self._context.submit(Maintain(word=maintenance))
+        elif not due and current is not None and current.announced:
             await self._context.submit(Maintain(word=Maintenance(node=me, since_ms=now_ms, until_ms=0)))
 
     def _what(self, each: Announcement) -> Phrase:

@@ -1,6 +1,8 @@
-"""What would happen if: every node gives a copy of its state, and the copies go on here in virtual time.
+"""Predicts the effect of an incident for `kage plan`, by simulating copies of all live nodes in virtual time.
 
-Keeps: the states in force are only read; the event loop has its own work done every few milliseconds.
+Invariants:
+- The simulation never modifies the live state of any node.
+- The simulation yields to the event loop every few milliseconds.
 """
 
 from __future__ import annotations
@@ -23,23 +25,23 @@ from agent.storage.notice_log import LoggedNotice
 from agent.system.timeslice import in_slices
 
 WITHIN_S = 2.0
-MOST_BYTES = 16 << 20  # of one state
+MOST_BYTES = 16 << 20  # The maximum decompressed size of one node's state.
 
 
 class _NodeTold(msgspec.Struct, frozen=True):
-    """One node's state."""
+    """The RPC response that carries a snapshot of one node's core state."""
 
     at: Instant
     incarnation: int
-    state: msgspec.Raw  # a NodeState
+    state: msgspec.Raw  # A JSON-encoded NodeState.
 
 
-# A thousand resources are 700 kB, and 20 kB compressed, which delays no vote.
+# The state of 1,000 resources is 700 kB, or 20 kB compressed, which is too small to delay a vote.
 STATE = Method("state", EMPTY, compressed(json_of(_NodeTold), MOST_BYTES), WITHIN_S)
 
 
 class Rehearsed(NamedTuple):
-    """What came of it."""
+    """The result of simulating an incident, with the simulation and the action durations that it assumed."""
 
     rehearsal: Rehearsal
     courses: list[Course]
@@ -47,7 +49,7 @@ class Rehearsed(NamedTuple):
 
 
 class Planning:
-    """Of one agent."""
+    """Simulates incidents for `kage plan`, and serves this node's state to peers that run a simulation."""
 
     def __init__(
         self,
@@ -55,27 +57,30 @@ class Planning:
         notices: Callable[[], Mapping[str, Sequence[LoggedNotice]]],
         incarnation: int,
     ) -> None:
-        """`notices` returns each node's notices, from which the durations of actions are estimated."""
+        """Register the RPC handler that serves this node's state.
+
+        `notices` returns each node's notices, from which the durations of actions are estimated.
+        """
         self._context, self._notices, self._incarnation = context, notices, incarnation
-        self._at_work = asyncio.Lock()  # one plan at a time
+        self._at_work = asyncio.Lock()  # Only one simulation runs at a time.
         context.rpc.register(STATE, self._tell)
 
     async def foresee(self, incident: Incident) -> Rehearsed:
-        """Have it happen to copies; raises LookupError where a node's state isn't to be had."""
+        """Simulate `incident` on snapshots of all live nodes. Raise LookupError if one is unavailable."""
         async with self._at_work:
-            known = self._notices().values()
-            lengths = Lengths((each.node, each.notice) for notices in known for each in notices)
-            rehearsal = Rehearsal(await self._snapshots(), lengths)
-            courses = await in_slices(follow(rehearsal, incident, self._context.me))
-            return Rehearsed(rehearsal, courses, lengths)
+            logs = self._notices().values()
+            durations = Lengths((logged.node, logged.notice) for notices in logs for logged in notices)
+            simulation = Rehearsal(await self._snapshots(), durations)
+            courses = await in_slices(follow(simulation, incident, self._context.me))
+            return Rehearsed(simulation, courses, durations)
 
     async def _snapshots(self) -> dict[NodeId, Snapshot]:
         peers = self._context.cluster.alive_peers()
         replies, failures = await self._context.rpc.call_all(peers, STATE, None)
         for peer, failure in failures.items():
-            raise LookupError(f"the state of {peer} isn't known: {failure}")
+            raise LookupError(f"cannot fetch the state of {peer}: {failure}")
         states = {self._context.me: await self._tell(None), **replies}
-        return {node: _read(node, told) for node, told in states.items()}
+        return {node: _read(node, response) for node, response in states.items()}
 
     async def _tell(self, _request: None) -> _NodeTold:
         context = self._context
@@ -83,9 +88,9 @@ class Planning:
 
 
 def _read(node: NodeId, told: _NodeTold) -> Snapshot:
-    """Decode a node's state into a copy that shares nothing with it. Raise LookupError if that fails."""
+    """Decode a node's state into an independent snapshot. Raise LookupError if it cannot be decoded."""
     try:
         state = msgspec.json.decode(told.state, type=NodeState)
     except DECODE_ERRORS:
-        raise LookupError(f"the state of {node} can't be read: its agent is another version") from None
+        raise LookupError(f"cannot decode the state of {node}: it runs a different agent version") from None
     return Snapshot(state=state, at=told.at, incarnation=told.incarnation)

@@ -1,8 +1,10 @@
-"""Every event the core was given, in bounded files, so that an incident can be walked through again.
+"""Records every event that the core receives in rotating files, so that `kage replay` can replay an incident.
 
-Keeps: each file begins with everything the node knew at that point, so each can be replayed alone, and
-has no gap; at most `KEPT` files of about `FILE_BYTES`; the event loop never waits for the disk. What
-can't be written is dropped and said; once it can be, a new file begins.
+Invariants:
+- Each file starts with a snapshot of the node's state and has no gaps, so it can be replayed on its own.
+- There are at most `MAX_FILES` files of about `FILE_BYTES` each.
+- The event loop never waits for the disk.
+- Events that cannot be written are dropped with a warning. A new file is started when writing resumes.
 """
 
 from __future__ import annotations
@@ -25,30 +27,37 @@ from agent.storage.journal_codec import encode_entry, encode_header
 FILE_BYTES = 8 * 1024 * 1024
 KEPT = 4
 WRITE_EVERY_S = 1.0
-RETRY_S = 60.0  # after a failure
-_WAITING = 10_000  # lines
-_NEW_FILE = b"\n"  # before a header, which no line of JSON begins with
+RETRY_S = 60.0  # The delay after a write error before a new file is started.
+_WAITING = 10_000  # The maximum number of lines that wait for the writer thread.
+_NEW_FILE = b"\n"  # The prefix that marks a queued line as a header. No JSON line starts with it.
 
 _log = logging.getLogger(__name__)
 
 
 def last_written(directory: Path) -> float | None:
-    """When an agent last lived there, to a second or two, in seconds since the epoch."""
+    """Return when the journal in `directory` was last written, in seconds since the epoch, or None if never.
+
+    The result is within a second or two of the last time that the agent was running.
+    """
     path = directory / "journal-0.jsonl"
     return path.stat().st_mtime if path.exists() else None
 
 
 class Journal:
-    """journal-0.jsonl is being written; higher numbers are older."""
+    """Writes the core's events to rotating files in a background thread.
+
+    The current file is journal-0.jsonl, and files with higher numbers are older.
+    """
 
     def __init__(
         self, directory: Path, version: str, *, file_bytes: int = FILE_BYTES, retry_s: float = RETRY_S
     ) -> None:
         self._directory, self._version = directory, version
         self._file_bytes, self._retry_s = file_bytes, retry_s
-        self._lines = deque[bytes]()  # added to by the loop alone, taken from by the writer alone
-        self._written, self._fresh = 0, True  # since the last header; whether the next one is due
-        self._fresh_from = 0.0  # monotonic seconds: not before
+        self._lines = deque[bytes]()  # Only the event loop appends, and only the writer thread removes.
+        # The number of bytes queued since the last header, and whether a new file must be started.
+        self._written, self._fresh = 0, True
+        self._fresh_from = 0.0  # The earliest monotonic time at which that file may be started.
         self._dropped = 0
         self._complaint = ""
         self._ending = threading.Event()
@@ -56,21 +65,21 @@ class Journal:
         self._writer.start()
 
     def before(self, state: NodeState) -> None:
-        """Call before each step: begins a new file with `state` when it is time for one."""
+        """Start a new journal file with a snapshot of `state` if due. Call this before each core step."""
         due = time.monotonic() >= self._fresh_from if self._fresh else self._written > self._file_bytes
         if due:
             self._fresh, self._written = False, 0
             self._put(_NEW_FILE + encode_header(self._version, state))
 
     def after(self, event: Event, effects: Sequence[Effect]) -> None:
-        """Call after each step."""
-        if self._fresh:  # a file with a gap couldn't be replayed beyond it
+        """Record an event and the checksum of its effects. Call this after each step of the core."""
+        if self._fresh:  # Drop the event, because a file cannot be replayed past a gap.
             self._dropped += 1
         else:
             self._put(encode_entry(event, effects))
 
     def close(self) -> None:
-        """Write what waits, for a second at most."""
+        """Stop the writer thread, waiting up to one second for it to write the queued lines."""
         self._ending.set()
         self._writer.join(1.0)
 
@@ -84,9 +93,9 @@ class Journal:
 
     def _write(self) -> None:
         file: BufferedWriter | None = None
-        ending = False
-        while not ending:
-            ending = self._ending.wait(WRITE_EVERY_S)
+        closing = False
+        while not closing:
+            closing = self._ending.wait(WRITE_EVERY_S)
             try:
                 file = self._write_what_waits(file)
             except OSError as error:
@@ -109,10 +118,13 @@ class Journal:
         return file
 
     def _begin(self, header: bytes) -> BufferedWriter:
-        """The next file; older ones make room only once its header is written."""
+        """Create the next journal file with `header`, rotate the older files, and return the open file.
+
+        The rotation happens only after the header is written, so a full disk does not delete any history.
+        """
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        beside = self._directory / "journal.new"
-        file = open(beside, "wb", opener=_private)  # noqa: SIM115 (Path.open takes no opener; kept open)
+        temporary = self._directory / "journal.new"
+        file = open(temporary, "wb", opener=_private)  # noqa: SIM115 (stays open; Path.open takes no opener)
         try:
             file.write(header + b"\n")
             file.flush()
@@ -120,19 +132,21 @@ class Journal:
                 path = self._directory / f"journal-{number}.jsonl"
                 if path.exists():
                     path.replace(self._directory / f"journal-{number + 1}.jsonl")
-            beside.replace(self._directory / "journal-0.jsonl")
+            temporary.replace(self._directory / "journal-0.jsonl")
         except OSError:
             _close(file)
             raise
         if self._dropped:
-            _log.warning("the event journal lacks %d events before this", self._dropped)
+            _log.warning("The event journal has resumed after dropping %d events.", self._dropped)
         self._dropped, self._complaint = 0, ""
         return file
 
     def _complain(self, error: OSError) -> None:
         if str(error) != self._complaint:
             self._complaint = str(error)
-            _log.warning("the event journal can't be written, so this period can't be replayed: %s", error)
+            _log.warning(
+                "Cannot write the event journal, so `kage replay` will not cover this period: %s", error
+            )
 
 
 def _private(path: str, flags: int) -> int:
@@ -141,5 +155,5 @@ def _private(path: str, flags: int) -> int:
 
 def _close(file: BufferedWriter | None) -> None:
     if file is not None:
-        with suppress(OSError):  # what it still held is lost; it was told when it couldn't be written
+        with suppress(OSError):  # Buffered data is lost, but the write error has already been logged.
             file.close()

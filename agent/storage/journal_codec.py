@@ -6,8 +6,8 @@ Invariants:
 - Tags and checksums do not depend on the names of Python classes. Field names and enum values are part of
   the format.
 - Journals of all earlier formats can be decoded.
-- A reader of format 1 refuses a later journal, because the header has no key `state`. It would otherwise
-  report every decision as different.
+- A reader of format 1 rejects a later journal, because the header has no key `state`. That reader would
+  otherwise report every decision as different.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from agent.core.events import Event
 from agent.core.messages import Command, Message, Register
 from agent.core.state import Candidacy, NodeState
 
-FORMAT = 2  # of the lines; a header without the key `format` is format 1
-CHECKSUM_VERSION = 2  # increment it when `_project` changes; version 1 was a checksum of Python's `repr`
+FORMAT = 2  # The line format. A header without the key `format` is in format 1.
+CHECKSUM_VERSION = 2  # Increment this when `_project` changes. Version 1 was a checksum of Python's `repr`.
 
 # These strings are stored. Keep them when a class is renamed.
 _CLASSES: dict[str, type[Any]] = {
@@ -72,9 +72,9 @@ _CLASSES: dict[str, type[Any]] = {
 _TAGS = {cls: tag for tag, cls in _CLASSES.items()}
 _HINTS: dict[str, dict[str, Any]] = {tag: get_type_hints(cls) for tag, cls in _CLASSES.items()}
 _FIELDS = {cls: tuple(field.name for field in fields(cls)) for cls in _TAGS}
-_CANDIDACY_FIELDS = tuple(field.name for field in fields(Candidacy))  # the first release did not nest them
-_NESTED = frozenset({"message", "command"})  # fields that hold a tagged value
-_LINE_PREFIXES = {  # of events without such fields
+_CANDIDACY_FIELDS = tuple(field.name for field in fields(Candidacy))  # The first release did not nest these.
+_NESTED = frozenset({"message", "command"})  # Fields that hold a tagged value.
+_LINE_PREFIXES = {  # Precomputed line prefixes for the events that have no nested tagged value.
     cls: f'{{"event":{{"kind":"{_TAGS[cls]}",'.encode()
     for cls in get_args(Event)
     if _NESTED.isdisjoint(_FIELDS[cls])
@@ -88,16 +88,16 @@ class BadRecord(ValueError):
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One step: an event, and the checksum of the effects that it caused."""
+    """A journal line for one step of the core: the event, and the checksum of the effects that it caused."""
 
     event: dict[str, Any]
-    decided: int = 0  # 0: no effects
+    decided: int = 0  # The checksum of the effects, or 0 if there were none.
 
 
 class Header(msgspec.Struct, frozen=True):
-    """The first line of a journal."""
+    """The first line of a journal, with the node state from which a replay starts."""
 
-    kagemusha: str  # the agent's version
+    kagemusha: str  # The version of the agent that wrote the journal.
     state: NodeState = msgspec.field(name="initial_state")
     format: int = 1
     checksum_version: int = 1
@@ -113,32 +113,36 @@ def tag_of(value: Event | Message | Command) -> str:
 
 
 def encode_entry(event: Event, effects: Sequence[Effect]) -> bytes:
-    """Encode one step as a line without a newline."""
-    decided = checksum(effects)
-    if (prefix := _LINE_PREFIXES.get(type(event))) is not None:  # nearly all: a heartbeat is one
-        return b'%b%b,"decided":%d}' % (prefix, _encode(event)[1:], decided)
-    return _encode(Entry(_tagged(event), decided))
+    """Encode one step of the core (an event and the checksum of its effects) as a line without a newline."""
+    effects_checksum = checksum(effects)
+    # Fast path for most events, such as heartbeats.
+    if (prefix := _LINE_PREFIXES.get(type(event))) is not None:
+        return b'%b%b,"decided":%d}' % (prefix, _encode(event)[1:], effects_checksum)
+    return _encode(Entry(_tagged(event), effects_checksum))
 
 
 def decode_entry(line: bytes) -> tuple[Event, int]:
-    """The event of a line and its decisions' checksum; raises BadRecord."""
+    """Decode a journal line into its event and the checksum of its effects.
+
+    Raise BadRecordError if the line is malformed.
+    """
     try:
         entry = msgspec.json.decode(line, type=Entry)
         event: Event = _untagged(entry.event)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise BadRecord(str(error)) from error
     except (KeyError, TypeError) as error:
-        raise BadRecord(f"not an event: {error}") from error
+        raise BadRecord(f"the line does not contain a valid event: {error}") from error
     return event, entry.decided
 
 
 def encode_header(version: str, state: NodeState) -> bytes:
-    """Encode the first line, without a newline."""
+    """Encode a journal's header line, which holds the agent version and the node state, without a newline."""
     return _encode(Header(version, state, FORMAT, CHECKSUM_VERSION))
 
 
 def decode_header(line: bytes) -> Header:
-    """Decode the first line of a journal in this or an earlier format. Raise BadRecord for any other line."""
+    """Decode a journal's header line in this or an earlier format. Raise BadRecordError if it is invalid."""
     try:
         content = msgspec.json.decode(line)
         match content:
@@ -154,25 +158,27 @@ def decode_header(line: bytes) -> Header:
 
 
 def _upgrade_format_1(header: Any) -> None:
-    """Move the state, and the fields that the first release stored elsewhere, to their current places."""
+    """Convert a format 1 header in place, moving the state and its relocated fields to their current keys."""
     header["initial_state"] = header.pop("state")
     match header["initial_state"]:
         case {"hierarchies": dict() as hierarchies, "quorum": {"seats": dict() as seats}}:
-            for life in hierarchies.values():
-                if isinstance(life, dict) and "candidacy" not in life:
-                    life["candidacy"] = {name: life.pop(name) for name in _CANDIDACY_FIELDS if name in life}
-                if isinstance(life, dict) and "past" not in life:
-                    life["past"] = {"in_part": life.pop("in_part", False)}
-                    life["ending"] = life.pop("stuck", False)
-                if isinstance(life, dict) and life.pop("settled", False):
-                    life["settled_at"] = life.get("begun")
-            for seat in seats.values():
-                if isinstance(seat, dict) and "let_go" in seat:
-                    seat["ended"], seat["gave_up"] = seat.get("gave_up"), seat.pop("let_go")
+            for record in hierarchies.values():
+                if isinstance(record, dict) and "candidacy" not in record:
+                    record["candidacy"] = {
+                        name: record.pop(name) for name in _CANDIDACY_FIELDS if name in record
+                    }
+                if isinstance(record, dict) and "past" not in record:
+                    record["past"] = {"in_part": record.pop("in_part", False)}
+                    record["ending"] = record.pop("stuck", False)
+                if isinstance(record, dict) and record.pop("settled", False):
+                    record["settled_at"] = record.get("begun")
+            for election in seats.values():
+                if isinstance(election, dict) and "let_go" in election:
+                    election["ended"], election["gave_up"] = election.get("gave_up"), election.pop("let_go")
 
 
 def written_by(line: bytes) -> str:
-    """The agent's version in a first line, whatever else stands there; "" if it names none."""
+    """Return the agent version in a journal header, ignoring all other fields, or "" if it has none."""
     try:
         return msgspec.json.decode(line, type=_Writer).kagemusha
     except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -180,12 +186,12 @@ def written_by(line: bytes) -> str:
 
 
 def checksum(effects: Sequence[Effect]) -> int:
-    """Return the checksum of a step's decisions. It is equal on every machine, and 0 only without effects."""
+    """Return the checksum of a step's effects. It is the same on every host, and 0 only if there are none."""
     return zlib.crc32(_encode([_project(effect) for effect in effects])) | 1 if effects else 0
 
 
 def _project(effect: Effect) -> tuple[object, ...]:  # noqa: C901, PLR0912 (one case for each effect)
-    """Reduce an effect to the decision: its kind, target, action and term. Omit texts and time limits.
+    """Reduce an effect to the decision: its kind, target, action and term. Omit texts and timeouts.
 
     The result holds only strings, numbers and enums, which are encoded by value. A new field of an effect
     therefore does not change the checksum.

@@ -1,8 +1,10 @@
-"""What people are told: the newest notices in memory, and the same in a bounded file.
+"""The log of notices (the events that `kage events` shows), kept in memory and in a file of bounded size.
 
-Keeps: ids only go up, also over restarts and whatever became of the file; the event loop never waits for the
-disk; a file that can't be written or read costs history and nothing else, and has all of it again once it
-can; what a later version wrote is told and kept, whether or not its words are known here.
+Invariants:
+- Notice IDs only increase, even across restarts and if the file is lost or damaged.
+- The event loop never waits for the disk.
+- A read or write error loses only history. Once the file is writable again, it is rewritten from memory.
+- Notices that a later version wrote are shown and preserved, even if they contain unknown enum values.
 """
 
 from __future__ import annotations
@@ -27,15 +29,17 @@ from agent.i18n import texts
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import Disk
 
-KEPT = 5_000  # notices
+KEPT = 5_000  # The number of notices that are kept in memory.
 WRITE_EVERY_S = 0.5
-RETRY_S = 10.0  # after a failure
+RETRY_S = 10.0  # The delay before a failed write is retried.
 DISK_LIMIT_S = 2.0
-ID_GAP = 1_000  # after a restart, where the clock was set back: more than a crash can have kept from the file
+# The minimum jump in IDs at a restart, which matters if the clock was set back. It exceeds the number of
+# unwritten notices that a crash can lose.
+ID_GAP = 1_000
 
 _log = logging.getLogger(__name__)
 _LEVELS = {Severity.INFO: logging.INFO, Severity.WARNING: logging.WARNING, Severity.ALARM: logging.ERROR}
-# The words of a notice, and what stands for one that only a later version knows.
+# The enum fields of a notice, each with the fallback for a value that only a later version knows.
 _WORDS: dict[str, tuple[type[Enum], Enum | None]] = {
     "kind": (Kind, Kind.OTHER),
     "severity": (Severity, Severity.WARNING),
@@ -46,22 +50,22 @@ _WORDS: dict[str, tuple[type[Enum], Enum | None]] = {
 
 
 class LoggedNotice(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A notice with its place in the log and the time on the wall."""
+    """A notice with its ID in the log, its wall-clock time and the node that emitted it."""
 
     id: int
     time: float  # seconds since the epoch
     node: NodeId
     notice: Notice
-    later_kind: str = ""  # a later version's word, where the notice's kind is OTHER
+    later_kind: str = ""  # The original kind if only a later version knows it; `notice.kind` is then OTHER.
 
     @property
     def kind(self) -> str:
-        """The word for what it is about."""
+        """Return the notice's kind as a string, including a kind that only a later version defines."""
         return self.later_kind or self.notice.kind.value
 
 
 class _Line(msgspec.Struct):
-    """As any version writes it."""
+    """A line of the log file with an untyped notice, so that lines from any agent version can be decoded."""
 
     id: int
     time: float
@@ -70,81 +74,92 @@ class _Line(msgspec.Struct):
 
 
 class _Found(NamedTuple):
-    """What a file holds."""
+    """The result of reading the notice log file."""
 
-    notices: Collection[LoggedNotice]  # the newest, oldest first
+    notices: Collection[LoggedNotice]  # The most recent notices, oldest first.
     newest_id: int
     lines: int
-    cut_off: bool  # its last line
+    cut_off: bool  # Whether the last line is incomplete.
 
 
 class NoticeLog:
-    """The notices of this node; or copies of what others told."""
+    """A bounded, persistent log of this node's notices, or of the notices replicated from another node."""
 
     def __init__(self, path: Path, node: NodeId) -> None:
         self._path, self._node = path, node
         self._kept: deque[LoggedNotice] = deque(maxlen=KEPT)
         self._next_id = 1
-        self.loaded_id = 0  # the newest that an earlier life left here
-        self.first_id = 1  # of this life
+        self.loaded_id = 0  # The highest ID that a previous run of the agent wrote to the file.
+        self.first_id = 1  # The first ID of this run of the agent.
         self._unwritten: deque[LoggedNotice] = deque(maxlen=KEPT)
-        self._added = asyncio.Event()  # something is unwritten
+        self._added = asyncio.Event()  # Set while there are unwritten notices.
         self._lines_in_file = 0
-        self._complaint = ""  # not empty: the file lacks something
+        self._complaint = ""  # If not empty, the reason why the file is incomplete and must be rewritten.
         self._disk = Disk(DISK_LIMIT_S)
         self._one_at_a_time = asyncio.Lock()
         self.on_add: Callable[[], None] = lambda: None
 
     @property
     def last_id(self) -> int:
-        """The next notice gets a higher one; 0 before the first."""
+        """Return the ID just below the one that the next notice will get. It is 0 for a new, unloaded log."""
         return self._next_id - 1
 
     def add(self, notice: Notice) -> None:
-        """Keep it with its English text, which every version can show, and say it in the service's log."""
+        """Append a notice and write it to the service log.
+
+        The notice is stored with its English text, so that agent versions that lack its message ID can show
+        it.
+        """
         notice = replace(notice, text=texts().event(notice.phrase, notice.text))
         logged = LoggedNotice(self._next_id, time.time(), self._node, notice)
         self._next_id += 1
         self._kept.append(logged)
         self._unwritten.append(logged)
         self._added.set()
-        about = " ".join(str(each) for each in (notice.hierarchy, notice.tag, notice.peer) if each)
-        _log.log(_LEVELS[notice.severity], "%s%s: %s", notice.kind.value, about and f" {about}", notice.text)
+        subject = " ".join(str(part) for part in (notice.hierarchy, notice.tag, notice.peer) if part)
+        _log.log(
+            _LEVELS[notice.severity], "%s%s: %s", notice.kind.value, subject and f" {subject}", notice.text
+        )
         self.on_add()
 
     def take(self, told: LoggedNotice) -> None:
-        """Keep what another node has told."""
+        """Append a notice that was replicated from another node, keeping its ID and time."""
         self._kept.append(told)
         self._unwritten.append(told)
         self._added.set()
 
     def newest(self, limit: int, after: int = 0) -> list[LoggedNotice]:
-        """At most `limit`, oldest first; with `after` > 0 the next ones above that id."""
+        """Return the latest `limit` notices, oldest first.
+
+        If `after` is not 0, return the first `limit` notices with a higher ID instead.
+        """
         if after:
-            return [each for each in self._kept if each.id > after][:limit]
+            return [logged for logged in self._kept if logged.id > after][:limit]
         return list(self._kept)[-limit:]
 
     def all(self) -> Iterator[LoggedNotice]:
-        """Every notice kept, oldest first."""
+        """Return an iterator over a snapshot of all notices in memory, oldest first."""
         return iter(tuple(self._kept))
 
     async def load(self) -> None:
-        """Take up what an earlier life of the agent wrote."""
+        """Load the notices of the agent's previous runs from the file, and choose the next ID."""
         try:
-            found = await self._disk.do(self._read)
+            contents = await self._disk.do(self._read)
         except OSError as error:
-            _log.warning("%s can't be read, so earlier events aren't shown: %s", self._path, error.strerror)
+            _log.warning("Cannot read %s, so earlier events are not shown: %s", self._path, error.strerror)
             self._next_id = self.first_id = _unused_id()
             return
-        if found.cut_off:  # what is appended would be lost with that line
-            self._complaint = "its last line was cut off"
-        self._kept.extend(found.notices)
-        self._lines_in_file = found.lines
-        self.loaded_id = found.newest_id
-        self._next_id = self.first_id = max(found.newest_id + ID_GAP if found.newest_id else 1, _unused_id())
+        if contents.cut_off:  # Force a rewrite, because an appended notice would merge with the broken line.
+            self._complaint = "the last line is truncated"
+        self._kept.extend(contents.notices)
+        self._lines_in_file = contents.lines
+        self.loaded_id = contents.newest_id
+        self._next_id = self.first_id = max(
+            contents.newest_id + ID_GAP if contents.newest_id else 1, _unused_id()
+        )
 
     async def run(self) -> None:
-        """Write what was added soon after, and several at once, until cancelled."""
+        """Write new notices to the file in batches, and retry failed writes, until cancelled."""
         while True:
             if not self._complaint:
                 await self._added.wait()
@@ -152,7 +167,7 @@ class NoticeLog:
             await self.flush()
 
     async def flush(self) -> None:
-        """Write what was added."""
+        """Write all pending notices to the file. A write error is logged, and the write is retried later."""
         async with self._one_at_a_time:
             if self._unwritten or self._complaint:
                 await self._flush()
@@ -161,32 +176,32 @@ class NoticeLog:
         batch = list(self._unwritten)
         self._unwritten.clear()
         self._added.clear()
-        anew = bool(self._complaint) or self._lines_in_file + len(batch) > 2 * KEPT
-        notices = list(self._kept) if anew else batch
+        rewrite = bool(self._complaint) or self._lines_in_file + len(batch) > 2 * KEPT
+        notices = list(self._kept) if rewrite else batch
         try:
-            await self._disk.do(lambda: self._write(notices, anew=anew))
+            await self._disk.do(lambda: self._write(notices, anew=rewrite))
         except OSError as error:
-            if (why := str(error.strerror)) != self._complaint:
-                _log.warning("%s: events are kept in memory only: %s", self._path, why)
-            self._complaint = why
+            if (reason := str(error.strerror)) != self._complaint:
+                _log.warning("Cannot write %s, so events are kept only in memory: %s", self._path, reason)
+            self._complaint = reason
             return
         self._complaint = ""
-        self._lines_in_file = len(notices) + (0 if anew else self._lines_in_file)
+        self._lines_in_file = len(notices) + (0 if rewrite else self._lines_in_file)
 
     def _read(self) -> _Found:
         content = self._path.read_bytes() if self._path.exists() else b""
         newest, lines, notices = 0, content.splitlines(), deque[LoggedNotice](maxlen=KEPT)
         for line in lines:
             try:
-                read = msgspec.json.decode(line, type=_Line)
-                newest = max(newest, read.id)
-                notices.append(_understood(read))
+                decoded = msgspec.json.decode(line, type=_Line)
+                newest = max(newest, decoded.id)
+                notices.append(_understood(decoded))
             except (msgspec.MsgspecError, UnicodeDecodeError):
-                continue  # cut off by a crash: one line less of history
+                continue  # Skip a line that a crash truncated.
         return _Found(notices, newest, len(lines), bool(content) and not content.endswith(b"\n"))
 
     def _write(self, notices: list[LoggedNotice], *, anew: bool) -> None:
-        content = b"".join(encode_notice(each) + b"\n" for each in notices)
+        content = b"".join(encode_notice(logged) + b"\n" for logged in notices)
         if anew:
             replace_file(self._path, content)
             return
@@ -196,31 +211,41 @@ class NoticeLog:
 
 
 def _unused_id() -> int:
-    """Above any that was ever told, unless the node told a thousand notices a second."""
+    """Return the time in milliseconds, for use as a notice ID.
+
+    It exceeds all earlier IDs unless the node emitted more than 1,000 notices per second or the clock was set
+    back.
+    """
     return time.time_ns() // 1_000_000
 
 
 def _understood(line: _Line) -> LoggedNotice:
-    """Raises msgspec.ValidationError for what no version writes."""
-    said, later_kind = dict(line.notice), ""
-    if said.get("kind") == Kind.ACTION_FINISHED.value and not said.get("outcome"):
-        # The first versions told it in the text alone: "restore: failed: no such device".
-        said["outcome"] = str(said.get("text")).partition(": ")[2].partition(": ")[0]
-    for name, (words, instead) in _WORDS.items():
-        word = said.get(name)
-        if isinstance(word, str) and all(word != known.value for known in words):
-            said[name] = instead and instead.value
-            later_kind = word if name == "kind" else later_kind
-    return LoggedNotice(line.id, line.time, line.node, msgspec.convert(said, Notice), later_kind)
+    """Convert a line from any agent version to a notice, replacing unknown enum values with fallbacks.
+
+    Raise msgspec.ValidationError if the line is malformed.
+    """
+    fields, later_kind = dict(line.notice), ""
+    if fields.get("kind") == Kind.ACTION_FINISHED.value and not fields.get("outcome"):
+        # Early versions recorded the outcome only in the text: "restore: failed: no such device".
+        fields["outcome"] = str(fields.get("text")).partition(": ")[2].partition(": ")[0]
+    for name, (enum_type, fallback) in _WORDS.items():
+        value = fields.get(name)
+        if isinstance(value, str) and all(value != member.value for member in enum_type):
+            fields[name] = fallback and fallback.value
+            later_kind = value if name == "kind" else later_kind
+    return LoggedNotice(line.id, line.time, line.node, msgspec.convert(fields, Notice), later_kind)
 
 
 def decode_notice(line: bytes | msgspec.Raw) -> LoggedNotice:
-    """As any version writes it; raises msgspec.MsgspecError or UnicodeDecodeError for what none does."""
+    """Decode a notice that any agent version wrote.
+
+    Raise msgspec.MsgspecError or UnicodeDecodeError if the line is malformed.
+    """
     return _understood(msgspec.json.decode(line, type=_Line))
 
 
 def encode_notice(logged: LoggedNotice) -> bytes:
-    """A line of the file, without its end."""
+    """Encode a notice as one line of JSON without a newline, restoring a kind from a later version."""
     if not logged.later_kind:
         return msgspec.json.encode(logged)
     line = msgspec.to_builtins(logged)

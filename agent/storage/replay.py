@@ -1,4 +1,4 @@
-"""`kage replay`: walk an incident again, decision by decision, from a journal."""
+"""Implements `kage replay`, which runs the core on a recorded journal and shows each decision."""
 
 from __future__ import annotations
 
@@ -23,13 +23,14 @@ from agent.storage.journal_codec import (
 
 DIFFERENT = "!! this version decides differently from the agent"
 NOT_COMPARABLE = (
-    "(the decisions below are this version's and cannot be compared with the agent's, because the journal "
-    "has another kind of checksum; to compare them, replay it with the version that wrote it)"
+    "(The decisions below are made by this version. They cannot be compared with the recorded decisions, "
+    "because the journal uses another checksum format. To compare them, replay the journal with the version "
+    "that wrote it.)"
 )
 
 
 class ReplayError(Exception):
-    """The file is no journal, or can't be replayed; says which line."""
+    """A journal file is unreadable, damaged or incompatible. The message names the file and the cause."""
 
 
 def replay(path: Path) -> Iterator[str]:
@@ -42,23 +43,31 @@ def replay(path: Path) -> Iterator[str]:
     try:
         with path.open("rb") as file:
             header = decode_header(first := file.readline())
-            began, node = header.state.stepped_at, _node(header)
-            yield f"node {header.state.me}, agent {header.kagemusha}, from {began} ms after boot"
+            start_ms, node = header.state.stepped_at, _node(header)
+            yield (
+                f"Journal of node {header.state.me}, agent version {header.kagemusha}, "
+                f"starting {start_ms} ms after boot"
+            )
             comparable = header.checksum_version == CHECKSUM_VERSION
             if not comparable:
                 yield NOT_COMPARABLE
             for number, line in enumerate(file, 2):
                 if not line.endswith(b"\n"):
-                    yield f"(line {number} is cut off: the agent ended while writing it)"
+                    yield f"(Line {number} is truncated because the agent exited while writing it.)"
                     return
                 yield from _step(node, line, compare=comparable)
     except BadRecord as error:
-        what, writer, this = "not of an agent's journal, or damaged", written_by(first), version()
-        if writer not in {"", this}:
-            what = (
-                f"agent {writer} wrote it, and this is {this}: replay it with that version, or it is damaged"
+        problem, writer, current = (
+            "the file is damaged or is not an agent journal",
+            written_by(first),
+            version(),
+        )
+        if writer not in {"", current}:
+            problem = (
+                f"the file is damaged or incompatible (it was written by version {writer}, and this is "
+                f"{current}; try replaying it with {writer})"
             )
-        raise ReplayError(f"{path}: line {number}: {what}: {error}") from error
+        raise ReplayError(f"{path}: line {number}: {problem}: {error}") from error
     except OSError as error:
         raise ReplayError(f"{path}: {error.strerror}") from error
 
@@ -67,21 +76,21 @@ def _node(header: Header) -> Node:
     try:
         return Node(header.state)
     except (LookupError, AssertionError) as error:
-        raise BadRecord(f"this state is impossible: {error!r}") from error
+        raise BadRecord(f"the recorded initial state is inconsistent: {error!r}") from error
 
 
 def _step(node: Node, line: bytes, *, compare: bool) -> Iterator[str]:
-    event, decided = decode_entry(line)
+    event, recorded_checksum = decode_entry(line)
     try:
         effects = node.step(event)
-    except Exception as error:  # what was recorded can be stepped; what was damaged may break anything
-        raise BadRecord(f"{tag_of(event)} can't have happened then: {error!r}") from error
-    told = [text for effect in effects if (text := _text(effect))]
-    if compare and checksum(effects) != decided:
-        told.append(DIFFERENT)
-    if told and not _is_routine(event):
+    except Exception as error:  # A valid event never raises, but a damaged one may raise any exception.
+        raise BadRecord(f"the event {tag_of(event)} is not valid in the replayed state: {error!r}") from error
+    decisions = [text for effect in effects if (text := _text(effect))]
+    if compare and checksum(effects) != recorded_checksum:
+        decisions.append(DIFFERENT)
+    if decisions and not _is_routine(event):
         yield f"{event.at:>12}  <- {_brief(event)}"
-    for text in told:
+    for text in decisions:
         yield f"{event.at:>12}     {text}"
 
 
@@ -97,9 +106,9 @@ def _brief(event: Event) -> str:
 def _text(effect: Effect) -> str:
     match effect:
         case Notify(notice):
-            about = " ".join(str(each) for each in (notice.hierarchy, notice.tag, notice.peer) if each)
+            subject = " ".join(str(part) for part in (notice.hierarchy, notice.tag, notice.peer) if part)
             text = texts().event(notice.phrase, notice.text)
-            return f"{notice.severity.value}: {notice.kind.value} {about}: {text}"
+            return f"{notice.severity.value}: {notice.kind.value} {subject}: {text}"
         case StartAction(id, _, tag, action):
             return f"start {action.value} of {tag} (action {id})"
         case CancelAction(id):
@@ -107,6 +116,6 @@ def _text(effect: Effect) -> str:
         case Send(to, message):
             return f"send to {to}: {message}"
         case FenceMyself(reason):
-            return f"FENCE MYSELF: {reason}"
+            return f"SELF-FENCE: {reason}"
         case _:
             return ""

@@ -1,13 +1,13 @@
 """The state that must survive a restart, in one SQLite file, and its single writer.
 
-Other releases read this file too. docs/versions.md says what may be added to it, and how.
+Other releases also read the database. docs/versions.md describes how its contents may be extended.
 
 Invariants:
 - When `save` returns, the state is on disk (one transaction, synchronous=FULL). A failed save leaves the
   previous state. A save that times out leaves either state.
 - The event loop never waits for the disk.
 - A damaged file is never overwritten, nor is one that only a later release can read.
-- The writer reports `Persisted` only after the store has saved that very record. It also reports failures.
+- The writer reports `Persisted` only after the store has saved that exact record. It also reports failures.
 """
 
 from __future__ import annotations
@@ -31,57 +31,65 @@ from agent.system.blocking import Disk
 from agent.system.realtime import precede
 
 T = TypeVar("T")
-FORMAT = 1  # of the row: another one is a row that this version must not read
+FORMAT = 1  # The format of the stored row. This version must not read a row in any other format.
 SAVE_LIMIT_S = 5.0
 
 
 class StoreError(Exception):
-    """The store can't be read or written; says which file and what to do."""
+    """The state database cannot be read or written. The message names the file and the cause."""
 
 
 @dataclass(frozen=True)
 class Loaded:
-    """What the agent knew when it last wrote; `boot_id` is of the machine's life it wrote in."""
+    """The state that the agent last saved, with the host's boot ID at the time of the save."""
 
     durable: Durable
     boot_id: str
-    # Of that agent; "": the first release's, or nothing was written.
+    # The version of the agent that saved the state. It is "" for the first release, or if nothing was saved.
     version: str = field(default="", compare=False)
 
     @property
     def by_the_first_release(self) -> bool:
-        """Which keeps no configuration: what it ran was the file."""
+        """Return whether the first release saved this state.
+
+        That release stored no copy of its active configuration and always ran the configuration file.
+        """
         return bool(self.boot_id) and not self.version
 
 
 class Store:
-    """One file; the agent is the only one to have it open. `version` is the agent's."""
+    """The SQLite database that holds the core's durable state. The agent locks the file exclusively.
+
+    `version` is the agent's version, which is saved with the state.
+    """
 
     def __init__(self, path: Path, version: str, *, limit_s: float = SAVE_LIMIT_S) -> None:
         self._path, self._version = path, version
-        self._others = dict[str, msgspec.Raw]()  # what a later version keeps beside what is known here
-        self._disk = Disk(limit_s, precede)  # votes wait for what is written here
+        self._others = dict[str, msgspec.Raw]()  # Fields that only a later version knows; preserved on save.
+        # The disk thread has real-time priority, because votes wait for it.
+        self._disk = Disk(limit_s, precede)
         self._connection: sqlite3.Connection | None = None
 
     async def load(self) -> Loaded:
-        """Open or make the file and read it; raises StoreError."""
+        """Open or create the database and return the saved state. Raise StoreError on failure."""
         return await self._on_disk(self._load)
 
     async def save(self, durable: Durable, boot_id: str) -> None:
-        """Return when it is on disk; raises StoreError when it isn't, after `limit_s` at the latest."""
-        known = {each.name: getattr(durable, each.name) for each in fields(durable)}
+        """Save the state and return once it is on disk. Raise StoreError if the write fails or times out."""
+        known = {member.name: getattr(durable, member.name) for member in fields(durable)}
         content = msgspec.json.encode(self._others | known)
         await self._on_disk(lambda: self._save(content, boot_id))
 
     async def close(self) -> None:
-        """Let go of the file; a write that hangs is left behind."""
-        with suppress(OSError, sqlite3.Error):  # everything that was saved is on disk already
+        """Close the database. A write that hangs is abandoned."""
+        with suppress(OSError, sqlite3.Error):  # All saved state is already on disk.
             await self._disk.do(self._close)
 
     async def _on_disk(self, work: Callable[[], T]) -> T:
         try:
             return await self._disk.do(work)
-        except sqlite3.OperationalError as error:  # full, read-only, locked, I/O
+        # The disk is full or read-only, the file is locked, or I/O failed.
+        except sqlite3.OperationalError as error:
             raise StoreError(f"{self._path}: {error}") from error
         except (sqlite3.DatabaseError, msgspec.MsgspecError) as error:
             raise StoreError(_damaged(self._path, str(error))) from error
@@ -94,17 +102,18 @@ class Store:
         row = connection.execute("SELECT format, boot_id, content, version FROM durable").fetchone()
         if row is None:
             return Loaded(Durable(), "")
-        written_in, boot_id, content, version = row
-        if written_in != FORMAT:
+        row_format, boot_id, content, version = row
+        if row_format != FORMAT:
             writer = version or "another version"
             raise StoreError(
-                f"{self._path}: written by kagemusha {writer} in format {written_in}; this is "
-                f"{self._version}, which reads format {FORMAT}. It wasn't changed: install {writer} again"
+                f"{self._path} was written by kagemusha {writer} in format {row_format}, but this version "
+                f"({self._version}) reads only format {FORMAT}. The file was not modified. "
+                f"Reinstall {writer}."
             )
         durable = msgspec.json.decode(content, type=Durable)
-        known = {each.name for each in fields(Durable)}
-        everything = msgspec.json.decode(content, type=dict[str, msgspec.Raw])
-        self._others = {name: value for name, value in everything.items() if name not in known}
+        known = {member.name for member in fields(Durable)}
+        raw_fields = msgspec.json.decode(content, type=dict[str, msgspec.Raw])
+        self._others = {name: value for name, value in raw_fields.items() if name not in known}
         return Loaded(durable, boot_id, version or "")
 
     def _open(self) -> sqlite3.Connection:
@@ -112,7 +121,8 @@ class Store:
             os.close(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
             connection = sqlite3.connect(self._path, timeout=1, check_same_thread=False, isolation_level=None)
             try:
-                connection.execute("PRAGMA locking_mode=EXCLUSIVE")  # no index file: a full disk has no room
+                # Exclusive mode needs no WAL index file, for which a full disk would have no space.
+                connection.execute("PRAGMA locking_mode=EXCLUSIVE")
                 connection.execute("PRAGMA journal_mode=WAL")
                 connection.execute("PRAGMA synchronous=FULL")
                 connection.execute(
@@ -120,7 +130,8 @@ class Store:
                     "format INTEGER NOT NULL, boot_id TEXT NOT NULL, content BLOB NOT NULL)"
                 )
                 columns = [column for _, column, *_ in connection.execute("PRAGMA table_info(durable)")]
-                if "version" not in columns:  # the first release had none, and leaves it empty
+                # The first release lacks this column, and leaves it NULL when it saves.
+                if "version" not in columns:
                     connection.execute("ALTER TABLE durable ADD COLUMN version TEXT")
             except sqlite3.Error:
                 connection.close()
@@ -141,28 +152,28 @@ class Store:
 
 def _damaged(path: Path, why: str) -> str:
     return (
-        f"{path} is damaged ({why}). It wasn't changed. If the other nodes are running, they know the "
-        f"owners: move the file away (mv {path} {path}.damaged) and start the agent again"
+        f"{path} is damaged ({why}). The file was not modified. If the other nodes are running, they have "
+        f"the ownership records, so move the file away (mv {path} {path}.damaged) and start the agent again."
     )
 
 
 class StateWriter:
-    """Writes to one store for one boot of the machine."""
+    """Saves the core's `Persist` effects to the store, one at a time, and reports each result to the core."""
 
     def __init__(
         self, store: Store, boot_id: str, clock_ms: Callable[[], Instant], feed: Callable[[Event], None]
     ) -> None:
         self._store, self._boot_id, self._clock_ms, self._feed = store, boot_id, clock_ms, feed
-        self._newest: deque[Persist] = deque(maxlen=1)  # only the newest is worth writing
+        self._newest: deque[Persist] = deque(maxlen=1)  # A newer record supersedes an unwritten one.
         self._wanted = asyncio.Event()
 
     def keep(self, persist: Persist) -> None:
-        """Write it as soon as the write under way is done, unless a newer one comes before."""
+        """Queue a state record for writing, replacing any queued record whose write has not started."""
         self._newest.append(persist)
         self._wanted.set()
 
     async def run(self) -> None:
-        """Write for ever."""
+        """Write queued state records and report `Persisted` or `PersistFailed` for each, until cancelled."""
         while True:
             await self._wanted.wait()
             self._wanted.clear()

@@ -1,3 +1,6 @@
-"""Pools that the cluster runs: each worker tells the nodes that vote how it is, and one of those answers with
-what is to run there. The two sides speak aside (`agent.comm.comm`); no decision about ownership rests on it.
+"""Managed pools: applications that the cluster runs as several instances on workers (non-voting nodes).
+
+Each worker reports its status to the voting nodes. One voting node, the planner, replies with the instances
+that the worker should run. This traffic uses peer RPC (`agent.comm.rpc`) and never affects a decision about
+ownership.
 """

@@ -1,4 +1,4 @@
-"""Troubles that last: pools that are short whatever the cluster does, and workers that aren't heard."""
+"""Debounced alarms for persistent pool problems, such as too few instances or an unreachable worker."""
 
 from __future__ import annotations
 
@@ -8,11 +8,14 @@ from agent.core.effects import Kind, Severity
 from agent.core.phrases import Phrase, say
 from agent.runtime.context import ServiceContext
 
-LASTING_S = 30.0  # workers that start at the same time aren't all heard at once
+LASTING_S = 30.0  # How long a problem must persist, because workers that boot together do not report at once.
 
 
 class Lasting:
-    """Troubles of one kind, told once each by whoever plans; `over`: what is told at their end."""
+    """Emits one notice for each problem of one kind that has persisted for `DEBOUNCE_S`.
+
+    `resolved` is the kind and text of the notice to emit when a reported problem ends, if any.
+    """
 
     def __init__(
         self,
@@ -24,29 +27,30 @@ class Lasting:
     ) -> None:
         self._context, self._kind, self._severity, self._over = context, kind, severity, over
         self._since = dict[str, float]()
-        self._told: set[str] | None = None  # None: it hasn't looked yet
+        self._told: set[str] | None = None  # The subjects already reported, or None before the first update.
 
     def forget(self) -> None:
-        """Another node looks from now on."""
+        """Discard all tracked problems, for example because another node has become the pool planner."""
         self._since.clear()
         self._told = None
 
     def look(self, troubles: Mapping[str, Phrase | None], told: Iterable[str] = ()) -> tuple[str, ...]:
-        """At all that there may be trouble with, as it is now: what is wrong, or None.
+        """Update the tracked problems, emit the notices that are due, and return the reported subjects.
 
-        Returns those that people know of; `told`: the same of whoever looked before this node.
+        `problems` maps each subject to its current problem, or to None if it is healthy. `reported` lists the
+        subjects that a previous planner has reported, and is used only by the first update after a reset.
         """
         now = self._context.clock.monotonic()
         if self._told is None:
             self._told = set(told)
-        self._since = {name: self._since.get(name, now) for name, what in troubles.items() if what}
+        self._since = {name: self._since.get(name, now) for name, problem in troubles.items() if problem}
         for name in sorted(self._told - self._since.keys()):
             self._told.remove(name)
             if self._over is not None and name in troubles:
                 kind, text = self._over
                 self._context.emit(kind, Severity.INFO, say("about", what=name, why=text))
         for name, since in self._since.items():
-            if now - since >= LASTING_S and name not in self._told and (trouble := troubles[name]):
+            if now - since >= LASTING_S and name not in self._told and (problem := troubles[name]):
                 self._told.add(name)
-                self._context.emit(self._kind, self._severity, trouble)
+                self._context.emit(self._kind, self._severity, problem)
         return tuple(sorted(self._told))

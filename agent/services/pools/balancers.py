@@ -1,13 +1,16 @@
-"""What load balancers are told of a pool that the cluster runs, and what they tell.
+"""Sends the placement of pool instances to the load balancers, and reads the backends' status from them.
 
-A member is drained wherever no instance belongs, or it isn't up yet: so one that stops has its clients'
-requests answered first, and a node without one is no member that is down. Of a worker that has yet to tell
-nothing is known: its member stays as it is, and is left out by balancers that it has never answered.
+A backend is drained if its node should run no instance, or if the instance is not up yet. A stopping instance
+can therefore finish its requests, and a node without an instance is not reported as a failed backend. The
+backend of a worker that has not reported yet keeps its state, and is excluded by load balancers to which it
+has never responded.
 
-Keeps:
-- all is told again and again: another node may plan from now on, and drains of operators are theirs;
-- an instance is up once clients get to it, so that no other one stops before;
-- an instance waits for its clients only so long, and also while its balancer doesn't answer.
+Invariants:
+- The full placement is sent repeatedly, because the planner node may change. It does not override a drain
+  that an operator requested.
+- An instance counts as up only once it receives clients, so no other instance is stopped before then.
+- A stopping instance waits for its requests for at most `DRAIN_TIMEOUT_S`. It also waits while its load
+  balancer does not respond.
 """
 
 from __future__ import annotations
@@ -34,17 +37,17 @@ from agent.runtime.context import ServiceContext
 from agent.services.health_policies import PolicySubject
 from agent.services.pools.request_stats import Counts
 
-LEAVES_WITHIN_S = 60.0  # an instance whose clients don't end
-NEW_FOR_S = 10.0  # what a balancer told
-CHECKED_S = 10.0  # after its start a balancer has noticed it
-HOLDS_FOR_S = 120.0  # what balancers are told, where nobody plans any more
-CALM_S = 4.0  # between two looks while nothing changes
+LEAVES_WITHIN_S = 60.0  # The maximum time for which a stopping instance waits for its requests.
+NEW_FOR_S = 10.0  # How long the statistics from a load balancer remain valid.
+CHECKED_S = 10.0  # The time that a load balancer needs to health-check a new instance.
+HOLDS_FOR_S = 120.0  # How long a placement remains in effect if no planner renews it.
+CALM_S = 4.0  # The interval between updates while nothing changes.
 
 _WITHOUT_CLIENTS = ("down", "closing", "draining", "drained")
 
 
 class _Balancer(NamedTuple):
-    """One node's."""
+    """A load balancer resource on one specific node."""
 
     hierarchy: HierarchyId
     tag: Tag
@@ -71,71 +74,79 @@ class _Details(msgspec.Struct):
 
 @dataclass
 class _Seen:
-    """A pool, as a balancer that serves it told last."""
+    """The most recent status of a pool, as reported by the load balancer that is in service for it."""
 
-    begun_at: float  # that look, which first says who is drained
+    begun_at: float  # The start time of the poll, which sends the placement before it reads the status.
     members: Mapping[str, _Member]
     waiting: int
-    is_late: bool  # a class of requests misses its goal
+    is_late: bool  # Whether a request class is missing its response time goal.
 
 
 class Balancers:
-    """Of whoever plans."""
+    """Sends the planner's instance placements to the load balancers, and caches their backend status."""
 
     def __init__(self, context: ServiceContext) -> None:
         self._context = context
         self._seen: dict[tuple[HierarchyId, Tag], _Seen] = {}
-        self._looked = set[HierarchyId]()  # pools of which that is all
-        self._leaving: dict[tuple[HierarchyId, NodeId], float] = {}  # since when an instance has to go
-        self._up: dict[tuple[HierarchyId, NodeId], float] = {}  # since when it is
+        self._looked = set[HierarchyId]()  # The pools whose load balancers have been polled at least once.
+        self._leaving: dict[tuple[HierarchyId, NodeId], float] = {}  # When each instance began to drain.
+        self._up: dict[tuple[HierarchyId, NodeId], float] = {}  # When each instance was first seen up.
         self._counts = defaultdict[PolicySubject, Counts](Counts)
-        self._last: tuple[object, float] = None, float("-inf")  # what was told, and when
+        self._last: tuple[object, float] = None, float("-inf")  # The last placement sent, and when.
         self._named: tuple[Config, dict[tuple[HierarchyId, NodeId], set[str]]] = context.config, {}
 
     async def look(self, pages: Mapping[HierarchyId, PoolState], workers: Mapping[NodeId, Worker]) -> None:
-        """Tell them where instances are up, and hear how many requests are under way."""
-        places = [(HierarchyId(pool.name), balancers) for pool, balancers in self._balanced()]
-        nodes = {each.name: each.nodes for each in self._context.config.pools}
+        """Send the list of ready instances to the load balancers, and fetch the status of their backends.
+
+        Skip the update if nothing has changed and the previous update is recent.
+        """
+        served = [(HierarchyId(pool.name), balancers) for pool, balancers in self._balanced()]
+        nodes = {spec.name: spec.nodes for spec in self._context.config.pools}
         up = {
             name: [
-                each
-                for each in nodes[name]
-                if self._is_ready(name, each, pages.get(name, PoolState()), workers.get(each))
+                node
+                for node in nodes[name]
+                if self._is_ready(name, node, pages.get(name, PoolState()), workers.get(node))
             ]
-            for name, _ in places
+            for name, _ in served
         }
-        phases = {each: self._phase(each) for _, balancers in places for each in balancers}
+        phases = {balancer: self._phase(balancer) for _, balancers in served for balancer in balancers}
         if (up, phases) == self._last[0] and self._is_calm(pages, up):
             return
         self._last = (up, phases), self._context.clock.monotonic()
         await asyncio.gather(
             *(
                 self._look(name, balancers, up[name], pages.get(name, PoolState()))
-                for name, balancers in places
+                for name, balancers in served
             )
         )
 
     def _is_calm(
         self, pages: Mapping[HierarchyId, PoolState], up: Mapping[HierarchyId, list[NodeId]]
     ) -> bool:
-        """Does nothing wait for what balancers tell, and did they tell it a moment ago?"""
+        """Return whether the last update is recent and no drain, start or rolling change needs another."""
         if self._leaving or self._context.clock.monotonic() - self._last[1] > CALM_S:
             return False
         return not any(
-            page.is_rolling
-            or not set(page.runs).issubset(up[name])
-            or any(self._is_kept_from_clients(name, node) for node in page.runs)
-            for name, page in pages.items()
+            pool_state.is_rolling
+            or not set(pool_state.runs).issubset(up[name])
+            or any(self._is_kept_from_clients(name, node) for node in pool_state.runs)
+            for name, pool_state in pages.items()
             if name in up
         )
 
     def _is_ready(self, name: HierarchyId, node: NodeId, page: PoolState, worker: Worker | None) -> bool:
-        """Does it get clients? What a balancer hasn't found yet would be told as a member that is down."""
+        """Return whether the load balancers should send clients to a pool's instance on `node`.
+
+        A new instance stays drained for `HEALTH_CHECK_DELAY_S`. Otherwise, a load balancer that has not
+        checked it yet would report the backend as down.
+        """
         key, now = (name, node), self._context.clock.monotonic()
-        states = {each.state for seen in self._seen_of(name) for each in self._members_on(*key, seen)}
+        states = {member.state for status in self._seen_of(name) for member in self._members_on(*key, status)}
         state = worker.instances.get(name, InstanceState.UNKNOWN) if worker is not None else None
-        has_yet_to_look = worker is not None and worker.heard and state is InstanceState.UNKNOWN
-        if node not in page.met or has_yet_to_look:  # it may serve clients since long: it stays as it is
+        is_probing = worker is not None and worker.heard and state is InstanceState.UNKNOWN
+        # The instance may already be serving clients, so keep its state.
+        if node not in page.met or is_probing:
             return states.isdisjoint({"draining", "drained"})
         if node not in page.runs or worker is None:
             return False
@@ -146,38 +157,44 @@ class Balancers:
         return "drained" not in states or now - since > CHECKED_S
 
     def load(self, name: HierarchyId, instances: int) -> float | None:
-        """Requests under way and waiting, of those that so many instances take at once; None: unknown."""
+        """Return a pool's active and queued requests as a fraction of the capacity of `instances` instances.
+
+        Return None if there are no recent statistics, no instances, or no numeric `max_concurrent_requests`.
+        """
         now = self._context.clock.monotonic()
-        seen = [each for each in self._seen_of(name) if now - each.begun_at < NEW_FOR_S]
-        most = next(
+        statuses = [status for status in self._seen_of(name) if now - status.begun_at < NEW_FOR_S]
+        max_concurrent = next(
             (pool.settings.requests_at_once for pool, _ in self._balanced() if pool.name == name), None
         )
-        if not seen or not isinstance(most, int) or not instances:
+        if not statuses or not isinstance(max_concurrent, int) or not instances:
             return None
-        under_way = sum(member.under_way for each in seen for member in each.members.values())
-        return (under_way + sum(each.waiting for each in seen)) / (most * instances)
+        active = sum(member.under_way for status in statuses for member in status.members.values())
+        return (active + sum(status.waiting for status in statuses)) / (max_concurrent * instances)
 
     def is_late(self, name: HierarchyId) -> bool:
-        """Does a class of its requests miss its goal?"""
+        """Return whether a load balancer recently reported that a request class misses its latency goal."""
         now = self._context.clock.monotonic()
-        return any(each.is_late for each in self._seen_of(name) if now - each.begun_at < NEW_FOR_S)
+        return any(status.is_late for status in self._seen_of(name) if now - status.begun_at < NEW_FOR_S)
 
     def counted(self, figures: Mapping[PolicySubject, Figures]) -> dict[PolicySubject, Figures]:
-        """With what balancers know of these instances, where there are any."""
-        served, now, found = (
+        """Return `metrics` with the request counts and response times that load balancers measured."""
+        served, now, merged = (
             {pool.name for pool, _ in self._balanced()},
             self._context.clock.monotonic(),
             dict(figures),
         )
-        for thing, each in figures.items():
-            if thing.name in served:
-                counts = self._counts[thing]
-                counts.aged(each.age_ms or 0)
-                found[thing] = replace(each, requests=counts.requests, answer_ms=counts.answer_ms(now))
-        return found
+        for subject, values in figures.items():
+            if subject.name in served:
+                stats = self._counts[subject]
+                stats.aged(values.age_ms or 0)
+                merged[subject] = replace(values, requests=stats.requests, answer_ms=stats.answer_ms(now))
+        return merged
 
     def still_serves(self, name: HierarchyId, node: NodeId) -> bool:
-        """Are there requests that an instance has to answer before it stops?"""
+        """Return whether an instance that should stop may still have requests in progress.
+
+        The first call starts the drain timer. After `DRAIN_TIMEOUT_S`, the result is always False.
+        """
         now = self._context.clock.monotonic()
         since = self._leaving.setdefault((name, node), now)
         if now - since > LEAVES_WITHIN_S:
@@ -185,36 +202,44 @@ class Balancers:
         if name not in self._looked:
             return any(pool.name == name for pool, _ in self._balanced())
         return any(
-            seen.begun_at < since or any(member.under_way for member in self._members_on(name, node, seen))
-            for seen in self._seen_of(name)
+            status.begun_at < since
+            or any(member.under_way for member in self._members_on(name, node, status))
+            for status in self._seen_of(name)
         )
 
     def as_served(self, worker: Worker) -> Worker:
-        """With what is up there, and gets no clients yet, as starting."""
-        kept = {
+        """Return `worker` with each instance that is up but not yet receiving clients marked as starting."""
+        starting = {
             name: InstanceState.STARTING
             for name, state in worker.instances.items()
             if state is InstanceState.UP and self._is_kept_from_clients(name, worker.node)
         }
-        return replace(worker, instances={**worker.instances, **kept}) if kept else worker
+        return replace(worker, instances={**worker.instances, **starting}) if starting else worker
 
     def down(self, name: HierarchyId, nodes: Iterable[NodeId]) -> list[NodeId]:
-        """Those of them whose member fails the check of every balancer that serves the pool."""
-        now, seen = self._context.clock.monotonic(), self._seen_of(name)
-        if any(now - each.begun_at >= NEW_FOR_S for each in seen):
+        """Return those of `nodes` whose backend fails the health check of every load balancer of the pool.
+
+        Return an empty list if the status from any load balancer is stale.
+        """
+        now, statuses = self._context.clock.monotonic(), self._seen_of(name)
+        if any(now - status.begun_at >= NEW_FOR_S for status in statuses):
             return []
         return [
             node
             for node in nodes
-            if {member.state for each in seen for member in self._members_on(name, node, each)} == {"down"}
+            if {member.state for status in statuses for member in self._members_on(name, node, status)}
+            == {"down"}
         ]
 
     def _is_kept_from_clients(self, name: HierarchyId, node: NodeId) -> bool:
-        """By other things than the hours that the file names: then it works, and waits for nobody."""
+        """Return whether an instance's backend is down or drained, other than by a configured drain schedule.
+
+        An instance in a scheduled drain is healthy, so it does not count as starting.
+        """
         return any(
             member.state in _WITHOUT_CLIENTS and member.name not in self._resting(name)
-            for seen in self._seen_of(name)
-            for member in self._members_on(name, node, seen)
+            for status in self._seen_of(name)
+            for member in self._members_on(name, node, status)
         )
 
     def _resting(self, name: HierarchyId) -> set[str]:
@@ -223,91 +248,102 @@ class Balancers:
         return {member for pool in pools for member in pool.settings.drained_at(now)}
 
     def stays(self, name: HierarchyId, node: NodeId) -> None:
-        """It belongs there, or has stopped."""
+        """Reset the drain timer of an instance, because it should keep running or has already stopped."""
         self._leaving.pop((name, node), None)
 
     def _balanced(self) -> Iterator[tuple[Pool, list[_Balancer]]]:
-        """Every pool of ours that balancers serve."""
-        run = {each.name for each in self._context.config.pools}
+        """Yield each managed pool that a load balancer serves, with that load balancer on each node."""
+        managed = {pool_spec.name for pool_spec in self._context.config.pools}
         for spec in self._context.config.cluster.hierarchies:
             for resource in spec.resources:
-                given = self._context.config.resources[resource.tag].parameters
-                pool = next((getattr(each, "pool", None) for each in given.values()), None)
-                for each in pool.with_others if isinstance(pool, Pool) else ():
-                    if each.name in run:
-                        yield each, [_Balancer(spec.name, resource.tag, node) for node in spec.nodes]
+                parameters = self._context.config.resources[resource.tag].parameters
+                pool = next(
+                    (getattr(node_parameters, "pool", None) for node_parameters in parameters.values()), None
+                )
+                for served in pool.with_others if isinstance(pool, Pool) else ():
+                    if served.name in managed:
+                        yield served, [_Balancer(spec.name, resource.tag, node) for node in spec.nodes]
 
     def name_of(self, name: HierarchyId, node: NodeId) -> str:
-        """What they call the instance there; "": none has it."""
+        """Return the load balancer backend name of a pool's instance on `node`, or "" if it has none."""
         return min(self._names(name, node), default="")
 
     def _seen_of(self, name: HierarchyId) -> list[_Seen]:
-        return [seen for (pool, _), seen in self._seen.items() if pool == name]
+        return [status for (pool, _), status in self._seen.items() if pool == name]
 
     def _members_on(self, name: HierarchyId, node: NodeId, seen: _Seen) -> list[_Member]:
-        return [seen.members[each] for each in self._names(name, node) if each in seen.members]
+        return [seen.members[backend] for backend in self._names(name, node) if backend in seen.members]
 
     def _names(self, name: HierarchyId, node: NodeId) -> set[str]:
-        """What balancers call the member on that node; found once for each configuration."""
+        """Return the backend names of a pool's instance on `node`. The result is cached per configuration."""
         if self._named[0] is not self._context.config:
             self._named = self._context.config, {}
-        known = self._named[1]
-        if (name, node) not in known:
-            known[name, node] = self._find_names(name, node)
-        return known[name, node]
+        cache = self._named[1]
+        if (name, node) not in cache:
+            cache[name, node] = self._find_names(name, node)
+        return cache[name, node]
 
     def _find_names(self, name: HierarchyId, node: NodeId) -> set[str]:
-        addresses = {str(each) for each in self._context.config.guests.get(node, {}).values()}
+        addresses = {str(address) for address in self._context.config.guests.get(node, {}).values()}
         members = {
-            each.name: each.at
+            member.name: member.at
             for pool, _ in self._balanced()
             if pool.name == name
-            for each in pool.settings.each_member()
+            for member in pool.settings.each_member()
         }
-        return {member for member, at in members.items() if at.host in addresses}
+        return {member for member, endpoint in members.items() if endpoint.host in addresses}
 
     async def _look(
         self, name: HierarchyId, balancers: list[_Balancer], up: list[NodeId], page: PoolState
     ) -> None:
-        begun_at = self._context.clock.monotonic()
+        """Send a pool's placement to each reachable load balancer, and cache the active one's status."""
+        polled_at = self._context.clock.monotonic()
         members = self._listed(name, up), self._listed(name, [node for node in up if node not in page.met])
-        heard = {each: phase for each in balancers if (phase := self._phase(each)) is not None}
-        told = await asyncio.gather(*(self._tell(each, name, *members) for each in heard))
-        read = {each: details for each, details in zip(heard, told, strict=True) if details is not None}
-        self._count(name, up, read)
-        place = name, balancers[0].tag
-        serving = next((each for each, phase in heard.items() if phase is Phase.RUNNING), None)
+        phases = {balancer: phase for balancer in balancers if (phase := self._phase(balancer)) is not None}
+        responses = await asyncio.gather(*(self._tell(balancer, name, *members) for balancer in phases))
+        details_by_balancer = {
+            balancer: details
+            for balancer, details in zip(phases, responses, strict=True)
+            if details is not None
+        }
+        self._count(name, up, details_by_balancer)
+        key = name, balancers[0].tag
+        serving = next((balancer for balancer, phase in phases.items() if phase is Phase.RUNNING), None)
         if serving is None:
-            self._seen.pop(place, None)
-        elif serving in read:
-            seen = read[serving]
-            is_late = any(each.is_late for each in seen.classes)
-            now = {each.name: each for each in seen.members}
-            self._seen[place] = _Seen(begun_at, now, seen.waiting, is_late)
+            self._seen.pop(key, None)
+        elif serving in details_by_balancer:
+            active_details = details_by_balancer[serving]
+            is_late = any(request_class.is_late for request_class in active_details.classes)
+            members_by_name = {member.name: member for member in active_details.members}
+            self._seen[key] = _Seen(polled_at, members_by_name, active_details.waiting, is_late)
         else:
-            self._seen.setdefault(place, _Seen(float("-inf"), {}, 0, is_late=False))
+            self._seen.setdefault(key, _Seen(float("-inf"), {}, 0, is_late=False))
         self._looked.add(name)
 
     def _listed(self, name: HierarchyId, nodes: Iterable[NodeId]) -> str:
         return " ".join(sorted(member for node in nodes for member in self._names(name, node)))
 
     def _phase(self, balancer: _Balancer) -> Phase | None:
-        """Of its hierarchy there; None: that node isn't heard."""
+        """Return the phase of a load balancer's hierarchy, or None if its node is unreachable."""
         return self._context.cluster.phase_on(balancer.node, balancer.hierarchy)
 
     def _count(self, name: HierarchyId, up: Iterable[NodeId], read: Mapping[_Balancer, _Details]) -> None:
         now = self._context.clock.monotonic()
         for node in up:
-            names, counts = self._names(name, node), self._counts[PolicySubject(name, node)]
+            names, stats = self._names(name, node), self._counts[PolicySubject(name, node)]
             for balancer, details in read.items():
-                for each in details.members:
-                    if each.name in names:
-                        counts.take(balancer, each.total, each.begins_ms, now)
+                for member in details.members:
+                    if member.name in names:
+                        stats.take(balancer, member.total, member.begins_ms, now)
 
     async def _tell(self, balancer: _Balancer, pool: str, up: str, unknown: str) -> _Details | None:
-        """Who gets clients there, and what its members are like then; None: it doesn't answer."""
+        """Send a pool's placement to one load balancer, and return its status, or None if the request fails.
+
+        `up` lists the backends that should receive clients, and `unknown` those whose worker has not reported
+        yet. Both are separated by spaces.
+        """
         arguments = ("pool", pool), ("name", up), ("unknown", unknown), ("for_s", str(HOLDS_FOR_S))
-        answer = await self._context.submit(
+        response = await self._context.submit(
             AskKit(
                 hierarchy=balancer.hierarchy,
                 tag=balancer.tag,
@@ -316,4 +352,4 @@ class Balancers:
                 arguments=arguments,
             )
         )
-        return msgspec.json.decode(answer.text, type=_Details) if answer.accepted else None
+        return msgspec.json.decode(response.text, type=_Details) if response.accepted else None

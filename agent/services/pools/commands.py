@@ -1,4 +1,4 @@
-"""What an operator's word makes of a pool, and what people are told of a change."""
+"""Pure functions that apply an operator's command to a pool's state and describe pool changes."""
 
 from __future__ import annotations
 
@@ -13,15 +13,17 @@ from agent.pools.planner import Change
 from agent.pools.reports import Order
 from agent.pools.state import PoolState, Roll
 
-_Answer = tuple[
-    PoolState | None, Words
-]  # the page after it, and what it does; None: it can't be done, and why
+# The new pool state and a description of the change, or None and the reason for rejecting the command.
+_Answer = tuple[PoolState | None, Words]
 
 
 def ordered(
     spec: PoolSpec, page: PoolState, order: Order, at_ms: int, *, lost: Sequence[NodeId] = ()
 ) -> _Answer:
-    """What an operator's word makes of a pool; `lost`: where an instance belongs and is none."""
+    """Apply an operator's command to a pool, and return the new state (None if rejected) and a message.
+
+    `lost` lists the nodes that should run an instance but whose instance has failed or is unreachable.
+    """
     node = NodeId(order.node) if order.node is not None else None
     match order.do:
         case "start":
@@ -50,12 +52,12 @@ def _start(spec: PoolSpec, page: PoolState, at_ms: int) -> _Answer:
 
 
 def _start_on(spec: PoolSpec, page: PoolState, node: NodeId, lost: Sequence[NodeId]) -> _Answer:
-    was_stopped, not_on = node in page.not_on, tuple(each for each in page.not_on if each != node)
+    was_stopped, not_on = node in page.not_on, tuple(other for other in page.not_on if other != node)
     page = replace(page, stopped=False, resumes_on=None, not_on=not_on)
     if node in page.runs:
         return page, say("pool-there-already", pool=spec.name, node=node)
     if len(page.runs) >= spec.most and lost:
-        runs = tuple(each for each in page.runs if each != lost[0])
+        runs = tuple(other for other in page.runs if other != lost[0])
         text = say("pool-starts-instead", pool=spec.name, node=node, lost=lost[0])
         return replace(page, runs=(*runs, node)), text
     full = say("pool-full-one" if spec.most == 1 else "pool-full", most=spec.most)
@@ -73,15 +75,15 @@ def _stop(spec: PoolSpec, page: PoolState, node: NodeId | None, *, with_all: boo
         resumes_on = page.runs if with_all else None
         page = replace(page, stopped=True, runs=(), roll=None, resumes_on=resumes_on)
         return page, say("pool-stops", pool=spec.name)
-    others = tuple(each for each in page.not_on if each != node)
-    resumes_on = page.resumes_on and tuple(each for each in page.resumes_on if each != node)
-    runs = tuple(each for each in page.runs if each != node)
+    others = tuple(other for other in page.not_on if other != node)
+    resumes_on = page.resumes_on and tuple(other for other in page.resumes_on if other != node)
+    runs = tuple(other for other in page.runs if other != node)
     page = replace(page, runs=runs, resumes_on=resumes_on, not_on=(*others, node))
     return page, say("pool-stops-on", pool=spec.name, node=node)
 
 
 def _mode(spec: PoolSpec, page: PoolState, order: Order, at_ms: int) -> _Answer:
-    mode = next((each for each in Mode if each.value == order.mode), None)
+    mode = next((candidate for candidate in Mode if candidate.value == order.mode), None)
     until_ms = at_ms + round(order.for_s * 1_000) if order.for_s else 0
     if mode is None:
         return None, say("unknown-pool-mode", mode=str(order.mode))
@@ -101,8 +103,8 @@ def _roll(spec: PoolSpec, page: PoolState, order: Order, at_ms: int) -> _Answer:
     if not is_absolute:
         return None, say("roll-bad-program", program=order.program[:60])
     spares = [node for node in spec.nodes if order.program and node not in page.runs]
-    left, settle_ms = (*page.runs, *spares), round(order.settle_s * 1_000)
-    roll = Roll(number=at_ms, left=left, program=order.program, settle_ms=settle_ms)
+    remaining, settle_ms = (*page.runs, *spares), round(order.settle_s * 1_000)
+    roll = Roll(number=at_ms, left=remaining, program=order.program, settle_ms=settle_ms)
     text = say("roll-begun", pool=spec.name, turns=list(page.runs))
     if spares:
         text = say("roll-spares", first=text, nodes=spares)
@@ -110,31 +112,37 @@ def _roll(spec: PoolSpec, page: PoolState, order: Order, at_ms: int) -> _Answer:
 
 
 def progress(page: PoolState, silent: Collection[NodeId] = (), unready: Sequence[NodeId] = ()) -> str:
-    """How far a rolling change is; `silent`: workers that aren't heard; `unready`: without clients."""
+    """Return a one-line status of a pool's rolling change, or "" if there is none.
+
+    `unreachable` lists the workers that have stopped reporting, and `unready` those whose instance cannot
+    serve clients yet. The status of a halted change starts with "halted: ", on which the CLI's messages rely.
+    """
     roll = page.roll
     if roll is None:
         return ""
     if roll.halted:
         return f"halted: {roll.halted}"
-    left = f"{len(roll.left)} left"
+    remaining = f"nodes remaining: {len(roll.left)}"
     if roll.now in silent:
-        return f"{roll.now} isn't heard: waits for it at {roll.step.value}, {left}"
+        return f"waiting for unreachable worker {roll.now} at the {roll.step.value} step; {remaining}"
     if roll.now is None:
-        return f"waits until {', '.join(unready)} can take clients, {left}" if unready else left
-    return f"{roll.step.value} on {roll.now}, {left}"
+        return f"waiting until {', '.join(unready)} can serve clients; {remaining}" if unready else remaining
+    return f"{roll.step.value} step on {roll.now}; {remaining}"
 
 
 def told(change: Change) -> Phrase:
-    """What it is, and why."""
-    pool, why = change.pool, change.because or say(f"pool-for-{change.why.value}")
+    """Return a message that says which instance starts, stops or moves, and why."""
+    pool, reason = change.pool, change.because or say(f"pool-for-{change.why.value}")
     if change.start is not None and change.stop is not None:
-        return say("instance-moves", pool=pool, start=change.start, stop=change.stop, why=why)
+        return say("instance-moves", pool=pool, start=change.start, stop=change.stop, why=reason)
     if change.start is not None:
-        return say("instance-starts", pool=pool, node=change.start, why=why)
-    return say("instance-stops", pool=pool, node=str(change.stop), why=why)
+        return say("instance-starts", pool=pool, node=change.start, why=reason)
+    return say("instance-stops", pool=pool, node=str(change.stop), why=reason)
 
 
 def done_for(order: Order, what: Words) -> Phrase:
-    """The event of an order that was carried out."""
-    verb = f"pool {order.do}"
-    return say("about", what=say("asked-by", what=verb, user=order.user) if order.user else verb, why=what)
+    """Return the notice text for an executed pool command, including the user who gave it, if known."""
+    command = f"pool {order.do}"
+    return say(
+        "about", what=say("asked-by", what=command, user=order.user) if order.user else command, why=what
+    )

@@ -1,4 +1,7 @@
-"""How busy a worker is, and by which pool: on average over a minute, so that a moment moves nothing."""
+"""Measures a worker's CPU utilization, in total and per pool.
+
+Values are averaged over a minute, so that a brief spike does not move any instance.
+"""
 
 from __future__ import annotations
 
@@ -16,30 +19,34 @@ EVERY_S = 5.0
 
 class _Sample(NamedTuple):
     at_s: float
-    busy_s: float  # of all cores together
-    used_s: Mapping[str, float]  # by pool
+    busy_s: float  # Cumulative busy time, summed over all cores.
+    used_s: Mapping[str, float]  # Cumulative CPU time, by pool.
 
 
 class Usage:
-    """Call `take` now and then."""
+    """Computes CPU utilization over a sliding window. The caller must call `sample` periodically."""
 
     def __init__(self) -> None:
         self._samples = deque[_Sample]()
 
     def take(self, used_s: Mapping[str, float]) -> None:
-        """One more sample, if it is time for one; `used_s`: the processor time of each pool so far."""
+        """Record a CPU sample, unless the previous one is less than `SAMPLE_INTERVAL_S` old.
+
+        `used_s` is the cumulative CPU time of each pool in seconds.
+        """
         now = time.monotonic()
         if self._samples and now - self._samples[-1].at_s < EVERY_S:
             return
         times = psutil.cpu_times()
         idle_s = times.idle + getattr(times, "iowait", 0.0)
-        self._samples.append(_Sample(now, sum(times[:8]) - idle_s, used_s))  # guests count as users already
+        # The guest fields after the first eight are already included in the user times.
+        self._samples.append(_Sample(now, sum(times[:8]) - idle_s, used_s))
         while now - self._samples[0].at_s > OVER_S:
             self._samples.popleft()
 
     @property
     def cpu(self) -> float | None:
-        """Of all cores, 0 to 1; None: it isn't known yet."""
+        """Return the average utilization of all cores from 0 to 1, or None until there are two samples."""
         if len(self._samples) < 2:
             return None
         first, last = self._samples[0], self._samples[-1]
@@ -47,7 +54,7 @@ class Usage:
 
     @property
     def shares(self) -> dict[str, float]:
-        """Of that, by pool; without those that began meanwhile."""
+        """Return each pool's share of the host's CPU, omitting pools that started within the window."""
         if len(self._samples) < 2:
             return {}
         first, last = self._samples[0], self._samples[-1]

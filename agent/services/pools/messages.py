@@ -1,4 +1,7 @@
-"""What workers and the nodes that vote tell each other. A field that one side doesn't know is ignored."""
+"""The RPC messages and methods with which workers and voting nodes coordinate pools.
+
+A receiver ignores fields that it does not know.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from agent.runtime.result import RESULT
 
 
 class Errand(msgspec.Struct, frozen=True, kw_only=True):
-    """A program to be run once, between an instance's end and its next start."""
+    """An update program that a worker runs once in a rolling change, while its pool instance is stopped."""
 
     pool: str
     roll: int
@@ -23,36 +26,39 @@ class Errand(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Ran(msgspec.Struct, frozen=True, kw_only=True):
-    """It has ended."""
+    """The result of the update program that a worker ran for a rolling change."""
 
     roll: int
-    trouble: str = ""  # "": it ended well
+    trouble: str = ""  # The error message, or "" on success.
 
 
 class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
-    """How a worker is."""
+    """A worker's periodic report of its load, configuration and pool instances to the pool planner."""
 
     node: str
-    digest: str  # of its configuration
-    number: int = 0  # of the book that it followed last
-    refused: str = ""  # the digest of one that it can't take up
-    cpu: float | None = None  # of all its cores, 0 to 1
-    shares: dict[str, float] = {}  # of that, by pool
+    digest: str  # The digest of the worker's active configuration.
+    number: int = 0  # The version of the desired state in the last assignment that the worker applied.
+    refused: str = ""  # The digest of a configuration that the worker could not activate.
+    cpu: float | None = None  # CPU utilization across all cores, from 0 to 1.
+    shares: dict[str, float] = {}  # pool -> its part of `cpu`
     memory_free_mib: int | None = None
     zone: str = ""
-    resting: bool = False
+    resting: bool = False  # Whether the worker is in maintenance.
     instances: dict[str, str] = {}  # pool -> InstanceState
-    why: dict[str, str] = {}  # pool -> why its instance failed
-    failed_with: dict[str, str] = {}  # pool -> the digest with which it failed, until it is up again
-    ages_ms: dict[str, int] = {}  # pool -> for how long its instance has been up
-    memory: dict[str, float] = {}  # pool -> percent that it has of its memory
-    answers_ms: dict[str, int] = {}  # pool -> how long its slowest check took
-    starts_ms: dict[str, int] = {}  # pool -> how long its instance took to start last
-    ran: dict[str, Ran] = {}  # pool -> the program of a roll that ended last
+    why: dict[str, str] = {}  # pool -> the cause of its instance's failure
+    failed_with: dict[str, str] = {}  # pool -> the configuration digest at its failure, until it is up again
+    ages_ms: dict[str, int] = {}  # pool -> the uptime of its instance
+    memory: dict[str, float] = {}  # pool -> memory use as a percentage of its limit
+    answers_ms: dict[str, int] = {}  # pool -> the duration of its slowest quick check
+    starts_ms: dict[str, int] = {}  # pool -> the duration of its instance's most recent start
+    ran: dict[str, Ran] = {}  # pool -> the result of its most recent update program
 
     def worker(self) -> Worker:
-        """The same in the planner's words; a state that only a later version has is as if nothing ran."""
-        known = {each.value: each for each in InstanceState}
+        """Convert the report to the planner's `Worker` model.
+
+        An instance whose state only a later agent version knows is omitted, as if it were not running.
+        """
+        known = {state.value: state for state in InstanceState}
         return Worker(
             node=NodeId(self.node),
             zone=self.zone,
@@ -60,38 +66,39 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
             shares={HierarchyId(name): share for name, share in self.shares.items()},
             memory_free_mib=self.memory_free_mib,
             resting=self.resting,
-            why={HierarchyId(name): why for name, why in self.why.items()},
+            why={HierarchyId(name): reason for name, reason in self.why.items()},
             starts_ms={HierarchyId(name): took_ms for name, took_ms in self.starts_ms.items()},
             instances={
-                HierarchyId(name): known[each] for name, each in self.instances.items() if each in known
+                HierarchyId(name): known[state] for name, state in self.instances.items() if state in known
             },
         )
 
 
 class Assignment(msgspec.Struct, frozen=True, kw_only=True):
-    """What a worker is answered."""
+    """The response to a worker's report, which lists the instances and update programs that it should run."""
 
-    ask: str  # who plans, and is to be asked from now on; "": nobody does
-    number: int = 0  # of the book that this follows; a lower one than before is out of date
-    runs: list[str] | None = None  # the pools of which an instance belongs there; None: whoever plans knows
-    errands: list[Errand] = []
-    config: str | None = None  # the text of a configuration to take up now …
-    digest: str = ""  # … and its digest
+    ask: str  # The planner node, to which the worker should report from now on, or "" if there is none.
+    number: int = 0  # The version of the desired state. A worker ignores a lower version than it has seen.
+    runs: list[str] | None = (
+        None  # The pools to run an instance of, or None if the responder is not planning.
+    )
+    errands: list[Errand] = []  # The update programs to run.
+    config: str | None = None  # The text of a configuration that the worker should activate now.
+    digest: str = ""  # The digest of `config`.
 
 
 class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
-    """All that is agreed about pools. Of two the one of the greater number holds."""
+    """The desired state of all pools, replicated among the voting nodes. The higher version wins."""
 
-    number: int = 0  # one more with each change
-    by: str = ""  # who made it: of two with one number the greater name's holds
+    number: int = 0  # The version, which increases with each change.
+    by: str = ""  # The node that wrote this version. Between equal versions, the greater name wins.
     pools: dict[HierarchyId, PoolState] = {}
-    out: dict[
-        HierarchyId, int
-    ] = {}  # hierarchies that were stopped with everything else, and their term then
-    lost: tuple[str, ...] = ()  # workers of whose loss people were told, and not yet of their return
+    # The hierarchies that `kage out-of-service --all` stopped, each with its term at that time.
+    out: dict[HierarchyId, int] = {}
+    lost: tuple[str, ...] = ()  # The workers that were reported as lost and not yet as back.
 
     def is_newer(self, than: DesiredState) -> bool:
-        """Does it hold instead of the other?"""
+        """Return whether this state supersedes `other`, comparing the version and then the writer's name."""
         return (self.number, self.by) > (than.number, than.by)
 
     def after(
@@ -103,26 +110,30 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
         out: Mapping[HierarchyId, int] | None = None,
         lost: tuple[str, ...] | None = None,
     ) -> DesiredState:
-        """The next one; `out` and `lost`: None as it is."""
+        """Return the next version of the desired state, with a number that also exceeds `above`.
+
+        `out` and `lost` keep their current values if they are None.
+        """
         lost = self.lost if lost is None else lost
         out = self.out if out is None else dict(out)
         return DesiredState(number=max(self.number, above) + 1, by=by, pools=dict(pages), out=out, lost=lost)
 
 
 class Agreed(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's answer to another's book."""
+    """A voting node's response to a peer that replicates the pools' desired state to it."""
 
-    book: DesiredState  # the newest that it has
+    book: DesiredState  # The newest desired state that the responder has.
     node: str = ""
-    unsaved: bool = False  # its disk didn't take that
-    follows: str = ""  # who plans, as far as it hears
-    digest: str = ""  # of its configuration
-    places: dict[str, list[str]] | None = None  # the pools in that, and where each may run; None: unknown
+    unsaved: bool = False  # Whether the responder failed to write that state to disk.
+    follows: str = ""  # The node that the responder regards as the planner.
+    digest: str = ""  # The digest of the responder's configuration.
+    places: dict[str, list[str]] | None = None  # The nodes of each configured pool, or None if unknown.
 
 
 AGREE = Method("pool-agree", json_of(DesiredState), json_of(Agreed), 2.0)
 ORDER = Method("pool-order", json_of(Order), RESULT, 4.0)
 SHOW = Method("pool-show", EMPTY, json_of(list[PoolShown]), 4.0)
 # One topic serves two methods: voters register REPORT, and workers register POLL.
-REPORT = Method("pool-report", json_of(WorkerReport), json_of(Assignment), 30.0)  # or until the next report
-POLL = Method("pool-report", EMPTY, json_of(WorkerReport), 0.5)  # a live worker replies within milliseconds
+# A worker shortens this timeout to its report interval.
+REPORT = Method("pool-report", json_of(WorkerReport), json_of(Assignment), 30.0)
+POLL = Method("pool-report", EMPTY, json_of(WorkerReport), 0.5)  # A live worker replies within milliseconds.

@@ -1,6 +1,7 @@
-"""Changes of supervised pools, which wait for an operator's word.
+"""Proposed changes to supervised pools, which take effect only after an operator approves them.
 
-Keeps: a question stays the same for as long as its reason, however busy the workers are meanwhile.
+Invariants:
+- A proposal stays the same for as long as its reason holds, even if the workers' load changes.
 """
 
 from __future__ import annotations
@@ -20,23 +21,23 @@ from agent.services.pools.commands import told
 
 
 class Proposals:
-    """Of the node that plans."""
+    """Tracks the pool changes that the planner node has proposed and that wait for an operator's decision."""
 
     def __init__(self, context: ServiceContext) -> None:
         self._context = context
-        self._open: dict[int, tuple[Change, int]] = {}  # by number; and until when
+        self._open: dict[int, tuple[Change, int]] = {}  # Each change and its deadline, by task number.
 
     def forget(self) -> None:
-        """Another node asks from now on."""
+        """Discard all pending proposals, because another node has become the planner."""
         self._open.clear()
 
     def take(self, number: int) -> Change | None:
-        """It is answered: whoever comes later finds none."""
+        """Remove the proposal with this task number and return its change, or None if it is not pending."""
         change, _ = self._open.pop(number, (None, 0))
         return change
 
     def tasks(self) -> list[Task]:
-        """What operators are asked."""
+        """Return an approval task for each pending proposal. A proposal that times out is denied."""
         return [
             Task(
                 number=number,
@@ -55,21 +56,24 @@ class Proposals:
         pages: Mapping[HierarchyId, PoolState],
         view: View,
     ) -> dict[HierarchyId, PoolState]:
-        """These, and nothing else; the pages of pools of which nobody answered in time."""
-        now = dict[int, tuple[Change, int]]()
+        """Replace the pending proposals with `wanted`, and raise an alarm for each new one.
+
+        Return the updated states of the pools whose proposal has timed out and therefore counts as denied.
+        """
+        pending = dict[int, tuple[Change, int]]()
         for change in self._as_asked(wanted, specs, pages, view):
             number = number_of("pool", change.pool, change.start, change.stop)
             until_ms = view.at_ms + specs[change.pool].answer_within_ms
             if number not in self._open:
                 text = say("how-to-answer", question=_question(change), number=number)
                 self._context.emit(Kind.POOL_CHANGED, Severity.ALARM, text)
-            now[number] = self._open.get(number, (change, until_ms))
-        self._open = now
+            pending[number] = self._open.get(number, (change, until_ms))
+        self._open = pending
         return {
             change.pool: denied(
                 pages.get(change.pool, PoolState()), change, view.at_ms + specs[change.pool].answer_within_ms
             )
-            for change, until_ms in now.values()
+            for change, until_ms in pending.values()
             if view.at_ms >= until_ms
         }
 
@@ -80,17 +84,19 @@ class Proposals:
         pages: Mapping[HierarchyId, PoolState],
         view: View,
     ) -> Iterator[Change]:
-        """Each as it was proposed before, if it could still be done so."""
-        before = [change for change, _ in self._open.values()]
+        """Yield each wanted change, or an equivalent pending proposal if its target node is still free."""
+        pending = [change for change, _ in self._open.values()]
         for change in wanted:
             free = (None, *free_nodes(specs[change.pool], pages.get(change.pool, PoolState()), view))
-            about = (change.pool, change.why, change.stop)
-            same = [
-                each for each in before if (each.pool, each.why, each.stop) == about and each.start in free
+            key = (change.pool, change.why, change.stop)
+            matches = [
+                proposal
+                for proposal in pending
+                if (proposal.pool, proposal.why, proposal.stop) == key and proposal.start in free
             ]
-            if same:
-                before.remove(same[0])
-            yield same[0] if same else change
+            if matches:
+                pending.remove(matches[0])
+            yield matches[0] if matches else change
 
 
 def _question(change: Change) -> Phrase:

@@ -1,8 +1,8 @@
-"""What is agreed about pools: on the disk of every node that votes, and changed by one of them at a time.
+"""Replicates the desired state of pools to the disk of every voting node, and selects the planner node.
 
-Who plans is the first node, in the file's order, that the others hear; it needs a majority. No promise rests
-on there being only one: where two plan for a moment, the greater number holds, and an instance too many harms
-nobody.
+The planner, which alone changes the state, is the first reachable node in configuration order, and it must
+have quorum. Safety does not depend on there being only one planner. If two nodes plan briefly, the state with
+the higher version wins, and a surplus instance does no harm.
 """
 
 from __future__ import annotations
@@ -24,75 +24,85 @@ from agent.services.pools.messages import AGREE, Agreed, DesiredState
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import Disk
 
-FILE = "pools.json"  # in the state directory
+FILE = "pools.json"  # Relative to the state directory.
 DISK_S = 2.0
-FOLLOWS_FOR_S = 6.0  # a node's word on whom it follows is believed so long
+FOLLOWS_FOR_S = 6.0  # How long a peer's statement of which node is the planner remains valid.
 
 _log = logging.getLogger(__name__)
 
 
 class StateReplicator:
-    """The book, as this node has it."""
+    """Holds this node's copy of the pools' desired state, persists it, and synchronizes it with the peers."""
 
     def __init__(self, context: ServiceContext) -> None:
         self.book = DesiredState()
         self._context, self._disk, self._path = context, Disk(DISK_S), context.state_dir / FILE
-        self._unsaved = False  # the disk didn't take the book
-        self._told: dict[NodeId, tuple[float, Agreed]] = {}  # what others said last, and when
+        self._unsaved = False  # Whether the last attempt to write the state to disk failed.
+        # The time and content of each peer's last response.
+        self._told: dict[NodeId, tuple[float, Agreed]] = {}
         context.rpc.register(AGREE, self._hear)
 
     async def load(self) -> None:
-        """What an earlier life knew; nothing where that can't be read: others have it."""
+        """Load the desired state from disk. If the file is unreadable, the peers supply it later."""
         try:
             stored = msgspec.json.decode(await self._disk.do(self._path.read_bytes), type=DesiredState)
-            if stored.is_newer(self.book):  # after a restart of the coordinator, memory may be ahead
+            if stored.is_newer(self.book):  # After a restart of the coordinator task, memory may be newer.
                 self.book = stored
         except FileNotFoundError:
             pass
         except (OSError, *DECODE_ERRORS) as error:
-            _log.warning("%s can't be read, so another node's is taken: %s", self._path, error)
+            _log.warning(
+                "Cannot read %s, so the pool state will be copied from another node: %s", self._path, error
+            )
 
     def planner(self) -> NodeId | None:
-        """Who plans, as far as this node hears; None: nobody has a majority."""
+        """Return the node that this node regards as the pool planner.
+
+        This is the first reachable node in configuration order. If that is this node, return None without
+        quorum, and defer to an earlier node that a peer recently named as the planner.
+        """
         cluster, me = self._context.cluster, self._context.me
         nodes = self._context.config.cluster.nodes
-        heard = [each for each in nodes if cluster.peer_status(each) in (None, PeerStanding.ALIVE)]
-        if heard[0] != me:
-            return heard[0]
+        reachable = [node for node in nodes if cluster.peer_status(node) in (None, PeerStanding.ALIVE)]
+        if reachable[0] != me:
+            return reachable[0]
         if not cluster.has_majority(self._context.clock.boottime_ms()):
             return None
         now = self._context.clock.monotonic()
-        told = [each.follows for since, each in self._told.values() if now - since < FOLLOWS_FOR_S]
-        earlier = [each for each in nodes[: nodes.index(me)] if each in told]
+        peer_planners = [
+            response.follows for since, response in self._told.values() if now - since < FOLLOWS_FOR_S
+        ]
+        earlier = [node for node in nodes[: nodes.index(me)] if node in peer_planners]
         return earlier[0] if earlier else me
 
     def has_same_pools(self) -> bool:
-        """Do the others that are heard have the same pools in their files, on the same nodes?
+        """Return whether all live peers are configured with the same pools, on the same nodes, as this node.
 
-        Else one of the files is out of date, or was edited there alone: no instance may stop for that.
+        A difference means that one configuration is stale or was edited on one node only, which must not
+        cause any instance to stop.
         """
-        return all(each.places in (None, self._places()) for each in self._others())
+        return all(response.places in (None, self._places()) for response in self._others())
 
     def has_same_file(self) -> bool:
-        """Do they have the same configuration? Only such a one is for workers."""
-        return all(each.digest in {"", self._context.config.digest} for each in self._others())
+        """Return whether all live peers have this node's configuration, so that workers may receive it."""
+        return all(response.digest in {"", self._context.config.digest} for response in self._others())
 
     def _others(self) -> Iterator[Agreed]:
-        """What the others that are heard said last."""
-        for peer, (_, said) in self._told.items():
+        """Yield the most recent replication response of each peer that is alive."""
+        for peer, (_, response) in self._told.items():
             if self._context.cluster.peer_status(peer) is PeerStanding.ALIVE:
-                yield said
+                yield response
 
     def _places(self) -> dict[str, list[str]]:
-        return {str(each.name): sorted(each.nodes) for each in self._context.config.pools}
+        return {str(spec.name): sorted(spec.nodes) for spec in self._context.config.pools}
 
     def unsaved(self) -> list[NodeId]:
-        """The nodes whose disks didn't take the book: it holds, until their agents end."""
-        others = [NodeId(each.node) for each in self._others() if each.unsaved]
+        """Return the nodes that failed to write the desired state to disk and so hold it only in memory."""
+        others = [NodeId(response.node) for response in self._others() if response.unsaved]
         return [*([self._context.me] if self._unsaved else []), *others]
 
     async def learn(self) -> None:
-        """Take the newest book of all that are heard."""
+        """Exchange the desired state with the peers and adopt the newest. Retry a failed disk write."""
         await self._keep(self.book)
         await self._spread(self.book)
 
@@ -104,48 +114,55 @@ class StateReplicator:
         out: Mapping[HierarchyId, int] | None = None,
         lost: tuple[str, ...] | None = None,
     ) -> Result:
-        """Replicate these pages to every reachable node. They are active if the result is accepted.
+        """Replicate a new version of the desired state, and adopt it locally if the peers accept it.
 
-        `above`: the number of a book that workers have followed and nobody has any more. `out`: what was
-        stopped with everything else, `lost`: see Book; None: as it is.
+        The new version number exceeds `above`, which is the highest version that a worker has applied and
+        that the voting nodes may have lost. `out` and `lost` set the `DesiredState` fields of the same names,
+        and None leaves them unchanged.
         """
-        book = self.book.after(pages, self._context.me, above, out=out, lost=lost)
-        if rejection := await self._spread(book):
+        state = self.book.after(pages, self._context.me, above, out=out, lost=lost)
+        if rejection := await self._spread(state):
             return Result.rejected(rejection)
-        await self._keep(book)
+        await self._keep(state)
         return Result.done()
 
     async def _spread(self, book: DesiredState) -> Rejection | None:
-        """Send `book` to all peers, and check that a majority has it."""
+        """Send `state` to all peers. Return a rejection if a peer has a newer one or too few respond.
+
+        A majority must acknowledge the state, unless all other peers are known to be unavailable and this
+        node is still the planner. A newer state from a peer is adopted.
+        """
         peers = self._context.peers
-        told = dict(
+        responses = dict(
             zip(peers, await asyncio.gather(*(self._tell(peer, book) for peer in peers)), strict=True)
         )
-        answers = [each for each in told.values() if each is not None]
-        newest = max(answers, key=lambda each: (each.number, each.by), default=book)
+        peer_states = [peer_state for peer_state in responses.values() if peer_state is not None]
+        newest = max(peer_states, key=lambda peer_state: (peer_state.number, peer_state.by), default=book)
         if newest.is_newer(book):
             await self._keep(newest)
             return Rejection(say("pools-changed-meanwhile"))
-        if len(answers) + 1 > len(peers) - len(answers):
+        if len(peer_states) + 1 > len(peers) - len(peer_states):
             return None
-        is_alone = all(self._context.rpc.why_silent(peer) for peer in peers if told[peer] is None)
-        if is_alone and self.planner() == self._context.me:
+        others_unavailable = all(
+            self._context.rpc.why_silent(peer) for peer in peers if responses[peer] is None
+        )
+        if others_unavailable and self.planner() == self._context.me:
             return None
         return Rejection(say("pools-unconfirmed"))
 
     async def _tell(self, peer: NodeId, book: DesiredState) -> DesiredState | None:
-        """The peer's book after it has heard of this one; None: it says nothing."""
+        """Send `state` to a peer. Return the peer's resulting state, or None if it is unavailable."""
         if self._context.rpc.why_silent(peer):
             return None
         try:
-            agreed = await self._context.rpc.call(peer, AGREE, book)
+            response = await self._context.rpc.call(peer, AGREE, book)
         except PeerUnavailableError:
             return None
-        self._told[peer] = self._context.clock.monotonic(), agreed
-        return agreed.book
+        self._told[peer] = self._context.clock.monotonic(), response
+        return response.book
 
     async def _hear(self, book: DesiredState) -> Agreed:
-        """Another node's book: the newer one is kept."""
+        """Adopt the desired state that a peer sent if it is newer, and respond with this node's state."""
         await self._keep(book)
         return Agreed(
             node=self._context.me,
@@ -157,7 +174,10 @@ class StateReplicator:
         )
 
     async def _keep(self, book: DesiredState) -> None:
-        """The newer one holds, also where the disk doesn't take it: that is tried again."""
+        """Adopt `state` if it is newer than the current one, and write the result to disk.
+
+        The state takes effect even if the write fails. The next call retries the write.
+        """
         is_newer = book.is_newer(self.book)
         if not is_newer and not self._unsaved:
             return
@@ -167,5 +187,7 @@ class StateReplicator:
             self._unsaved = False
         except OSError as error:
             if not self._unsaved:
-                _log.warning("%s can't be written: %s", self._path, error)
+                _log.warning(
+                    "Cannot write %s, so the pool state is kept only in memory: %s", self._path, error
+                )
             self._unsaved = True

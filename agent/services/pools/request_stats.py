@@ -1,7 +1,8 @@
-"""What load balancers count of an instance since it began: its requests, and how long it takes to answer.
+"""Tracks the request count and response time of a pool instance from load balancer statistics.
 
-Keeps: nothing that an instance did is held against the next one at its address, nor a slow hour against one
-that nobody asks any more.
+Invariants:
+- The statistics of an instance are not attributed to the next instance at the same address.
+- An old response time is not reported for an instance that no longer receives requests.
 """
 
 from __future__ import annotations
@@ -9,34 +10,37 @@ from __future__ import annotations
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 
-OWN = 2_048  # requests, after which HAProxy's average, of the last thousand or so, is the instance's own
+# HAProxy averages the response time over about the last 1,000 requests. After this many requests, the
+# average no longer reflects the previous instance at the same address.
+OWN = 2_048
 LATELY_S = 60.0
 
 
 @dataclass
 class Counts:
-    """Of the instance on one node. Where somebody else begins to plan, he begins to count, too."""
+    """The request statistics of one pool instance. They restart from zero on a new planner node."""
 
     requests: int = 0
     _begins_ms: int = 0
-    _asked_s: float = float("-inf")  # when somebody asked it last
-    _totals: dict[Hashable, int] = field(default_factory=dict)  # as each balancer told last
+    _asked_s: float = float("-inf")  # The time at which new requests were last seen.
+    # The last request total from each load balancer.
+    _totals: dict[Hashable, int] = field(default_factory=dict)
     _age_ms: int = 0
 
     def take(self, balancer: Hashable, total: int, begins_ms: int, at_s: float) -> None:
-        """What one balancer tells of the address."""
-        before = self._totals.get(balancer, total)
-        more = total - before if total >= before else total  # it counts from 0 after a reload
+        """Update the statistics from one load balancer's request total and average time to first byte."""
+        previous = self._totals.get(balancer, total)
+        new_requests = total - previous if total >= previous else total  # A reload resets the total to 0.
         self._totals[balancer] = total
-        if more:
-            self.requests, self._begins_ms, self._asked_s = self.requests + more, begins_ms, at_s
+        if new_requests:
+            self.requests, self._begins_ms, self._asked_s = self.requests + new_requests, begins_ms, at_s
 
     def aged(self, age_ms: int) -> None:
-        """How old the instance is now: one that is younger than before is another one."""
+        """Record the instance's age. A lower age indicates a restart and resets the request count."""
         if age_ms < self._age_ms:
             self.requests = 0
         self._age_ms = age_ms
 
     def answer_ms(self, at_s: float) -> int | None:
-        """Until an answer begins, on average; None: unknown."""
+        """Return the average time to first byte, or None after too few or no recent requests."""
         return self._begins_ms if self.requests >= OWN and at_s - self._asked_s < LATELY_S else None

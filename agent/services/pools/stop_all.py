@@ -1,7 +1,9 @@
-"""What `kage out-of-service --all` has stopped, and what `kage in-service --all` may start for that.
+"""Tracks the hierarchies and pools that `kage out-of-service --all` stopped, for `kage in-service --all`.
 
-Keeps: what an operator stopped by another word stays stopped. A hierarchy that has been started since has
-another term, so an older note says nothing of it.
+Invariants:
+- A hierarchy or pool that an operator stopped with any other command stays stopped.
+- A record is valid only for the term in which it was made. Starting the hierarchy changes the term and so
+  invalidates the record.
 """
 
 from __future__ import annotations
@@ -19,42 +21,47 @@ HIERARCHY_OUT = "hierarchy-out"
 
 
 class Everything:
-    """Of one node that votes."""
+    """Records which hierarchies `kage out-of-service --all` stops, and computes the start and stop order."""
 
     def __init__(self, context: ServiceContext, agreement: StateReplicator) -> None:
         self._context, self._agreement = context, agreement
 
     async def note(self, name: HierarchyId, term: int) -> Result:
-        """A hierarchy is about to be stopped with everything else."""
-        known = {each.name for each in self._context.config.cluster.hierarchies}
-        book = self._agreement.book
-        out = {each: then for each, then in book.out.items() if each in known} | {name: term}
-        result = await self._agreement.propose(book.pools, out=out)
+        """Record in the replicated state that `kage out-of-service --all` is about to stop a hierarchy."""
+        known = {spec.name for spec in self._context.config.cluster.hierarchies}
+        state = self._agreement.book
+        out = {other: other_term for other, other_term in state.out.items() if other in known} | {name: term}
+        result = await self._agreement.propose(state.pools, out=out)
         return Result.done(say("stops-with-all", name=name)) if result.accepted else result
 
     async def show(self, balancers: Collection[str]) -> list[Together]:
-        """Every hierarchy and pool; `balancers`: kits that answer clients while all else is stopped."""
+        """Return every hierarchy and pool with its start and stop dependencies.
+
+        `balancers` names the load balancer kits. Their hierarchies stop last, so that clients still get a
+        response.
+        """
         await self._agreement.learn()
         config = self._context.config
-        pools = {str(each.name): each.after for each in config.pools}
-        hierarchies = {str(each.name): config.after.get(each.name, ()) for each in config.cluster.hierarchies}
+        pools = {str(spec.name): spec.after for spec in config.pools}
+        hierarchies = {str(spec.name): config.after.get(spec.name, ()) for spec in config.cluster.hierarchies}
         return in_order(
             {**hierarchies, **pools},
             pools=pools,
             balancers=[
-                each.name
-                for each in config.cluster.hierarchies
-                if any(config.resources[resource.tag].kit in balancers for resource in each.resources)
+                spec.name
+                for spec in config.cluster.hierarchies
+                if any(config.resources[resource.tag].kit in balancers for resource in spec.resources)
             ],
             stopped_with_all=set(self._stopped()),
         )
 
     def _stopped(self) -> Iterator[str]:
-        book = self._agreement.book
-        for name, page in book.pools.items():
-            if page.stopped and page.resumes_on is not None:
+        """Yield the pools and hierarchies that are still stopped by `kage out-of-service --all`."""
+        state = self._agreement.book
+        for name, pool_state in state.pools.items():
+            if pool_state.stopped and pool_state.resumes_on is not None:
                 yield name
-        for name, term in book.out.items():
+        for name, term in state.out.items():
             register = self._context.cluster.register(name)
             if register is not None and register.held and register.term == term:
                 yield name

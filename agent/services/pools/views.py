@@ -1,4 +1,4 @@
-"""What people see of pools, from what is agreed and what workers told last."""
+"""Builds the status that `kage pools` shows from the desired state and the workers' latest reports."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from agent.services.pools.commands import progress
 from agent.services.pools.replication import StateReplicator
 from agent.services.pools.worker_registry import WorkerRegistry
 
-LOST = "lost"  # an instance whose node isn't heard
+LOST = "lost"  # The displayed state of an instance whose worker has stopped reporting.
 
 
 class Views:
-    """As one node that votes knows it."""
+    """Builds pool status reports from the information that this voting node has."""
 
     def __init__(
         self, context: ServiceContext, agreement: StateReplicator, heard: WorkerRegistry, balancers: Balancers
@@ -27,22 +27,32 @@ class Views:
         self._heard, self._balancers = heard, balancers
 
     def all(self, loads: Mapping[HierarchyId, float], *, hears_all: bool) -> list[PoolShown]:
-        """Every pool that the cluster runs; `loads`: of those that are known; `hears_all`: whoever lives."""
-        pages, at_ms = self._agreement.book.pools, self._context.clock.time_ms()
-        silent = [node for node, worker in self._heard.workers().items() if hears_all and not worker.heard]
+        """Return the status of every managed pool.
+
+        `loads` has the load of each pool for which it is known. `has_all_reports` means that every live
+        worker has had time to report to this node, so a worker without a recent report is shown as lost.
+        """
+        pool_states, at_ms = self._agreement.book.pools, self._context.clock.time_ms()
+        unreachable = [
+            node for node, worker in self._heard.workers().items() if hears_all and not worker.heard
+        ]
         planner = self._agreement.planner() if self._agreement.has_same_pools() else None
         return [
             PoolShown(
                 name=spec.name,
-                mode=(page := pages.get(spec.name, PoolState())).mode_at(spec, at_ms).value,
+                mode=(pool_state := pool_states.get(spec.name, PoolState())).mode_at(spec, at_ms).value,
                 least=spec.least,
                 most=spec.most,
-                instances=[self._instance(spec, page, node, hears_all=hears_all) for node in spec.nodes],
-                stopped=page.stopped,
+                instances=[
+                    self._instance(spec, pool_state, node, hears_all=hears_all) for node in spec.nodes
+                ],
+                stopped=pool_state.stopped,
                 load=loads.get(spec.name),
-                rolling=progress(page, silent, self._unready(spec, page) if hears_all else ()),
-                left=len(page.roll.left) if page.roll is not None else 0,
-                halted=page.roll is not None and not page.is_rolling,
+                rolling=progress(
+                    pool_state, unreachable, self._unready(spec, pool_state) if hears_all else ()
+                ),
+                left=len(pool_state.roll.left) if pool_state.roll is not None else 0,
+                halted=pool_state.roll is not None and not pool_state.is_rolling,
                 planned_by=planner or "",
             )
             for spec in self._context.config.pools
@@ -53,15 +63,16 @@ class Views:
             self._balancers.as_served(self._heard.worker(node)) for node in page.runs if node in spec.nodes
         )
         return [
-            each.node
-            for each in served
-            if not each.heard or each.instances.get(spec.name) is not InstanceState.UP
+            worker.node
+            for worker in served
+            if not worker.heard or worker.instances.get(spec.name) is not InstanceState.UP
         ]
 
     def _instance(self, spec: PoolSpec, page: PoolState, node: NodeId, *, hears_all: bool) -> InstanceView:
         worker, report = self._heard.worker(node), self._heard.report(node)
-        follows = report is not None and report.number >= self._agreement.book.number
-        known = worker.instances if follows or not page.stopped else {}  # one may have started meanwhile
+        is_current = report is not None and report.number >= self._agreement.book.number
+        # A worker with an outdated assignment may have started an instance since its report.
+        known = worker.instances if is_current or not page.stopped else {}
         state = known.get(spec.name, InstanceState.UNKNOWN).value
         return InstanceView(
             node=node,

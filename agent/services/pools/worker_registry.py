@@ -1,4 +1,4 @@
-"""What workers told last, as whoever plans sees it."""
+"""Stores the latest report of each worker, and derives from them the information that the planner needs."""
 
 from __future__ import annotations
 
@@ -24,24 +24,26 @@ _RUNS_NOT = (None, InstanceState.DOWN, InstanceState.FAILED)
 
 
 class _LastReport(NamedTuple):
-    """A worker's last report."""
+    """A worker's most recent report and the monotonic time at which it arrived."""
 
     at_s: float
     report: WorkerReport
-    worker: Worker  # the same in the planner's words
+    worker: Worker  # The report converted to the planner's model.
 
 
 class WorkerRegistry:
-    """The workers' reports. Those of nodes that the configuration doesn't have count for nothing."""
+    """The latest status report of each worker. Reports from nodes that are not configured are ignored."""
 
     def __init__(self, context: ServiceContext) -> None:
         self._context = context
         self._reports: dict[NodeId, _LastReport] = {}
-        self.held_up: Mapping[str, Phrase] = {}  # a configuration with which workers wait, and why
-        self._broken = ""  # the digest of a configuration that broke an instance, once people know it
+        # Why a configuration's rollout to workers is waiting, by digest.
+        self.held_up: Mapping[str, Phrase] = {}
+        # The digest of the last configuration that was reported to have broken an instance.
+        self._broken = ""
 
     def take(self, report: WorkerReport) -> bool:
-        """Keep it; False: this isn't a worker of the cluster."""
+        """Store a worker's report. Return False and ignore it if the node is not a worker of this cluster."""
         node = NodeId(report.node)
         if node not in self._context.config.guests:
             return False
@@ -49,7 +51,7 @@ class WorkerRegistry:
         return True
 
     def worker(self, node: NodeId) -> Worker:
-        """In the planner's words."""
+        """Return the planner's model of a worker, which is unreachable after `dead_after` of silence."""
         known = self._known(node)
         if known is None:
             return Worker(node=node, heard=False)
@@ -59,37 +61,43 @@ class WorkerRegistry:
         return replace(known.worker, heard=False, silent_ms=silent_ms)
 
     def report(self, node: NodeId) -> WorkerReport | None:
-        """Its last one, if it is heard."""
+        """Return a worker's latest report, or None if it has not reported within `dead_after`."""
         known = self._known(node)
         return known.report if known is not None and self.worker(node).heard else None
 
     def workers(self) -> dict[NodeId, Worker]:
-        """All of them."""
+        """Return the planner's model of every configured worker."""
         return {node: self.worker(node) for node in self._context.config.guests}
 
     def losses(self) -> dict[str, Phrase | None]:
-        """What is wrong with each worker; None: it is heard."""
+        """Return a "worker lost" message for each unreachable worker, and None for each reachable one."""
         return {node: _loss(worker) for node, worker in self.workers().items()}
 
     async def confirmed(self, wanted: Sequence[Change]) -> list[Change]:
-        """Those whose lost worker is: it is asked, and so is who takes its place.
+        """Return `wanted` without the replacements of lost workers that a direct poll does not confirm.
 
-        A report may be late because a worker looks for whoever plans; and where nobody answers, this node
-        may be cut off itself.
+        A replacement is confirmed if the lost worker does not respond and its substitute, if any, does. A
+        report may merely be late because the worker is searching for the planner. If neither worker responds,
+        this node may be the one that is isolated.
         """
-        silent = [each for each in wanted if each.stop is not None and not self.worker(each.stop).heard]
-        nodes = sorted({node for each in silent for node in (each.stop, each.start) if node is not None})
-        told = await asyncio.gather(*map(self._ask, nodes))
-        answer = {node for node, answers in zip(nodes, told, strict=True) if answers}
+        replacements = [
+            change for change in wanted if change.stop is not None and not self.worker(change.stop).heard
+        ]
+        nodes = sorted(
+            {node for change in replacements for node in (change.stop, change.start) if node is not None}
+        )
+        results = await asyncio.gather(*map(self._ask, nodes))
+        responsive = {node for node, responded in zip(nodes, results, strict=True) if responded}
         return [
-            each
-            for each in wanted
-            if each not in silent or (each.stop not in answer and each.start in {None, *answer})
+            change
+            for change in wanted
+            if change not in replacements
+            or (change.stop not in responsive and change.start in {None, *responsive})
         ]
 
     async def call(self, done: Sequence[Change]) -> None:
-        """Have those who are to start an instance fetch their orders, ahead of their next report."""
-        nodes = sorted({each.start for each in done if each.start is not None})
+        """Poll the workers that should start an instance, so that they fetch their assignment immediately."""
+        nodes = sorted({change.start for change in done if change.start is not None})
         await asyncio.gather(*map(self._ask, nodes))
 
     async def _ask(self, node: NodeId) -> bool:
@@ -99,65 +107,74 @@ class WorkerRegistry:
             return False
 
     def ran(self, pool: HierarchyId, node: NodeId) -> Ran | None:
-        """The program of a rolling change that ended there last."""
+        """Return the result of the update program that a worker last ran for a pool, or None."""
         known = self._known(node)
         return known.report.ran.get(pool) if known is not None else None
 
     def newest_number(self) -> int:
-        """Of the books that workers have followed: whoever plans has to go on from there."""
-        return max((said.report.number for said in self._reports.values()), default=0)
+        """Return the highest version of the desired state that any worker has applied."""
+        return max((entry.report.number for entry in self._reports.values()), default=0)
 
     def figures(self) -> dict[PolicySubject, Figures]:
-        """Of all instances that are up."""
-        reports = [each for node in self._context.config.guests if (each := self.report(node)) is not None]
+        """Return the health metrics of every instance that is up on a reachable worker."""
+        reports = [
+            report for node in self._context.config.guests if (report := self.report(node)) is not None
+        ]
         return {
-            PolicySubject(spec.name, NodeId(each.node)): Figures(
-                age_ms=each.ages_ms.get(spec.name),
-                memory=each.memory.get(spec.name),
-                answer_ms=each.answers_ms.get(spec.name),
+            PolicySubject(spec.name, NodeId(report.node)): Figures(
+                age_ms=report.ages_ms.get(spec.name),
+                memory=report.memory.get(spec.name),
+                answer_ms=report.answers_ms.get(spec.name),
             )
-            for each in reports
+            for report in reports
             for spec in self._context.config.pools
-            if each.instances.get(spec.name) == InstanceState.UP.value
+            if report.instances.get(spec.name) == InstanceState.UP.value
         }
 
     def next_to_change(self, pages: Mapping[HierarchyId, PoolState]) -> NodeId | None:
-        """Who takes up the configuration now: one after the other, and nobody once it has broken something.
+        """Return the next worker to receive the current configuration, and update `rollout_delays`.
 
-        An instance may begin anew for it, so all others of its pool are up then.
+        Workers are updated one at a time, and the rollout stops once the configuration has made an instance
+        fail. Activation may restart an instance, so a worker is chosen only while all other instances of its
+        pools are up.
         """
-        digest, behind, self.held_up = self._context.config.digest, list[NodeId](), {}
-        if all(said.report.digest == digest for said in self._reports.values()):
-            return None  # as a rule; this is asked for each report
-        reports = [each for node in self._context.config.guests if (each := self.report(node)) is not None]
+        digest, outdated, self.held_up = self._context.config.digest, list[NodeId](), {}
+        if all(entry.report.digest == digest for entry in self._reports.values()):
+            return None  # This is the usual case, and it must be fast because it runs for every report.
+        reports = [
+            latest for node in self._context.config.guests if (latest := self.report(node)) is not None
+        ]
         for report in reports:
             node = NodeId(report.node)
             if digest not in {report.digest, report.refused}:
-                behind.append(node)
+                outdated.append(node)
             elif any(
-                node in page.runs and self.worker(node).instances.get(pool) in _CHANGING
-                for pool, page in pages.items()
+                node in pool_state.runs and self.worker(node).instances.get(pool) in _CHANGING
+                for pool, pool_state in pages.items()
             ):
                 return None
         broken = [
-            (pool, each.node)
-            for each in reports
-            for pool, failed_with in each.failed_with.items()
+            (pool, latest.node)
+            for latest in reports
+            for pool, failed_with in latest.failed_with.items()
             if failed_with == digest
         ]
-        if behind and broken:
+        if outdated and broken:
             self._tell_broken(digest, *broken[0])
             return None
-        able = [node for node in behind if all(self._can_miss(node, *each) for each in pages.items())]
-        if behind and not able:
+        candidates = [node for node in outdated if all(self._can_miss(node, *item) for item in pages.items())]
+        if outdated and not candidates:
             self.held_up = {
-                digest: say("workers-wait", digest=digest, nodes=behind, until=self._awaited(pages))
+                digest: say("workers-wait", digest=digest, nodes=outdated, until=self._awaited(pages))
             }
-        return min(able, key=self._is_idle, default=None)
+        return min(candidates, key=self._is_idle, default=None)
 
     def _awaited(self, pages: Mapping[HierarchyId, PoolState]) -> Phrase:
         lacking = [
-            (pool, node) for pool, page in pages.items() for node in page.runs if not self._is_up(pool, node)
+            (pool, node)
+            for pool, pool_state in pages.items()
+            for node in pool_state.runs
+            if not self._is_up(pool, node)
         ]
         if not lacking:
             return say("all-up")
@@ -165,16 +182,23 @@ class WorkerRegistry:
         return say("up-or-removed", pool=pool, node=node)
 
     def _can_miss(self, node: NodeId, pool: HierarchyId, page: PoolState) -> bool:
-        """Does the pool have all its other instances, if it has one there?"""
-        is_whole = all(self._is_up(pool, each) for each in page.runs if each != node)
-        return is_whole or self.worker(node).instances.get(pool) in _RUNS_NOT
+        """Return whether a pool can tolerate a restart on `node`.
+
+        That is the case if all its other instances are up, or if `node` runs no instance of the pool.
+        """
+        others_up = all(self._is_up(pool, other) for other in page.runs if other != node)
+        return others_up or self.worker(node).instances.get(pool) in _RUNS_NOT
 
     def _is_up(self, pool: HierarchyId, node: NodeId) -> bool:
         worker = self.worker(node)
         return worker.heard and worker.instances.get(pool) is InstanceState.UP
 
     def _is_idle(self, node: NodeId) -> bool:
-        """Such a one comes last: it may have to take the place of one that the configuration breaks."""
+        """Return whether a worker has no instance that is up.
+
+        Idle workers get a new configuration last, because they may have to replace an instance that it
+        breaks.
+        """
         return InstanceState.UP not in self.worker(node).instances.values()
 
     def _tell_broken(self, digest: str, pool: str, node: str) -> None:
@@ -190,7 +214,9 @@ class WorkerRegistry:
 def _loss(worker: Worker) -> Phrase | None:
     if worker.heard:
         return None
-    ran = [name for name, state in worker.instances.items() if state not in _RUNS_NOT]
+    pools = [name for name, state in worker.instances.items() if state not in _RUNS_NOT]
     return (
-        say("worker-lost-with", node=worker.node, pools=ran) if ran else say("worker-lost", node=worker.node)
+        say("worker-lost-with", node=worker.node, pools=pools)
+        if pools
+        else say("worker-lost", node=worker.node)
     )
