@@ -83,17 +83,13 @@ class Arbitration:
         return request == self._life.asked
 
     def highest_term(self) -> int:
-        """Return the term of the arbiter's record, or 0 if there is no record or its vote is for this
-        node.
-        """
+        """Return the term of the arbiter's record, or 0 if it is missing or votes for this node."""
         record = self._life.record
         return record.term if record is not None and record.candidate != self._me else 0
 
     @property
     def is_ahead(self) -> bool:
-        """Return whether the arbiter's record shows that this node's voter list is outdated, which forbids
-        writes.
-        """
+        """Return whether the arbiter's record has a newer voter list, so this node must not write it."""
         record = self._life.record
         return record is not None and is_outdated(self._voter_list(), record.voter_list)
 
@@ -114,8 +110,7 @@ class Arbitration:
         return self._life.read and not self.is_ahead and not self.is_behind
 
     def refresh(self, at: Instant, *, silent_at: Instant) -> list[AskArbiter]:
-        """Read the arbiter's record periodically, and once at `silent_at`, when the owner's heartbeats are
-        overdue.
+        """Read the arbiter's record periodically, and once when the owner falls silent (`silent_at`).
 
         The owner may have written the record since the last read. The wait for the arbiter's vote starts only
         when this node sees that write, so an early read shortens a failover.
@@ -184,8 +179,7 @@ class Arbitration:
         return self._ask(at, record, for_ms)
 
     def lacks(self, register: Register) -> bool:
-        """Return whether `register` should be written to the arbiter, which lacks it and votes for no other
-        node.
+        """Return whether the arbiter lacks `register` and holds no vote for another node.
 
         A newer register in the record is never overwritten. This node has read that register, but would lose
         it if it crashed before persisting it.
@@ -198,9 +192,7 @@ class Arbitration:
         return record.candidate in {None, self._me} and not is_known and not has_newer
 
     def tell(self, register: Register, at: Instant) -> list[AskArbiter]:
-        """Write the register of an unclaimed hierarchy to the arbiter, with no candidate, which leaves the
-        vote free.
-        """
+        """Write the register of an unclaimed hierarchy to the arbiter, leaving the arbiter's vote free."""
         if not self.may_tell(at):
             return []
         if not self._life.read:
@@ -212,18 +204,14 @@ class Arbitration:
         return self._ask(at, record)
 
     def free_at(self) -> Instant:
-        """Return the time from which this node may take the arbiter's vote, provided that the record does not
-        change.
-        """
+        """Return when this node may take the arbiter's vote, provided that the record does not change."""
         record = self._life.record
         if record is None or record.candidate in {None, self._me}:
             return NEVER
         return later(self._life.seen_at, max(self._binds_ms(record.candidate), binds_ms(record.runs_ms)))
 
     def answered(self, event: ArbiterAnswered) -> Vote | None:
-        """Apply the result of the pending request. Return the vote if the arbiter granted one, and otherwise
-        None.
-        """
+        """Apply the result of the pending arbiter request, and return the granted vote or None."""
         state = self._life
         assert self.is_asked(event.request), event
         vote = Vote(state.asked_term, state.asked_at, state.asked_for_ms)
@@ -241,9 +229,7 @@ class Arbitration:
         return vote if vote.term else None
 
     def may_tell(self, at: Instant) -> bool:
-        """Return whether a write that is not urgent may be sent now. After an error, such writes are retried
-        slowly.
-        """
+        """Return whether a non-urgent write may be sent now. After an error, such writes are delayed."""
         delay_ms = RETRY_CALMLY_MS if self._life.trouble else 0
         return self._may_ask(at) and self._deadlines.passed(later(self._life.asked_at, delay_ms), at)
 

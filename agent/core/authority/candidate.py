@@ -69,17 +69,13 @@ def begin(seat: Election, at: Instant, trust: Trust) -> list[Effect]:
 
 
 def _next_term(seat: Election) -> int:
-    """Return a term above this node's vote, its register, its ended terms and any arbiter vote for another
-    node.
-    """
+    """Return the term for a new campaign, which is above every competing term that this node knows."""
     arbiter_term = seat.arbiter.highest_term() if seat.arbiter is not None else 0
     return max(seat.voter.vote.term, seat.register.term, seat.life.ended, arbiter_term) + 1
 
 
 def go_on(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
-    """Advance a campaign: take ownership on a majority, abandon it on timeout, or request the missing
-    votes.
-    """
+    """Advance a campaign: take ownership on a majority, abandon it on timeout, or request more votes."""
     if claim.stage is Stage.RECORDING:
         if seat.told_vote is None:
             return _lose(seat, at, say("vote-not-on-disk")) if _is_over(seat, claim, 1, at) else []

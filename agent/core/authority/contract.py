@@ -48,9 +48,7 @@ class AuthorityMode(ABC):
 
     @abstractmethod
     def hear(self, register: Register, at: Instant) -> list[Effect]:
-        """Adopt an ownership register received from a peer or the arbiter, if it is newer than the local
-        one.
-        """
+        """Adopt an ownership register from a peer or the arbiter, if it is newer than the local one."""
 
     # Requests from the rest of the core
 

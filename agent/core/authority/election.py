@@ -58,9 +58,7 @@ class ElectionContext:
         return max(10, self.grant_ms // 100)
 
     def binds_ms(self, candidate: NodeId) -> int:
-        """Return how long a grant to `candidate` binds this voter, using the longer of the two nodes'
-        timeouts.
-        """
+        """Return how long a grant to `candidate` binds this voter, by the longer of their timeouts."""
         peer = self.peers.get(candidate)
         return binds_ms(max(self.cluster.runs_ms, peer.runs_ms if peer is not None else 0))
 
@@ -87,9 +85,7 @@ class ElectionContext:
         return cached[1]
 
     def votes_lacking(self) -> int:
-        """Return how many votes short of a majority this node and its live peers are; 0 or less means
-        none.
-        """
+        """Return how many votes this node and its live peers lack for a majority (0 or less: none)."""
         return self.cluster.voters // 2 - len(self.alive())
 
     def next_request(self) -> int:
@@ -141,18 +137,14 @@ class Election:
 
     @property
     def told_vote(self) -> VoteRecord | None:
-        """Return the vote that may be sent to peers, or None while it is not durable or the node is
-        rejoining.
-        """
+        """Return the vote to send to peers, or None if it is not durable or the node is rejoining."""
         is_reportable = self.table.life.learning is None and self.table.ledger.holds(
             self.life.voter.vote_serial
         )
         return self.voter.vote if is_reportable else None
 
     def lease(self, claim: Claim) -> Lease:
-        """Return the `Lease` that tracks the claim's grants. The object is reused while the claim is the
-        same.
-        """
+        """Return the `Lease` that tracks the claim's grants, cached for as long as the claim lasts."""
         if self._lease is None or self._lease.life is not claim.lease:
             shared = self.table
             self._lease = Lease(claim.lease, shared.cluster.voters, shared.grant_ms, shared.deadlines)
@@ -168,9 +160,7 @@ class Election:
         return vote is not None and vote.candidate == self.table.me and vote.term > self.life.ended
 
     def cast(self, candidate: NodeId, term: int, at: Instant) -> Persist:
-        """Vote for `candidate` in `term` and return the disk write that must complete before the vote is
-        sent.
-        """
+        """Vote for `candidate` in `term`. The returned disk write must finish before the vote is sent."""
         self.voter.cast(candidate, term, self.table.ledger.next_serial, at)
         return self.table.ledger.record()
 
@@ -219,9 +209,7 @@ class Election:
                 self.life.ended = max(self.life.ended, vote.term)
 
     def withdraw(self, at: Instant, until_term: int = 0) -> None:
-        """End the current claim, if any, and give up its term at once. Nothing may be running under the
-        claim.
-        """
+        """End the current claim, if any, and give up its term. Nothing may be running under the claim."""
         if self.life.claim is not None:
             self.end_claim(until_term)
             self.give_up(at)
@@ -260,9 +248,7 @@ class Election:
         self.life.retry_at = later(at, ms * position)
 
     def invited(self, at: Instant) -> None:
-        """Reset the campaign backoff after the hierarchy was released to this node, which has no
-        competitor.
-        """
+        """Reset the campaign backoff after a handover to this node, for which no other node competes."""
         self.life.denials = self.life.refusals = 0
         self.life.retry_at = min(self.life.retry_at, at)
 
@@ -280,9 +266,7 @@ class Election:
         return has_absent_peer and shared.life.learning is None and self.arbiter.lacks(register)
 
     def look(self, at: Instant) -> list[Effect]:
-        """Write a pending register or voter list to the arbiter, or otherwise refresh the cached record when
-        due.
-        """
+        """Write a pending register or voter list to the arbiter, or read its record when due."""
         if self.arbiter is None:
             return []
         if self.owes_word or self._owes_voter_list(at):
@@ -290,9 +274,7 @@ class Election:
         return [*self.arbiter.refresh(at, silent_at=self._silent_at())]
 
     def _owes_voter_list(self, at: Instant) -> bool:
-        """Return whether this node should write the current voter list to the arbiter because no owner
-        will.
-        """
+        """Return whether this node should write its voter list to the arbiter because no owner will."""
         if self.arbiter is None or not self.arbiter.is_behind or not self._is_unclaimed:
             return False
         is_free = self.table.deadlines.passed(self.arbiter.free_at(), at)

@@ -41,8 +41,7 @@ def settle_for(seat: Election, claim: Claim, at: Instant) -> int:
 
 
 def is_over(seat: Election, for_ms: int, at: Instant) -> bool:
-    """Return whether to rewrite an arbiter record that still states an extended lease that is no longer
-    needed.
+    """Return whether to rewrite an arbiter record that states an extended lease that is no longer needed.
 
     Such a record would make the next candidate wait for the whole extended duration.
     """

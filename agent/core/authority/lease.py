@@ -39,9 +39,7 @@ class Lease:
         self.life.until.pop(voter, None)
 
     def expires_at(self, without: NodeId | None = None) -> Instant:
-        """Return the time at which the unexpired grants stop forming a majority, ignoring the voter
-        `without`.
-        """
+        """Return when the unexpired grants stop forming a majority, ignoring the voter `without`."""
         needed = self._others_needed
         if needed == 0:
             return FOREVER

@@ -39,9 +39,7 @@ class LivenessBased(AuthorityMode):
         beside: Callable[[], Durable],
         deadlines: Deadlines,
     ) -> None:
-        """Initialize the mode. `other_durable` returns the durable state to persist along with the
-        registers.
-        """
+        """Initialize the mode. `other_durable` returns the state to persist along with the registers."""
         super().__init__(life, Ledger(life, self._durable, deadlines))
         self._me, self._cluster, self._beside = me, cluster, beside
 
@@ -60,9 +58,7 @@ class LivenessBased(AuthorityMode):
         return self._ledger.retry(at)
 
     def hear(self, register: Register, at: Instant) -> list[Effect]:
-        """Adopt a received register if it is newer, and step down if it no longer names this node as the
-        owner.
-        """
+        """Adopt a received register if it is newer, and step down if this node is no longer the owner."""
         name = register.hierarchy
         current, spec = self._owned.registers[name], self._cluster.hierarchy(name)
         if not is_newer(register, current, spec):
@@ -89,9 +85,7 @@ class LivenessBased(AuthorityMode):
     def release(
         self, hierarchy: HierarchyId, at: Instant, *, successor: NodeId | None, held: bool
     ) -> list[Effect]:
-        """Release the hierarchy without waiting for the disk. Unlike a takeover, a release is safe to
-        lose.
-        """
+        """Release the hierarchy before the disk write. Unlike a takeover, a release is safe to lose."""
         register = released(self._owned.registers[hierarchy], successor=successor, held=held)
         self._owned.registers[hierarchy] = register
         # An operator's hold cancels a takeover that is not yet on disk.
@@ -114,9 +108,7 @@ class LivenessBased(AuthorityMode):
         return Standing.HELD if self._owned.registers[hierarchy].owner == self._me else Standing.NONE
 
     def agreed(self, hierarchy: HierarchyId) -> bool:  # noqa: ARG002
-        """Return whether all changes are on the local disk, which is all that a commit requires in this
-        mode.
-        """
+        """Return whether all changes are on the local disk, which suffices for a commit in this mode."""
         return self._ledger.is_idle
 
     def _persisted(self, serial: int, at: Instant) -> list[Effect]:
@@ -137,9 +129,7 @@ class LivenessBased(AuthorityMode):
         return self._ledger.persist_failed(why, say("store-failed", why=why), at)
 
     def _own(self, register: Register) -> list[Effect]:
-        """Persist a register that names this node as the owner, and keep it pending until the write
-        completes.
-        """
+        """Persist a register that names this node as the owner. It is pending until the write completes."""
         serial = self._ledger.next_serial
         self._owned.pending[register.hierarchy] = Pending(serial=serial, register=register)
         return [self._ledger.record()]

@@ -120,9 +120,7 @@ def _why_not_without(table: ElectionContext, peer: NodeId) -> str:
 
 
 def _why_not_with(table: ElectionContext, name: NodeId, after: Cluster) -> str:
-    """Return a rejection if a remaining peer is unreachable, too old or on another voter list, and otherwise
-    "".
-    """
+    """Return a rejection if a remaining peer is unreachable, too old or on another voter list, or ""."""
     peer = table.peers[name]
     if peer.standing is not PeerStanding.ALIVE:
         return f"{name} is unreachable, and every node that stays in the cluster must be reachable"
@@ -146,8 +144,7 @@ def _why_not_yet(seat: Election, peer: NodeId) -> str:
 
 
 def _why_named(seat: Election, node: NodeId) -> str:
-    """Return a rejection if the register names a departing node as the owner or as a node to fence, and
-    otherwise "".
+    """Return a rejection if a departing node is the owner or has yet to be fenced, and otherwise "".
 
     A host that receives the node's name would be mistaken for the owner, or be fenced in the old host's
     place. An operator's confirmation that the node is off lifts the rejection, except on the owner, which
@@ -177,8 +174,7 @@ def _why_bound(seats: Collection[Election], peer: NodeId, at: Instant) -> str:
 
 
 def _why_too_soon(table: ElectionContext, peer: NodeId, at: Instant) -> str:
-    """Return a rejection if the peer's agent has been known for less than one promise duration, and otherwise
-    "".
+    """Return a rejection if the peer's agent has been known for less than one promise duration, or "".
 
     The peer's previous incarnation may have had a majority under the previous list, and that lease may still
     be valid. The caller skips peers that already use the new list, because those have waited that long
@@ -198,9 +194,7 @@ def _gone(before: Cluster, after: Cluster) -> set[NodeId]:
 
 
 def _too_much(before: Cluster, after: Cluster, gone: set[NodeId]) -> str:
-    """Return the reason why the membership change is invalid or unsafe as a single step, or "" if it is
-    allowed.
-    """
+    """Return the reason why the membership change is invalid or unsafe as a single step, or ""."""
     if unlisted := _forgotten(before, after):
         return (
             f"add {', '.join(unlisted)} to cluster.replaced and keep the existing entries. This revokes the "
@@ -253,8 +247,7 @@ def _more_often(these: tuple[NodeId, ...], those: tuple[NodeId, ...]) -> set[Nod
 
 
 def _overlap(before: Cluster, after: Cluster, *, staying_nodes: int) -> bool:
-    """Return whether every majority of the old voters shares a remaining voter with every majority of the
-    new.
+    """Return whether any majority of the old voters and any of the new voters share a remaining voter.
 
     The remaining voters must also suffice for a majority under the new list. A new node does not vote yet,
     but a new arbiter votes immediately, and a node may still obtain the vote of a removed arbiter.
@@ -274,8 +267,6 @@ def _is_near(table: ElectionContext, peer: NodeId, after: Cluster) -> bool:
 
 
 def _list_of(table: ElectionContext, peer: NodeId) -> VoterList:
-    """Return the voter list that the peer last reported, or the cluster's initial list if it reported
-    none.
-    """
+    """Return the voter list that the peer last reported, by default the cluster's initial list."""
     report = table.peers[peer].report
     return (report.voter_list if report is not None else None) or FIRST_VOTERS

@@ -24,9 +24,7 @@ from agent.core.phrases import Phrase, say
 
 
 def go_on(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
-    """Maintain the owner's lease: renew it, move above competing terms, or lose ownership after it
-    expires.
-    """
+    """Maintain the owner's lease: renew it, move above competing terms, or lose ownership on expiry."""
     lease, effects = seat.lease(claim), _renew(seat, claim, at)
     if lease.holds(at):
         claim.expired_since, claim.patience_ms = None, seat.table.cluster.takeover_margin_ms // 2
@@ -130,9 +128,7 @@ def contradict(seat: Election, register: Register, at: Instant) -> list[Effect]:
 
 
 def adopt_vote(seat: Election, claim: Claim) -> list[Effect]:
-    """Move the lease and the register to a higher term once the owner's vote for itself in that term is
-    durable.
-    """
+    """Move the lease and the register to a higher term once the owner's own vote in that term is durable."""
     vote, register = seat.told_vote, seat.register
     if vote is None or vote.term <= claim.lease.term:
         return []

@@ -26,9 +26,7 @@ class Ledger:
 
     @property
     def failed(self) -> str:
-        """Return the error of the last failed disk write, or "" if there is none or a write has succeeded
-        since.
-        """
+        """Return the error of the last failed disk write, or "" if the store currently works."""
         return self._life.store_failed
 
     @property
@@ -51,9 +49,7 @@ class Ledger:
         return serial <= self._life.durable_serial
 
     def record(self) -> Persist:
-        """Return an effect that writes a snapshot of the current durable state under the next serial
-        number.
-        """
+        """Return an effect that writes a snapshot of the durable state under the next serial number."""
         self._life.serial += 1
         return Persist(self._life.serial, self._contents())
 
@@ -65,9 +61,7 @@ class Ledger:
         return [self.record()]
 
     def persisted(self, serial: int, at: Instant) -> list[Effect]:
-        """Record that the snapshot `serial` is on disk, and emit a recovery notice if the store had
-        failed.
-        """
+        """Record that snapshot `serial` is on disk, and emit a recovery notice if the store had failed."""
         self._life.durable_serial = max(self._life.durable_serial, serial)
         if not self.failed:
             return []
@@ -75,9 +69,7 @@ class Ledger:
         return [notify(at, Kind.STORE_MENDED, Severity.INFO, say("store-works"))]
 
     def persist_failed(self, why: str, says: Phrase, at: Instant) -> list[Effect]:
-        """Record a failed disk write and schedule a retry. Raise an alarm with `text` on the first
-        failure.
-        """
+        """Record a failed disk write, schedule a retry, and raise an alarm on the first failure."""
         already_failed, self._life.store_failed = bool(self.failed), why
         self._life.store_retry_at = later(at, RETRY_MS)
         return [] if already_failed else [notify(at, Kind.STORE_FAILED, Severity.ALARM, says)]

@@ -96,9 +96,7 @@ class QuorumBased(AuthorityMode):
     # Queries and requests from the rest of the core
 
     def standing(self, hierarchy: HierarchyId, at: Instant) -> Standing:
-        """Return the authority status, which is HELD while the lease is valid and the term's register is
-        durable.
-        """
+        """Return the authority status. HELD requires a valid lease and a durable register for the term."""
         election = self._seats[hierarchy]
         claim = election.life.claim
         if claim is None:
@@ -108,15 +106,11 @@ class QuorumBased(AuthorityMode):
         return Standing.HELD if election.lease(claim).holds(at) else Standing.EXPIRED
 
     def reported_register(self, hierarchy: HierarchyId) -> Register:
-        """Return the register to send to peers: the newest one on disk, or a release if the store has
-        failed.
-        """
+        """Return the register for peers: the newest one on disk, or a release if the store has failed."""
         return self._seats[hierarchy].told_register
 
     def stance(self, hierarchy: HierarchyId) -> Stance:
-        """Return the vote state for heartbeats: the term owned, the highest term given up, and the durable
-        vote.
-        """
+        """Return the vote state for heartbeats: the owned term, the terms given up and the durable vote."""
         election = self._seats[hierarchy]
         claim = election.life.claim
         return Stance(
@@ -138,15 +132,11 @@ class QuorumBased(AuthorityMode):
         return later(election.lease(claim).expires_at(), self._cluster.margin_ms)
 
     def agreed(self, hierarchy: HierarchyId) -> bool:
-        """Return whether the current register is durable on a majority, so that any later winner learns of
-        it.
-        """
+        """Return whether the register is durable on a majority, so that any later owner learns of it."""
         return owner.agreed(self._seats[hierarchy])
 
     def why_unable(self) -> str:
-        """Return the reason why this node cannot take over anything (failed store or unfinished rejoin), or
-        "".
-        """
+        """Return the reason (failed store or unfinished rejoin) why this node cannot take over, or ""."""
         return super().why_unable() or rejoin.why_unable(self._table, self._seats.values())
 
     def unheard_voters(self) -> tuple[NodeId, ...]:
@@ -154,9 +144,7 @@ class QuorumBased(AuthorityMode):
         return rejoin.missing(self._table, self._seats.values())
 
     def confirm_off(self, voter: NodeId) -> None:
-        """Record an operator's confirmation that a node is powered off, and stop waiting for it in a
-        rejoin.
-        """
+        """Record an operator's confirmation that a node is off, so that a rejoin does not wait for it."""
         self._life.confirmed_off = (*dict.fromkeys((*self._life.confirmed_off, voter)),)
         if self._life.learning is not None and voter not in self._life.learning.heard:
             self._life.learning.heard.append(voter)
@@ -176,9 +164,7 @@ class QuorumBased(AuthorityMode):
     def release(
         self, hierarchy: HierarchyId, at: Instant, *, successor: NodeId | None, held: bool
     ) -> list[Effect]:
-        """Give up the term permanently and write an ownerless register. Peers act on this, so it cannot be
-        undone.
-        """
+        """Give up the term and write an ownerless register. Once peers know, this cannot be undone."""
         election = self._seats[hierarchy]
         election.withdraw(at)
         election.give_up(at)
@@ -197,9 +183,7 @@ class QuorumBased(AuthorityMode):
         return [persist, election.tell(Kind.OWNERSHIP_RELEASED, at, text)]
 
     def nothing_runs(self, hierarchy: HierarchyId, at: Instant) -> None:
-        """Give up the ended terms now that nothing runs under them, which frees the voters that are still
-        bound.
-        """
+        """Give up the ended terms now that nothing runs under them, which frees their voters."""
         self._seats[hierarchy].give_up(at)
 
     def amend(self, register: Register) -> list[Effect]:
@@ -213,8 +197,7 @@ class QuorumBased(AuthorityMode):
     # Event handlers
 
     def _heard(self, event: HeartbeatHeard) -> list[Effect]:
-        """Extend this node's promises to the heartbeat's sender, and count the grants that the heartbeat
-        carries.
+        """Extend this node's promises to the heartbeat's sender, and count the heartbeat's grants.
 
         Also vote for the sender if it owns a newer term and no promise prevents the vote.
         """
@@ -303,9 +286,7 @@ class QuorumBased(AuthorityMode):
         return [*self.hear(message.register, at), *candidate.answered(election, peer, message, at)]
 
     def _arbiter_answered(self, event: ArbiterAnswered) -> list[Effect]:
-        """Apply the result of an arbiter request: merge the record, count a grant, and report failure or
-        recovery.
-        """
+        """Apply an arbiter response: merge the record, count a grant, and report failure or recovery."""
         effects = list[Effect]()
         for election in self._seats.values():
             if election.arbiter is None or not election.arbiter.is_asked(event.request):
@@ -328,8 +309,7 @@ class QuorumBased(AuthorityMode):
         return effects
 
     def _hear_voter_list(self, other: VoterList | None) -> list[Effect]:
-        """Adopt and persist a higher number for this node's voter list, if another voter knows the list by
-        one.
+        """Adopt and persist the number of another voter's list, if it is the same list numbered higher.
 
         This happens when this node is new or has missed membership changes.
         """
@@ -367,9 +347,7 @@ class QuorumBased(AuthorityMode):
         return effects
 
     def _persisted(self, serial: int, at: Instant) -> list[Effect]:
-        """Handle a completed disk write: adopt the votes that are now durable and send the pending vote
-        replies.
-        """
+        """Handle a completed disk write: adopt newly durable votes and send the pending vote replies."""
         effects = self._ledger.persisted(serial, at)
         for election in self._seats.values():
             election.keep()
@@ -423,8 +401,7 @@ class QuorumBased(AuthorityMode):
         )
 
     def _count(self, peer: NodeId, sent_at: Instant) -> None:
-        """Count the grants in the peer's current report, as of this node's heartbeat that was sent at
-        `sent_at`.
+        """Count the grants in the peer's report, starting from this node's heartbeat sent at `sent_at`.
 
         The caller has verified that the peer's echo of that heartbeat refers to exactly this report.
         """
@@ -442,9 +419,7 @@ class QuorumBased(AuthorityMode):
 
 
 def _end(seat: Election, claim: Claim, at: Instant) -> list[Effect]:
-    """End this node's claim after it has adopted a register of the same or a later term that supersedes the
-    claim.
-    """
+    """End this node's claim because it has adopted a superseding register of the same or a later term."""
     if claim.stage is not Stage.OWNING:
         # The owner may be a node that other voters can reach and this node cannot.
         candidate.step_back(seat, at)

@@ -91,9 +91,7 @@ def held_back(register: Register) -> Register:
 
 
 def after_reboot(register: Register, me: NodeId) -> Register:
-    """Return the stored register after a reboot of node `me`, which releases the hierarchy if `me` owned
-    it.
-    """
+    """Return the stored register after node `me` has rebooted, released if `me` was the owner."""
     if register.owner != me:
         return register
     return released(register, successor=None, held=register.held)

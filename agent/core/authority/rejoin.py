@@ -54,9 +54,7 @@ def why_unable(table: ElectionContext, seats: Iterable[Election]) -> str:
 
 
 def go_on(table: ElectionContext, seats: Iterable[Election], at: Instant) -> list[Effect]:
-    """Advance the rejoin: resume voting once that is safe, and raise an alarm if voters are missing for too
-    long.
-    """
+    """Resume voting once the rejoin is complete, and raise an alarm if voters are missing for too long."""
     progress, seats = table.life.learning, tuple(seats)
     assert progress is not None, "the node is not rejoining"
     deadlines = table.deadlines
@@ -90,17 +88,13 @@ def _is_heir(table: ElectionContext) -> bool:
 
 
 def _inherit_promises(table: ElectionContext, learning: Learning, at: Instant) -> None:
-    """Extend the wait of a replacement host by one promise duration, because the old host may have just
-    voted.
-    """
+    """Make a replacement host wait one more promise duration, because the old host may have just voted."""
     for peer in table.peers if _is_heir(table) else ():
         learning.bound_until = max(learning.bound_until, later(at, table.binds_ms(peer)))
 
 
 def _highest_term(seat: Election) -> int:
-    """Return the highest term that any voter has voted in, owned or given up. No forgotten vote is above
-    it.
-    """
+    """Return the highest term that any voter has voted in, owned or given up, which bounds any lost vote."""
     terms = [seat.register.term, seat.arbiter.highest_term() if seat.arbiter is not None else 0]
     for peer in seat.table.peers:
         if (reported := seat.said(peer)) is not None:
@@ -115,9 +109,7 @@ def _highest_term(seat: Election) -> int:
 
 
 def _what_to_do(me: NodeId, waits_for: tuple[NodeId, ...]) -> Phrase:
-    """Build the alarm text that lists the awaited voters and explains how to confirm that one of them is
-    off.
-    """
+    """Build the alarm text that lists the awaited voters and explains how to confirm that one is off."""
     text = say(
         "votes-forgotten", voters=[say("the-arbiter") if voter == ARBITER else voter for voter in waits_for]
     )

@@ -1,5 +1,4 @@
-"""This node's vote for one hierarchy, and its promise not to vote for another node while the lease may be
-valid.
+"""This node's vote for one hierarchy, and its promise not to vote for another node during the lease.
 
 Invariants, for each hierarchy:
 - The node casts one vote per term, and the vote is durable before it is sent.
@@ -54,9 +53,7 @@ class Voter:
             self._life.bound_until = min(self._life.bound_until, at)
 
     def may_vote(self, candidate: NodeId, term: int, at: Instant) -> bool:
-        """Return whether voting for `candidate` in `term` respects one vote per term and the current
-        promise.
-        """
+        """Return whether a vote for `candidate` in `term` respects one vote per term and the promise."""
         vote = self._life.vote
         if (term, candidate) == (vote.term, vote.candidate):
             return True  # Repeating the same vote is always safe.
@@ -69,9 +66,7 @@ class Voter:
         return self._life.bound_until
 
     def cast(self, candidate: NodeId, term: int, serial: int, at: Instant) -> None:
-        """Vote for `candidate` in `term` and extend the promise. Disk write `serial` makes a new vote
-        durable.
-        """
+        """Vote for `candidate` in `term` and extend the promise. Disk write `serial` persists the vote."""
         assert self.may_vote(candidate, term, at), (candidate, term, self._life)
         state = self._life
         if (term, candidate) != (state.vote.term, state.vote.candidate):
@@ -84,8 +79,7 @@ class Voter:
 
 
 def binds_ms(owners_ms: int) -> int:
-    """Return how long a grant binds the voter, given that the owner may run resources on it for
-    `owner_run_ms`.
+    """Return how long a grant binds the voter if the owner may run resources on it for `owner_run_ms`.
 
     The result is measured on the voter's clock and includes the clock drift allowance.
     """
@@ -94,7 +88,5 @@ def binds_ms(owners_ms: int) -> int:
 
 
 def fresh(vote: VoteRecord, started_at: Instant, binds: int) -> VoterLife:
-    """Return the voter state after an agent start, which assumes that a promise of the previous run still
-    binds.
-    """
+    """Return the voter state at agent start, assuming that a promise of the previous run still binds."""
     return VoterLife(vote=vote, bound_until=later(started_at, binds))

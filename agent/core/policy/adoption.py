@@ -1,4 +1,4 @@
-"""What a new agent makes of a hierarchy whose first checks didn't all say that it runs."""
+"""Adoption of a hierarchy after an agent restart, when the checks do not confirm that every resource runs."""
 
 from __future__ import annotations
 
@@ -12,38 +12,48 @@ from agent.core.state import Activity, Goal
 
 
 def is_taken_to_run(machine: HierarchyMachine, spec: Resource) -> bool:
-    """Nothing can tell, and other resources run here."""
+    """Return whether to assume that a resource without a quick check runs, because other resources do."""
     is_unknown = machine.life.resources[spec.tag].activity is Activity.UNKNOWN
     return is_unknown and spec.check_interval_ms == 0 and machine.some_active
 
 
 def needs_no_start(machine: HierarchyMachine) -> bool:
-    """Everything runs or is taken to, but for what an operator stopped."""
+    """Return whether every resource is running, assumed to be running, or stopped by an operator."""
     if machine.life.goal is not Goal.PROBE:
-        return machine.all_active  # what is unknown is being removed
+        # After the probe, an unknown state means that the resource is being removed.
+        return machine.all_active
     return all(
-        life.activity is Activity.ACTIVE or life.stopped or is_taken_to_run(machine, spec)
-        for spec, life in machine.each()
+        resource.activity is Activity.ACTIVE or resource.stopped or is_taken_to_run(machine, spec)
+        for spec, resource in machine.each()
     )
 
 
 def probe_again(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    """While nothing may be started: ask at each interval about what gave no answer. All of it may run."""
+    """Repeat inconclusive initial checks at their normal interval while this node may not start resources.
+
+    The checks may show that the whole hierarchy is already running, in which case nothing has to be started.
+    """
     effects = list[Effect]()
     if machine.life.goal is not Goal.PROBE or not machine.some_active:
         return effects
-    for spec, life in machine.each():
-        is_open = life.activity is Activity.UNKNOWN and life.unknown_why and spec.check_interval_ms
-        is_idle = life.running is None and not life.stopped
-        if is_open and is_idle and parts.deadlines.passed(life.check_at, at):
-            life.check_at = later(at, spec.check_interval_ms)
+    for spec, resource in machine.each():
+        is_inconclusive = (
+            resource.activity is Activity.UNKNOWN and resource.unknown_why and spec.check_interval_ms
+        )
+        is_idle = resource.running is None and not resource.stopped
+        if is_inconclusive and is_idle and parts.deadlines.passed(resource.check_at, at):
+            resource.check_at = later(at, spec.check_interval_ms)
             effects.append(machine.start(spec, Action.CHECK, at))
     return effects
 
 
 def end_probes(machine: HierarchyMachine) -> list[Effect]:
-    """It may be started: that waits for no answer."""
-    running = [life.running for _, life in machine.each() if life.running and not life.running.cancelled]
-    for each in running:
-        each.cancelled = True
-    return [CancelAction(each.id) for each in running]
+    """Cancel the running checks, so that starting the hierarchy does not wait for their results."""
+    running = [
+        resource.running
+        for _, resource in machine.each()
+        if resource.running and not resource.running.cancelled
+    ]
+    for action in running:
+        action.cancelled = True
+    return [CancelAction(action.id) for action in running]

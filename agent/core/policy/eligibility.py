@@ -1,6 +1,6 @@
-"""Which nodes could run a hierarchy now, and why the others couldn't.
+"""Eligibility of nodes to take over a hierarchy, and the reason for each node that is not eligible.
 
-This node judges itself by what it knows; of others it has their word.
+This node evaluates its own eligibility from local state. For peers, it relies on their reports.
 """
 
 from __future__ import annotations
@@ -16,113 +16,132 @@ from agent.core.policy.replica_rules import GONE, WHAT
 
 
 def why_not_fit(parts: NodeContext, name: HierarchyId, at: Instant) -> str:
-    """Why this node couldn't take the hierarchy over now; empty if it could."""
+    """Return the reason why this node cannot take over the hierarchy now, or "" if it is eligible."""
     machine = parts.machines[name]
-    if why := _why_nothing(parts, name):
-        return why
+    if reason := _why_nothing(parts, name):
+        return reason
     if parts.state.me not in machine.spec.nodes:
-        return "it isn't one of the hierarchy's nodes"
+        return "the node is not in the hierarchy's list of nodes"
     if not machine.probed:
-        return "its agent is still finding out what runs there"
+        return "the node's agent is still checking which resources are running"
     if machine.life.stuck:
-        return "a resource can't be removed there"
-    if why := maintenance.why_not(parts, name):
-        return why
-    if why := identity_conflicts.why_not(parts.state, machine.spec, machine.life.candidacy.vouched_off):
-        return why
-    if trust(parts, name, at) is Trust.IN_SYNC and (why := why_not_in_sync(parts, name)):
-        return why
+        return "a resource cannot be removed on the node"
+    if reason := maintenance.why_not(parts, name):
+        return reason
+    if reason := identity_conflicts.why_not(parts.state, machine.spec, machine.life.candidacy.vouched_off):
+        return reason
+    if trust(parts, name, at) is Trust.IN_SYNC and (reason := why_not_in_sync(parts, name)):
+        return reason
     if (failed := failure(parts, name, at)) is not None and _is_not_alone(parts, name):
-        return f"{failed.tag} failed there: {failed.why}"
+        return f"{failed.tag} failed on the node: {failed.why}"
     return _why_not_again(parts, name, at)
 
 
 def why_not_in_sync(parts: NodeContext, name: HierarchyId) -> str:
-    """What speaks against this node's copy of the data; empty: nothing, or there is none."""
+    """Return the reason why this node's replica cannot be used, or "" if it can or there is no mirror."""
     in_sync = parts.authority.register(name).in_sync
     if parts.state.me in in_sync:
-        told = parts.machines[name].life.copies.values()
-        return next((f"its copy of {each.tag} {WHAT[each.holds]}" for each in told if each.holds in GONE), "")
+        reports = parts.machines[name].life.copies.values()
+        return next(
+            (
+                f"the node's replica of {report.tag} {WHAT[report.holds]}"
+                for report in reports
+                if report.holds in GONE
+            ),
+            "",
+        )
     if in_sync:
-        return f"its copy lacks writes that {', '.join(in_sync)} may have"
+        return f"the node's replica is stale: {', '.join(in_sync)} may have newer writes"
     replicated = parts.machines[name].spec.replicated
-    return f"no node's copy of {', '.join(replicated)} is in sync yet" if replicated else ""
+    return f"no replica of {', '.join(replicated)} is in sync yet" if replicated else ""
 
 
 def trust(parts: NodeContext, name: HierarchyId, at: Instant) -> Trust:
-    """Why this node's copy of the data may be used: the register, unless an operator said more."""
-    said = parts.machines[name].life.candidacy.trusting
-    return said.trust if said is not None and not parts.deadlines.passed(said.until, at) else Trust.IN_SYNC
+    """Return the basis for using this node's replica: an unexpired operator override, or the in-sync set."""
+    override = parts.machines[name].life.candidacy.trusting
+    return (
+        override.trust
+        if override is not None and not parts.deadlines.passed(override.until, at)
+        else Trust.IN_SYNC
+    )
 
 
 def failure(parts: NodeContext, name: HierarchyId, at: Instant) -> Failure | None:
-    """A failure to run the hierarchy that is still held against this node."""
-    for each in parts.state.failures:
-        if each.hierarchy == name and not each.yielded and not parts.deadlines.passed(each.until, at):
-            return each
+    """Return this node's unexpired failure record for the hierarchy, ignoring voluntary handovers."""
+    for record in parts.state.failures:
+        if record.hierarchy == name and not record.yielded and not parts.deadlines.passed(record.until, at):
+            return record
     return None
 
 
 def candidates(parts: NodeContext, name: HierarchyId, at: Instant) -> tuple[Candidate, ...]:
-    """Every node that may run the hierarchy, by priority."""
+    """Return the eligibility of every node that is configured to run the hierarchy, in priority order."""
     return tuple(_candidate(parts, node, name, at) for node in parts.machines[name].spec.nodes)
 
 
 def next_node(parts: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
-    """The best other node that could take the hierarchy from this one: it reaches most, and comes first."""
+    """Return the best peer to take over from this node, or None if no peer is eligible.
+
+    The peer that reaches the most targets wins, and priority breaks ties.
+    """
     return max(others(parts, name, at), key=lambda node: reachability.lead(parts, name, node), default=None)
 
 
 def others(parts: NodeContext, name: HierarchyId, at: Instant) -> list[NodeId]:
-    """Those that could take it from this node, by priority."""
+    """Return the live peers that are eligible to take over the hierarchy, in priority order."""
     return [
-        each.node for each in candidates(parts, name, at) if each.node != parts.state.me and each.can_take
+        candidate.node
+        for candidate in candidates(parts, name, at)
+        if candidate.node != parts.state.me and candidate.can_take
     ]
 
 
 def _candidate(parts: NodeContext, node: NodeId, name: HierarchyId, at: Instant) -> Candidate:
     if node == parts.state.me:
-        why_not, runs_some = why_not_fit(parts, name, at), parts.machines[name].some_active
-        return Candidate(node=node, standing=None, why_not=why_not, runs_some=runs_some)
-    report, standing = parts.reported(node, name), parts.standing_of(node)
-    runs_some = report is not None and any(each.state in RUNS for each in report.resources)
-    return Candidate(node=node, standing=standing, why_not=why_not_on(report), runs_some=runs_some)
+        reason, runs_some = why_not_fit(parts, name, at), parts.machines[name].some_active
+        return Candidate(node=node, standing=None, why_not=reason, runs_some=runs_some)
+    report, peer_status = parts.reported(node, name), parts.standing_of(node)
+    runs_some = report is not None and any(resource.state in RUNS for resource in report.resources)
+    return Candidate(node=node, standing=peer_status, why_not=why_not_on(report), runs_some=runs_some)
 
 
 def _why_nothing(parts: NodeContext, name: HierarchyId) -> str:
-    """Why this node could take over no hierarchy at all."""
+    """Return the reason why this node cannot take over any hierarchy at all, or ""."""
     if parts.state.stopping:
-        return "its agent is stopping"
+        return "the node's agent is stopping"
     if parts.state.departing:
-        return "its machine is stopping; if it stays on, run there: systemctl restart kagemusha"
+        return "the host is shutting down. If it stays up, run on that host: systemctl restart kagemusha"
     if not parts.state.addressed:
-        return "this machine has none of its addresses on the comm paths: is it a copy of that node?"
-    heard = (None, PeerStanding.ALIVE)  # None: the arbiter
+        return "the host has none of the node's comm path addresses. Check whether it is a clone of the node"
+    reachable = (None, PeerStanding.ALIVE)  # None is the status of this node itself.
     missing = parts.authority.unheard_voters()
-    silent = next((each for each in missing if parts.standing_of(each) not in heard), None)
-    if silent is None:
+    unreachable = next((voter for voter in missing if parts.standing_of(voter) not in reachable), None)
+    if unreachable is None:
         return parts.authority.why_unable()
-    word = f"run on {parts.state.me}: kage in-service {name} --owner-is-off {silent}"
-    return f"{parts.authority.why_unable()}; if {silent} is off permanently, {word}"
+    advice = f"run on {parts.state.me}: kage in-service {name} --owner-is-off {unreachable}"
+    return f"{parts.authority.why_unable()}. If {unreachable} is permanently off, {advice}"
 
 
 def _is_not_alone(parts: NodeContext, name: HierarchyId) -> bool:
-    """Is there another node that may run it? The last one tries again whatever failed there."""
-    others = (node for node in parts.machines[name].spec.nodes if node != parts.state.me)
-    return any(parts.standing_of(node) is PeerStanding.ALIVE for node in others)
+    """Return whether another node of the hierarchy is alive. The last live node retries despite failures."""
+    peers = (node for node in parts.machines[name].spec.nodes if node != parts.state.me)
+    return any(parts.standing_of(node) is PeerStanding.ALIVE for node in peers)
 
 
 def _why_not_again(parts: NodeContext, name: HierarchyId, at: Instant) -> str:
-    """A node that was reset for a hierarchy takes it from nobody; it may try where nobody runs it."""
+    """Return a reason if this node recently self-fenced over the hierarchy and its owner is alive, or "".
+
+    Such a node does not take the hierarchy from a live owner, but may try to start it when no node runs it.
+    """
     owner = parts.authority.register(name).owner
     if not parts.state.remedies or owner is None or parts.standing_of(owner) is not PeerStanding.ALIVE:
         return ""
-    for each in parts.state.remedies:
-        known = each.remedy.hierarchy == name and not each.forgiven
-        if known and not parts.deadlines.passed(each.until, at):
-            tag = each.remedy.tag
+    for record in parts.state.remedies:
+        applies = record.remedy.hierarchy == name and not record.forgiven
+        if applies and not parts.deadlines.passed(record.until, at):
+            tag = record.remedy.tag
             return (
-                f"{tag} couldn't be removed there, and the node was reset for it; after you fix that: "
+                f"the node self-fenced because {tag} could not be removed. Fix the cause, then run: "
                 f"kage recover {tag}"
             )
     return ""

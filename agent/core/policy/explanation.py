@@ -1,4 +1,4 @@
-"""Why this node runs a hierarchy or not, in words: what `takeover` finds, told to people."""
+"""Human-readable explanation of why this node does or does not run a hierarchy, based on `takeover`."""
 
 from __future__ import annotations
 
@@ -13,41 +13,53 @@ from agent.core.policy.eligibility import why_not_fit
 
 
 class NodeAnswer(NamedTuple):
-    """One node's answer."""
+    """One node's explanation of why it does or does not run a hierarchy."""
 
     owns: bool
     reason: Reason
     text: str
-    until: Instant = FOREVER  # it is over then, if nothing else happens
+    until: Instant = FOREVER  # When the reason expires by itself; FOREVER if no such time is known.
 
 
 def explain(parts: NodeContext, name: HierarchyId, at: Instant) -> NodeAnswer:
-    """The hierarchy must be in its configuration; changes nothing."""
+    """Explain why this node does or does not run a configured hierarchy, without changing any state."""
     if parts.authority.register(name).owner == parts.state.me:
         return _as_owner(parts, name)
-    outlook = takeover.look(parts, name, at)
-    reason, wait = outlook.reason, outlook.wait
-    if wait is None:
-        return NodeAnswer(owns=False, reason=reason, text=f"it takes it now: {REASONS[reason]}")
-    if wait.reason is Reason.NOT_FIRST and parts.machines[name].life.hands_off:  # nor does the first take it
+    decision = takeover.look(parts, name, at)
+    reason, blocker = decision.reason, decision.wait
+    if blocker is None:
+        return NodeAnswer(owns=False, reason=reason, text=f"this node is taking ownership: {REASONS[reason]}")
+    # During maintenance, the node that is first in line does not take over either.
+    if blocker.reason is Reason.NOT_FIRST and parts.machines[name].life.hands_off:
         return NodeAnswer(owns=False, reason=Reason.MAINTENANCE, text=REASONS[Reason.MAINTENANCE])
-    unfit = why_not_fit(parts, name, at) if wait.reason is Reason.NOT_FIT else ""
-    owner, runs = parts.authority.register(name).owner, wait.reason is Reason.OWNER_RUNS_IT
-    less = reachability.difference(parts, name, owner) if owner is not None and runs else ""
-    text = "; ".join(filter(None, (unfit or REASONS[wait.reason], less)))
-    return NodeAnswer(owns=False, reason=wait.reason, text=text, until=wait.until)
+    ineligible = why_not_fit(parts, name, at) if blocker.reason is Reason.NOT_FIT else ""
+    owner, owner_is_alive = parts.authority.register(name).owner, blocker.reason is Reason.OWNER_RUNS_IT
+    reach_note = reachability.difference(parts, name, owner) if owner is not None and owner_is_alive else ""
+    text = "; ".join(filter(None, (ineligible or REASONS[blocker.reason], reach_note)))
+    return NodeAnswer(owns=False, reason=blocker.reason, text=text, until=blocker.until)
 
 
 def _as_owner(parts: NodeContext, name: HierarchyId) -> NodeAnswer:
-    """With what keeps any of it from running here."""
-    life = parts.machines[name].life
-    waits_for = life.candidacy.waits_for
-    waits = f", and doesn't start it yet: {REASONS[waits_for]}" if waits_for is not None else ""
+    """Explain a hierarchy that this node owns, including anything that keeps its resources from running."""
+    hierarchy = parts.machines[name].life
+    waits_for = hierarchy.candidacy.waits_for
+    wait_note = f", but has not started it yet: {REASONS[waits_for]}" if waits_for is not None else ""
     failed = [
-        f"{tag} failed: {brief(each.failed_why)}" for tag, each in life.resources.items() if each.failed_why
+        f"{tag} failed: {brief(resource.failed_why)}"
+        for tag, resource in hierarchy.resources.items()
+        if resource.failed_why
     ]
-    left = f"{REASONS[Reason.MAINTENANCE]}, so nothing is repaired or moved" if life.hands_off else ""
-    clauses = (f"this node owns it{waits}", *failed[:1], left, reachability.outlook(parts, name))
+    maintenance_note = (
+        f"{REASONS[Reason.MAINTENANCE]}, so no recovery or failover takes place"
+        if hierarchy.hands_off
+        else ""
+    )
+    clauses = (
+        f"this node owns the hierarchy{wait_note}",
+        *failed[:1],
+        maintenance_note,
+        reachability.outlook(parts, name),
+    )
     return NodeAnswer(
         owns=True, reason=waits_for or Reason.OWNER_RUNS_IT, text="; ".join(filter(None, clauses))
     )

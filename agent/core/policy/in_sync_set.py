@@ -1,15 +1,15 @@
-"""Whose copies of a hierarchy's data may be used, and who says so.
+"""Maintenance of a hierarchy's in-sync set, the nodes whose replicas may be used after a takeover.
 
-Keeps:
-- the register's `in_sync` names copies that hold every acknowledged write, and no other; a copy is dropped
-  from it before a write is acknowledged without it, and listed again once it is whole. Kits see to the
-  first half: they go on without a copy only when that is `agreed`;
-- with several replicated resources a node is in sync when its copy of each of them is;
-- a node outside `in_sync` takes nothing over. Only an operator's word sets that aside, for the one node that
-  he names, and that word is recorded with the takeover, by the same majority;
-- a dropped copy is an alarm. An owner begins with its own copy alone, though: that of a node which is alive
-  has `BACK_WITHIN_MS` to be in sync again, so that a planned move wakes nobody. The next owner, and the
-  next agent, wait anew.
+Invariants:
+- The register's `in_sync` lists only replicas that hold every acknowledged write. A replica is removed from
+  the set before a write is acknowledged without it, and added again once it is complete. The kits enforce the
+  first half: they continue without a replica only after `is_committed` confirms the removal.
+- If a hierarchy has several replicated resources, a node is in sync only when all of its replicas are.
+- A node outside `in_sync` does not take over. Only an operator can override this, for one named node, and the
+  same majority records the override together with the takeover.
+- Removing a replica from the set raises an alarm. However, a new owner starts with only its own replica, so
+  the replica of a live node has `RESYNC_GRACE_MS` to return to the set. A planned switchover therefore raises
+  no alarm. The grace period restarts with each new owner and each agent restart.
 """
 
 from __future__ import annotations
@@ -32,36 +32,43 @@ BACK_WITHIN_MS = 60_000
 
 
 def changed(parts: NodeContext, event: ReplicasChanged) -> list[Effect]:
-    """A kit here says which copies are whole. Only the owner's word counts; kits ask until it is agreed."""
+    """Update the register's in-sync set from a local kit's report of which replicas are in sync.
+
+    The report is ignored unless this node has authority. Kits repeat the report until the change is
+    committed.
+    """
     name, at = event.hierarchy, event.at
     if name not in parts.machines or parts.authority.standing(name, at) is not Standing.HELD:
         return []
-    spec, life = parts.machines[name].spec, parts.machines[name].life
+    spec, hierarchy = parts.machines[name].spec, parts.machines[name].life
     before = parts.authority.register(name).in_sync
-    if not life.replicas and parts.authority.register(name).term > 1:  # the first fill has all the time
-        # An owner or an agent before this one may have waited for them.
-        life.awaited = {node: later(at, BACK_WITHIN_MS) for node in spec.nodes if node not in before}
-    life.replicas[event.tag] = event.in_sync
-    # Of a resource whose kit hasn't spoken yet nothing better is known than what the register says.
-    said = [set(life.replicas.get(tag, before)) for tag in spec.replicated]
-    after = tuple(node for node in spec.nodes if all(node in each for each in said))
+    # The initial resync, in term 1, has no time limit.
+    if not hierarchy.replicas and parts.authority.register(name).term > 1:
+        # A previous owner, or a previous run of this agent, may have been waiting for these replicas.
+        hierarchy.awaited = {node: later(at, BACK_WITHIN_MS) for node in spec.nodes if node not in before}
+    hierarchy.replicas[event.tag] = event.in_sync
+    # For a resource whose kit has not reported yet, the register is the best information available.
+    per_resource = [set(hierarchy.replicas.get(tag, before)) for tag in spec.replicated]
+    after = tuple(node for node in spec.nodes if all(node in nodes for nodes in per_resource))
     if not after or after == before:
         return []
     effects = parts.authority.amend(replace(parts.authority.register(name), in_sync=after))
     dropped, added = set(before).intersection(spec.nodes) - set(after), set(after) - set(before)
-    is_starting = life.goal is Goal.UP and not life.arrived
+    is_starting = hierarchy.goal is Goal.UP and not hierarchy.arrived
     awaited = {node for node in dropped if is_starting and parts.standing_of(node) is PeerStanding.ALIVE}
-    life.awaited |= {node: later(at, BACK_WITHIN_MS) for node in spec.nodes if node in awaited}
+    hierarchy.awaited |= {node: later(at, BACK_WITHIN_MS) for node in spec.nodes if node in awaited}
     for node in added:
-        life.awaited.pop(node, None)
+        hierarchy.awaited.pop(node, None)
     changes = [say("in-sync", node=node) for node in spec.nodes if node in added]
     changes += [
         say("awaited" if node in awaited else "dropped", node=node) for node in spec.nodes if node in dropped
     ]
     changes += [say("no-copy", node=node) for node in before if node not in spec.nodes]
-    if not life.arrived and any(parts.standing_of(node) is PeerStanding.LOST for node in dropped):
+    if not hierarchy.arrived and any(parts.standing_of(node) is PeerStanding.LOST for node in dropped):
         changes += [
-            say("about", what=each.tag, why=each.may_lose) for each in spec.resources if each.may_lose
+            say("about", what=resource.tag, why=resource.may_lose)
+            for resource in spec.resources
+            if resource.may_lose
         ]
     severity = Severity.ALARM if dropped - awaited else Severity.INFO
     text = say("clauses", clauses=changes)
@@ -69,21 +76,21 @@ def changed(parts: NodeContext, event: ReplicasChanged) -> list[Effect]:
 
 
 def pass_time(parts: NodeContext, at: Instant) -> list[Effect]:
-    """Raise the alarm for each copy that isn't back in time, where this node is still the owner."""
+    """Raise an alarm on the owner for each replica that is not back in sync after its grace period."""
     effects = list[Effect]()
     for name, machine in parts.machines.items():
         awaited = machine.life.awaited
-        for node in [each for each, until in awaited.items() if parts.deadlines.passed(until, at)]:
+        for node in [peer for peer, until in awaited.items() if parts.deadlines.passed(until, at)]:
             del awaited[node]
-            lacks = node in machine.spec.nodes and node not in parts.authority.register(name).in_sync
-            if lacks and parts.authority.standing(name, at) is Standing.HELD:
+            is_stale = node in machine.spec.nodes and node not in parts.authority.register(name).in_sync
+            if is_stale and parts.authority.standing(name, at) is Standing.HELD:
                 text = say("dropped", node=node)
                 effects.append(notify(at, Kind.REPLICAS_CHANGED, Severity.ALARM, text, hierarchy=name))
     return effects
 
 
 def found(parts: NodeContext, event: CopyFound) -> list[Effect]:
-    """A kit here says what this node's disk holds: peers hear it, and verbs are judged by it."""
+    """Store a local kit's report of this node's replica, for heartbeats and for validating commands."""
     machine = parts.machines.get(event.hierarchy)
     if machine is not None and event.copy.tag in machine.spec.replicated:
         machine.life.copies[event.copy.tag] = event.copy
@@ -91,31 +98,38 @@ def found(parts: NodeContext, event: CopyFound) -> list[Effect]:
 
 
 def copies(parts: NodeContext, name: HierarchyId, tag: Tag) -> Copies:
-    """One resource's, as this node knows them."""
+    """Return the state of every node's replica of one resource, as far as this node knows it."""
     machine, register = parts.machines[name], parts.authority.register(name)
-    here = {node for node in machine.spec.nodes if parts.standing_of(node) in {None, PeerStanding.ALIVE}}
+    reachable = {node for node in machine.spec.nodes if parts.standing_of(node) in {None, PeerStanding.ALIVE}}
 
-    def copy(node: NodeId) -> Copy:
+    def replica_on(node: NodeId) -> Copy:
         if node == parts.state.me:
-            told: Iterable[CopyReport] = machine.life.copies.values()
+            reports: Iterable[CopyReport] = machine.life.copies.values()
         else:
-            report = parts.reported(node, name) if node in here else None
-            told = report.copies if report is not None else ()
-        known = next((each for each in told if each.tag == tag), CopyReport(tag=tag, holds=Holds.UNKNOWN))
+            report = parts.reported(node, name) if node in reachable else None
+            reports = report.copies if report is not None else ()
+        latest = next(
+            (entry for entry in reports if entry.tag == tag), CopyReport(tag=tag, holds=Holds.UNKNOWN)
+        )
         return Copy(
             node=node,
             counts=node in register.in_sync,
-            holds=known.holds,
-            present=node in here,
-            as_of_s=known.as_of_s,
+            holds=latest.holds,
+            present=node in reachable,
+            as_of_s=latest.as_of_s,
         )
 
-    owner = register.owner if register.owner in here else None
-    return Copies(hierarchy=name, tag=tag, owner=owner, each=tuple(copy(node) for node in machine.spec.nodes))
+    owner = register.owner if register.owner in reachable else None
+    return Copies(
+        hierarchy=name, tag=tag, owner=owner, each=tuple(replica_on(node) for node in machine.spec.nodes)
+    )
 
 
 def agreed(parts: NodeContext, name: HierarchyId, nodes: tuple[NodeId, ...], at: Instant) -> bool:
-    """Does whoever may own it later know that no copy but those of `nodes` may be used?"""
+    """Return whether the in-sync set is a subset of `nodes` and committed, so that later owners know it.
+
+    Return False unless this node has authority over the hierarchy.
+    """
     if name not in parts.machines or parts.authority.standing(name, at) is not Standing.HELD:
         return False
     in_sync = parts.authority.register(name).in_sync

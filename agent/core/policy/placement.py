@@ -1,9 +1,16 @@
-"""Whose turn it is to run a hierarchy that nobody runs.
+"""Placement rules that decide which node should start a hierarchy that is not running anywhere.
 
-The same rules on every node, over what each sees; a node acts on them only for itself. In order:
-held stays held; a living owner keeps it; whom a release named; the last owner; a node on which it
-already runs; priority. Those who aren't first wait one `dead_after` for each that is before them,
-so that a first that never takes it can't keep it down. That time counts from when the first can get votes.
+Every node applies the same rules to its own view of the cluster, and acts only for itself. A hierarchy that
+is held out of service stays stopped, and a live owner keeps its hierarchy. Otherwise the eligible nodes are
+ranked in this order:
+
+1. The successor named in the release.
+2. The last owner, if no successor was named.
+3. A node on which some of the resources already run.
+4. The configured priority.
+
+A node waits one `dead_after` for each node ranked before it, so that a preferred node that never takes over
+cannot keep the hierarchy down. The wait starts when the first node is able to obtain votes.
 """
 
 from __future__ import annotations
@@ -18,73 +25,74 @@ from agent.core.messages import HierarchyReport, Register
 from agent.core.model import Hierarchy
 
 WHY_AWAY: dict[PeerStanding | None, str] = {
-    PeerStanding.NEVER_HEARD: "it was never heard",
-    PeerStanding.LOST: "it is lost",
-    PeerStanding.LEFT: "its agent was stopped",
+    PeerStanding.NEVER_HEARD: "no heartbeat has been received from the node",
+    PeerStanding.LOST: "the node is lost (its heartbeats stopped)",
+    PeerStanding.LEFT: "the node's agent was stopped",
 }
-UNREPORTED = "it hasn't reported yet"
+UNREPORTED = "the node has not reported its state yet"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Candidate:
-    """One node that may run the hierarchy, as seen from here."""
+    """A node that is configured to run the hierarchy, with its last known liveness and eligibility."""
 
     node: NodeId
-    standing: PeerStanding | None  # None: this node itself
-    why_not: str  # why it couldn't take it over; "" if it could
-    runs_some: bool = False  # resources of it are in service there though nobody owns it
+    standing: PeerStanding | None  # None for this node itself.
+    why_not: str  # Why the node cannot take over; empty if it is eligible.
+    runs_some: bool = False  # Whether some of the hierarchy's resources are in service on the node.
 
     @property
     def fit(self) -> bool:
-        """By its own account."""
+        """Return whether the node considers itself eligible to take over the hierarchy."""
         return not self.why_not
 
     @property
     def can_take(self) -> bool:
-        """That, and alive as far as this node knows."""
+        """Return whether the node is eligible and, as far as this node knows, alive."""
         return self.fit and self.standing in (None, PeerStanding.ALIVE)
 
 
 @dataclass(frozen=True, kw_only=True)
 class PlacementView:
-    """What the decision rests on."""
+    """The inputs of one node's placement decision for one hierarchy."""
 
     me: NodeId
     at: Instant
     hierarchy: Hierarchy
     register: Register
-    candidates: tuple[Candidate, ...]  # by priority
-    owner_standing: PeerStanding | None  # None: no owner, or this node
-    grace_until: Instant | None  # until when peers' word on it is waited for; None: it isn't any more
-    free_since: Instant  # since when this node could take it, were it its turn
-    votes_free_at: Instant  # agents that have just started vote for nobody until then
-    patience_ms: int
+    candidates: tuple[Candidate, ...]  # In priority order.
+    owner_standing: PeerStanding | None  # None if there is no owner, or this node is the owner.
+    grace_until: Instant | None  # End of the startup wait for the peers' reports; None once the wait is over.
+    free_since: Instant  # Since when this node has been waiting only for its turn.
+    votes_free_at: Instant  # Until this time, agents that have just started vote for no new candidate.
+    patience_ms: int  # The wait for each node that is ranked before this node.
 
 
 def why_not_ours(view: PlacementView) -> Blocker | None:
-    """Why this node leaves it alone; None: it is this node's to take."""
+    """Return the placement rule that keeps this node from taking over the hierarchy now, or None."""
     register = view.register
     if register.held:
         return Blocker(Reason.HELD)
-    if register.owner == view.me:  # owned but not held: the change is on its way
+    if register.owner == view.me:  # The register names this node, whose authority is still changing.
         return Blocker(Reason.OWNER_RUNS_IT)
     if register.owner is not None:
-        wait = why_it_stands(register, view.owner_standing, view.grace_until)
-        if wait is not None:
-            return wait
-    if view.me not in [each.node for each in view.candidates if each.fit]:
+        blocker = why_it_stands(register, view.owner_standing, view.grace_until)
+        if blocker is not None:
+            return blocker
+    if view.me not in [candidate.node for candidate in view.candidates if candidate.fit]:
         return Blocker(Reason.NOT_FIT)
     if view.grace_until is not None and register.successor != view.me:
         return Blocker(Reason.WAITING, until=view.grace_until)
-    if register.term == 0 and view.at < view.votes_free_at:  # nor have all said by then that they are fit
+    # Before the first start, also give all nodes the time to report that they are eligible.
+    if register.term == 0 and view.at < view.votes_free_at:
         return Blocker(Reason.WAITING, until=view.votes_free_at)
-    position = [each.node for each in ranked(view)].index(view.me)
+    position = [candidate.node for candidate in ranked(view)].index(view.me)
     turn_at = later(max(view.free_since, view.votes_free_at), position * view.patience_ms)
     return Blocker(Reason.NOT_FIRST, until=turn_at) if position and view.at < turn_at else None
 
 
 def why(view: PlacementView) -> Reason:
-    """Why it is this node's."""
+    """Return the reason for which this node takes over the hierarchy, such as a lost owner or a handover."""
     if view.register.owner is not None:
         return Reason.OWNER_LOST
     if view.register.successor == view.me:
@@ -95,24 +103,28 @@ def why(view: PlacementView) -> Reason:
 
 
 def ranked(view: PlacementView) -> list[Candidate]:
-    """The fit and present candidates, the one who should run it first."""
+    """Return the live, eligible candidates, starting with the node that should run the hierarchy."""
     register, order = view.register, view.hierarchy.nodes
 
-    def key(each: Candidate) -> tuple[bool, bool, bool, int]:
+    def key(candidate: Candidate) -> tuple[bool, bool, bool, int]:
         return (
-            each.node != register.successor,
-            register.successor is not None or each.node != register.previous,
-            not each.runs_some,
-            order.index(each.node),
+            candidate.node != register.successor,
+            register.successor is not None or candidate.node != register.previous,
+            not candidate.runs_some,
+            order.index(candidate.node),
         )
 
-    return sorted((each for each in view.candidates if each.can_take), key=key)
+    return sorted((candidate for candidate in view.candidates if candidate.can_take), key=key)
 
 
 def why_it_stands(
     register: Register, owner: PeerStanding | None, grace_until: Instant | None
 ) -> Blocker | None:
-    """Why a hierarchy is left to its owner; None only where that certainly can't be waited for."""
+    """Return the reason to leave the hierarchy with its current owner, or None if a takeover may proceed.
+
+    A takeover may proceed only if the owner is lost, or was never seen during the startup grace period, and
+    did not leave the hierarchy running unattended.
+    """
     if register.unattended:
         return Blocker(Reason.OWNER_LEFT)
     match owner:
@@ -127,19 +139,19 @@ def why_it_stands(
 
 
 def why_not_on(report: HierarchyReport | None) -> str:
-    """What a node's own report says against its taking the hierarchy."""
+    """Return the reason why a peer cannot take over according to its own report, or "" if it is eligible."""
     if report is None:
         return UNREPORTED
-    return "" if report.eligible else report.why_not or "it can't"
+    return "" if report.eligible else report.why_not or "the node is not eligible"
 
 
 def no_answer(node: NodeId, standing: PeerStanding | None) -> str:
-    """Why a peer that isn't alive can't be asked."""
-    return f"{node} doesn't answer: {WHY_AWAY[standing]}"
+    """Return a message that says why a peer that is not alive cannot be reached."""
+    return f"{node} is unreachable: {WHY_AWAY[standing]}"
 
 
 def why_nobody(candidates: Iterable[Candidate]) -> str:
-    """Why none of the other nodes takes it: in words for an operator."""
-    others = [each for each in candidates if each.standing is not None]
-    reasons = ", ".join(f"{each.node}: {WHY_AWAY.get(each.standing, each.why_not)}" for each in others)
-    return f"no other node can take it ({reasons})" if others else "the hierarchy has no other node"
+    """Return a message for the operator that lists why each other node cannot take over the hierarchy."""
+    others = [candidate for candidate in candidates if candidate.standing is not None]
+    reasons = ", ".join(f"{peer.node}: {WHY_AWAY.get(peer.standing, peer.why_not)}" for peer in others)
+    return f"no other node can take over ({reasons})" if others else "the hierarchy has no other node"

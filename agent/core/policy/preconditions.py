@@ -1,14 +1,16 @@
-"""What stands between this node and a hierarchy whose owner is lost.
+"""Preconditions for taking over a hierarchy: the isolation check, operator confirmation and fencing.
 
-Before it campaigns: it isn't cut off itself (`isolation_check`), and an operator doesn't object
-(`confirm_failover`). Before it starts anything: the lost owner is fenced (`fencing`). Keeps:
-- with `fencing = required` nothing starts before there is evidence that the lost owner is harmless, or an
-  operator's word for it; evidence holds until that node is heard again;
-- in mode `none` that comes before ownership is taken, in mode `majority` after it was won: a node that
-  can't get a majority fences nobody;
-- a node that was cut off takes nothing over for `dead_after` more: the outside may answer before an owner
-  that lives is heard again;
-- what an operator asks for needs no outside and no confirmation.
+Before it campaigns, a node verifies that it is not isolated itself (`isolation_check`) and that the operator
+does not object (`confirm_failover`). Before it starts any resource, it fences the lost owner (`fencing`).
+
+Invariants:
+- If fencing is required, nothing starts until there is evidence that the lost owner is fenced, or an operator
+  confirms that it is off. The evidence is valid until that node is seen again.
+- With `quorum = "none"`, fencing precedes taking ownership. With `quorum = "majority"`, it follows the
+  election, so a node that cannot obtain a majority fences no other node.
+- A node that was isolated takes over nothing for another `dead_after`, because external addresses may respond
+  before the heartbeats of a live owner resume.
+- A takeover that an operator requested skips the isolation check and the confirmation.
 """
 
 from __future__ import annotations
@@ -27,22 +29,23 @@ from agent.core.policy import adoption, maintenance
 from agent.core.policy.placement import why_it_stands
 from agent.core.state import Confirming, FenceLife, Goal
 
-SILENT = (PeerStanding.LOST, PeerStanding.NEVER_HEARD)  # it may run something all the same
+# A node in these states may still be running resources.
+SILENT = (PeerStanding.LOST, PeerStanding.NEVER_HEARD)
 UNASKED = (Reason.OWNER_LOST, Reason.LAST_OWNER, Reason.FIRST_START, Reason.RELEASED)
-PROBE_LIMIT_MS = 10_000  # an answer that hasn't come by then is asked for again
+PROBE_LIMIT_MS = 10_000  # An isolation probe without a result after this time is repeated.
 FENCE_AGAIN_MS = 10_000
 
 
 class OpenConfirmation(NamedTuple):
-    """What an operator is asked about a lost owner (`confirm_failover`)."""
+    """A request to the operator to confirm a failover from a lost owner (`confirm_failover`)."""
 
     asked: Confirming
-    default: bool  # the answer if nobody gives one until …
+    default: bool  # The decision that applies if the operator has not responded by `until`.
     until: Instant
 
 
 def why_not(parts: NodeContext, name: HierarchyId, reason: Reason, at: Instant) -> Blocker | None:
-    """What is in the way of a takeover for that reason."""
+    """Return the first unmet precondition of a takeover for the given reason, or None if all are met."""
     cluster, spec = parts.state.cluster, parts.machines[name].spec
     if reason in UNASKED and maintenance.of_hierarchy(parts.state, name) is not None:
         return Blocker(Reason.MAINTENANCE)
@@ -56,7 +59,7 @@ def why_not(parts: NodeContext, name: HierarchyId, reason: Reason, at: Instant) 
 
 
 def work_on(parts: NodeContext, name: HierarchyId, reason: Reason, at: Instant) -> list[Effect]:
-    """Do what ends a wait for that reason, as far as it is this node's to do."""
+    """Start the action that can clear a blocker: probe for isolation, ask the operator, or fence."""
     match reason:
         case Reason.ISOLATED:
             return _probe_outside(parts, at)
@@ -69,11 +72,15 @@ def work_on(parts: NodeContext, name: HierarchyId, reason: Reason, at: Instant) 
 
 
 def clear_suspects(parts: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
-    """An owner fences the lost ones that it took over from; evidence goes into the register."""
-    rule, authority, effects = parts.state.cluster.fencing, parts.authority, list[Effect]()
-    is_shot = rule is not Fencing.NONE and parts.state.cluster.quorum is Quorum.MAJORITY
+    """Fence the register's suspects, the former owners that may still run the hierarchy, as the new owner.
+
+    Remove a suspect from the register once it is fenced, confirmed off or seen again, or if no fencing
+    applies.
+    """
+    fencing, authority, effects = parts.state.cluster.fencing, parts.authority, list[Effect]()
+    must_fence = fencing is not Fencing.NONE and parts.state.cluster.quorum is Quorum.MAJORITY
     for node in authority.register(name).suspects:
-        if not is_shot or _is_harmless(parts, name, node):
+        if not must_fence or _is_harmless(parts, name, node):
             effects += authority.amend(cleared(authority.register(name), node))
         else:
             effects += _fence(parts, name, (node,), at)
@@ -81,12 +88,15 @@ def clear_suspects(parts: NodeContext, name: HierarchyId, at: Instant) -> list[E
 
 
 def lacks_evidence(parts: NodeContext, name: HierarchyId) -> bool:
-    """Must an owner wait for a fence before it starts what it took?"""
+    """Return whether the owner must wait for a former owner to be fenced before it starts any resource."""
     return parts.state.cluster.fencing is Fencing.REQUIRED and bool(parts.authority.register(name).suspects)
 
 
 def keeps_running(parts: NodeContext, name: HierarchyId) -> bool:
-    """Does it run here without that fence? Then a move or a restart would only stop it."""
+    """Return whether the hierarchy runs on this node although a required fencing operation is outstanding.
+
+    A move or a restart would then stop the hierarchy and be unable to start it again.
+    """
     if not lacks_evidence(parts, name) or not to_be_fenced(parts, name):
         return False
     machine = parts.machines[name]
@@ -95,13 +105,16 @@ def keeps_running(parts: NodeContext, name: HierarchyId) -> bool:
 
 
 def pass_time(parts: NodeContext, at: Instant) -> list[Effect]:
-    """A node that is cut off asks until it isn't, also when it has nothing to take over any more."""
-    asks = parts.state.outside.cut_off and parts.state.cluster.isolation_check
-    return _probe_outside(parts, at) if asks else []
+    """Keep probing the external addresses while this node is isolated, even with nothing to take over."""
+    should_probe = parts.state.outside.cut_off and parts.state.cluster.isolation_check
+    return _probe_outside(parts, at) if should_probe else []
 
 
 def outside_probed(parts: NodeContext, event: OutsideProbed) -> list[Effect]:
-    """How much of the outside was reached."""
+    """Record the result of an isolation probe, and emit a notice if the node became or ceased to be isolated.
+
+    The node is isolated if fewer than half of the addresses responded.
+    """
     outside = parts.state.outside
     outside.asked_at, outside.answered_at = None, event.at
     outside.was_cut_off, outside.cut_off = outside.cut_off, 2 * event.reached < event.asked
@@ -114,87 +127,99 @@ def outside_probed(parts: NodeContext, event: OutsideProbed) -> list[Effect]:
 
 
 def fencing_ended(parts: NodeContext, event: FencingEnded) -> list[Effect]:
-    """A fence's evidence, or why there is none."""
-    life = parts.state.fences.setdefault(event.node, FenceLife())
-    life.under_way = False
+    """Record the evidence of a successful fencing operation, or the error and retry time of a failed one."""
+    fence = parts.state.fences.setdefault(event.node, FenceLife())
+    fence.under_way = False
     if event.fenced:
-        life.evidence, life.failed_why = event.text, ""
+        fence.evidence, fence.failed_why = event.text, ""
         return [notify(event.at, Kind.PEER_FENCED, Severity.WARNING, event.text, peer=event.node)]
-    life.retry_at, known = later(event.at, FENCE_AGAIN_MS), life.failed_why
-    life.failed_why = event.text
-    if known == event.text:
+    fence.retry_at, previous_error = later(event.at, FENCE_AGAIN_MS), fence.failed_why
+    fence.failed_why = event.text
+    if previous_error == event.text:
         return []
     text = say("fencing-failed", why=event.text, seconds=FENCE_AGAIN_MS // 1_000)
     return [notify(event.at, Kind.FENCING_FAILED, Severity.ALARM, text, peer=event.node)]
 
 
 def may_still_run(parts: NodeContext, name: HierarchyId) -> NodeId | None:
-    """The owner, if it isn't heard and may run it all the same: only an operator's word for it ends that."""
+    """Return the owner if it is a peer that is neither considered lost nor confirmed off, and otherwise None.
+
+    Such an owner may still be running the hierarchy even if it is unreachable. In that case only an
+    operator's confirmation that the owner is off permits a takeover.
+    """
     register, candidacy = parts.authority.register(name), parts.machines[name].life.candidacy
     owner = register.owner
     if owner is None or owner == parts.state.me or owner in candidacy.vouched_off:
         return None
-    stands = why_it_stands(register, parts.standing_of(owner), parts.grace_until(name))
-    return owner if stands is not None else None
+    blocker = why_it_stands(register, parts.standing_of(owner), parts.grace_until(name))
+    return owner if blocker is not None else None
 
 
 def heard(parts: NodeContext, peer: NodeId) -> None:
-    """It lives: whatever was known of its death is over."""
+    """Discard the fencing evidence and the operator's confirmations for a peer that is alive after all."""
     for machine in parts.machines.values():
         candidacy = machine.life.candidacy
         if peer in candidacy.vouched_off:
-            candidacy.vouched_off = tuple(each for each in candidacy.vouched_off if each != peer)
+            candidacy.vouched_off = tuple(node for node in candidacy.vouched_off if node != peer)
             parts.deadlines.unsettle()
-    if (life := parts.state.fences.get(peer)) is not None and not life.under_way:
+    if (fence := parts.state.fences.get(peer)) is not None and not fence.under_way:
         del parts.state.fences[peer]
         parts.deadlines.unsettle()
 
 
 def confirmed(parts: NodeContext, name: HierarchyId, at: Instant, *, take: bool, by: Phrase) -> list[Effect]:
-    """The answer to a question that this node asked."""
-    asked = parts.machines[name].life.candidacy.confirming
-    assert asked is not None, name
-    asked.answer = take
+    """Record the decision on this node's failover confirmation request, and emit a notice."""
+    request = parts.machines[name].life.candidacy.confirming
+    assert request is not None, name
+    request.answer = take
     text = say("answer-take", by=by) if take else say("answer-leave", by=by)
     return [notify(at, Kind.CONFIRMATION, Severity.INFO, text, hierarchy=name)]
 
 
 def to_be_fenced(parts: NodeContext, name: HierarchyId) -> tuple[NodeId, ...]:
-    """Whose end this node waits for, before it takes a hierarchy or before it starts what it took."""
+    """Return the nodes that must still be fenced before this node takes over or starts the hierarchy."""
     register = parts.authority.register(name)
-    asked = register.suspects if register.owner == parts.state.me else _to_fence_first(parts, name)
-    return tuple(node for node in asked if not _is_harmless(parts, name, node))
+    nodes = register.suspects if register.owner == parts.state.me else _to_fence_first(parts, name)
+    return tuple(node for node in nodes if not _is_harmless(parts, name, node))
 
 
 def question(parts: NodeContext, name: HierarchyId) -> OpenConfirmation | None:
-    """What this node asked last, answered or not."""
-    rule, asked = parts.machines[name].spec.confirm, parts.machines[name].life.candidacy.confirming
-    if rule is None or asked is None:
+    """Return this node's latest failover confirmation request for the hierarchy, decided or not, or None."""
+    rule, request = parts.machines[name].spec.confirm, parts.machines[name].life.candidacy.confirming
+    if rule is None or request is None:
         return None
-    return OpenConfirmation(asked, rule.default, until=later(asked.since, rule.within_ms))
+    return OpenConfirmation(request, rule.default, until=later(request.since, rule.within_ms))
 
 
 def answer_in_time(parts: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
-    """An operator's silence is an answer, too."""
-    known = question(parts, name)
-    if known is None or known.asked.answer is not None or not parts.deadlines.passed(known.until, at):
+    """Apply the configured default if the operator has not responded to a failover confirmation in time."""
+    confirmation = question(parts, name)
+    if (
+        confirmation is None
+        or confirmation.asked.answer is not None
+        or not parts.deadlines.passed(confirmation.until, at)
+    ):
         return []
-    return confirmed(parts, name, at, take=known.default, by=say("nobody-answered"))
+    return confirmed(parts, name, at, take=confirmation.default, by=say("nobody-answered"))
 
 
 def _confirmed_by(parts: NodeContext, name: HierarchyId) -> Instant:
-    """When it is taken over if nobody answers; FOREVER: it isn't."""
-    known = question(parts, name)
-    return known.until if known is not None and known.default and known.asked.answer is None else FOREVER
+    """Return when the failover proceeds without the operator's response, or FOREVER if it does not."""
+    confirmation = question(parts, name)
+    return (
+        confirmation.until
+        if confirmation is not None and confirmation.default and confirmation.asked.answer is None
+        else FOREVER
+    )
 
 
 def _is_confirmed(parts: NodeContext, name: HierarchyId) -> bool:
-    asked, owner = parts.machines[name].life.candidacy.confirming, parts.authority.register(name).owner
-    return asked is not None and asked.owner == owner and asked.answer is True
+    request, owner = parts.machines[name].life.candidacy.confirming, parts.authority.register(name).owner
+    return request is not None and request.owner == owner and request.answer is True
 
 
 def _ask_operator(parts: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
-    """Once for each lost owner."""
+    """Raise an alarm that asks the operator to confirm the failover, once for each lost owner."""
     candidacy, rule = parts.machines[name].life.candidacy, parts.machines[name].spec.confirm
     owner = parts.authority.register(name).owner
     assert owner is not None, name
@@ -211,29 +236,35 @@ def _ask_operator(parts: NodeContext, name: HierarchyId, at: Instant) -> list[Ef
 
 
 def _reaches_outside(parts: NodeContext, at: Instant) -> bool:
-    """Not while that isn't known: the question is asked anew for each campaign."""
+    """Return whether a recent isolation probe succeeded, and the probe before it did not fail.
+
+    An outdated result counts as a failure, so each campaign needs a fresh probe.
+    """
     outside = parts.state.outside
     return _knows_outside(parts, at) and not outside.cut_off and not outside.was_cut_off
 
 
 def _knows_outside(parts: NodeContext, at: Instant) -> bool:
-    answered_at, good_for_ms = parts.state.outside.answered_at, parts.state.cluster.heartbeat.dead_after_ms
-    return answered_at is not None and not parts.deadlines.passed(later(answered_at, good_for_ms), at)
+    answered_at, max_age_ms = parts.state.outside.answered_at, parts.state.cluster.heartbeat.dead_after_ms
+    return answered_at is not None and not parts.deadlines.passed(later(answered_at, max_age_ms), at)
 
 
 def _probe_outside(parts: NodeContext, at: Instant) -> list[Effect]:
     outside = parts.state.outside
-    is_asked = outside.asked_at is not None and not parts.deadlines.passed(
+    is_pending = outside.asked_at is not None and not parts.deadlines.passed(
         later(outside.asked_at, PROBE_LIMIT_MS), at
     )
-    if is_asked or _knows_outside(parts, at):
+    if is_pending or _knows_outside(parts, at):
         return []
     outside.asked_at = at
     return [ProbeOutside()]
 
 
 def _to_fence_first(parts: NodeContext, name: HierarchyId) -> tuple[NodeId, ...]:
-    """Who must be harmless before a takeover where nobody votes: the owner, or all who may run it."""
+    """Return the nodes to fence before taking ownership with `quorum = "none"` and required fencing.
+
+    The result is the owner, or every node of the hierarchy if there is no owner. It is empty in other modes.
+    """
     cluster, owner = parts.state.cluster, parts.authority.register(name).owner
     if cluster.quorum is not Quorum.NONE or cluster.fencing is not Fencing.REQUIRED:
         return ()
@@ -241,7 +272,7 @@ def _to_fence_first(parts: NodeContext, name: HierarchyId) -> tuple[NodeId, ...]
 
 
 def _is_harmless(parts: NodeContext, name: HierarchyId, node: NodeId) -> bool:
-    """Is it heard, or is there evidence, or an operator's word, that it runs nothing?"""
+    """Return whether `node` needs no fencing: it is alive, stopped cleanly, fenced, or confirmed off."""
     if node in parts.machines[name].life.candidacy.vouched_off or parts.standing_of(node) not in SILENT:
         return True
     fence = parts.state.fences.get(node)
@@ -249,14 +280,14 @@ def _is_harmless(parts: NodeContext, name: HierarchyId, node: NodeId) -> bool:
 
 
 def _fence(parts: NodeContext, name: HierarchyId, nodes: tuple[NodeId, ...], at: Instant) -> list[Effect]:
-    """Those that aren't harmless, if none is under way, nor one has just failed."""
+    """Start fencing each node that needs it, unless an attempt is in progress or has failed recently."""
     effects = list[Effect]()
     for node in nodes:
         if _is_harmless(parts, name, node):
             continue
-        life = parts.state.fences.setdefault(node, FenceLife())
-        if not life.under_way and parts.deadlines.passed(life.retry_at, at):
-            life.under_way = True
+        fence = parts.state.fences.setdefault(node, FenceLife())
+        if not fence.under_way and parts.deadlines.passed(fence.retry_at, at):
+            fence.under_way = True
             text = say("fencing", node=node)
             effects += [
                 Fence(node),

@@ -1,12 +1,16 @@
-"""A hierarchy goes to a node that reaches more of what it needs: a load balancer's members, a database.
+"""Handover of a hierarchy to a node that reaches more of its targets, such as backends or a database.
 
-In a VPC no interface loses its carrier, so only what answers tells that a node is cut off at its back. Every
-node that may run a hierarchy counts the same targets, in service or not, and says how many it reaches. Keeps:
-- the owner gives it to a fit node only when that has reached more for CALM_MS without a break: nodes notice
-  one death up to 2 s apart. What no node reaches moves nothing;
-- what isn't known is no number, and numbers of unlike targets aren't compared;
-- a node gives it away so once within `failure_timeout`, and meanwhile gets it back only where it is needed
-  or asked for.
+In a VPC, an interface never loses its carrier, so only probes can reveal that a node is cut off from its
+backends. Every node that may run a hierarchy probes the same targets, whether or not it is the owner, and
+reports how many it reaches.
+
+Invariants:
+- The owner hands over to an eligible node only after that node has continuously reached more targets for
+  `STABLE_LEAD_MS`, because nodes notice the same target failure up to 2 s apart. A target that no node
+  reaches causes no move.
+- An unknown result is not treated as a count, and counts for different sets of targets are not compared.
+- A node hands over for this reason at most once per `failure_timeout`. During that time it gets the hierarchy
+  back only if it is needed or an operator requests it.
 """
 
 from __future__ import annotations
@@ -23,84 +27,98 @@ CALM_MS = 5_000
 
 
 def found(parts: NodeContext, event: ReachFound) -> None:
-    """Kits here have counted."""
+    """Store the number of reachable targets that the local kits have counted for a hierarchy."""
     if event.hierarchy in parts.machines:
         parts.machines[event.hierarchy].life.reach = event.reach
 
 
 def compare(parts: NodeContext, name: HierarchyId, fit: Collection[NodeId], at: Instant) -> None:
-    """Note since when which of these nodes reach more; to be called in every step, or a break is missed."""
-    life = parts.machines[name].life
+    """Track since when each of the `eligible` peers has reached more targets than this node.
+
+    Call this function in every step, because otherwise an interruption of a lead goes unnoticed.
+    """
+    hierarchy = parts.machines[name].life
     ahead = [node for node in fit if lead(parts, name, node) > 0 and not has_yielded(parts, name, node)]
-    life.outreached = {node: life.outreached.get(node, at) for node in ahead}
+    hierarchy.outreached = {node: hierarchy.outreached.get(node, at) for node in ahead}
 
 
 def slept(parts: NodeContext) -> None:
-    """Nobody compared for a while: there may have been a break."""
+    """Reset the timers of peers that reach more targets, because a pause of this agent may hide a gap."""
     for machine in parts.machines.values():
         machine.life.outreached.clear()
 
 
 def better(parts: NodeContext, name: HierarchyId, at: Instant) -> NodeId | None:
-    """The node to which its owner, this one, gives it now; of several the one that reaches most."""
+    """Return the peer to which this owner should hand over now because it reaches more targets, or None.
+
+    If several peers qualify, return the one that reaches the most targets.
+    """
     since = parts.machines[name].life.outreached
-    if not since or any(each.hierarchy == name for each in parts.state.failures):
+    if not since or any(failure.hierarchy == name for failure in parts.state.failures):
         return None
     ready = [node for node in since if parts.deadlines.passed(later(since[node], CALM_MS), at)]
     return max(ready, key=lambda node: lead(parts, name, node), default=None)
 
 
 def lead(parts: NodeContext, name: HierarchyId, node: NodeId) -> int:
-    """How many more targets a peer reaches than this node; 0 where that can't be told."""
-    here, there = parts.machines[name].life.reach, _of(parts, name, node)
-    return there.reached - here.reached if here and there and here.mark == there.mark else 0
+    """Return how many more targets a peer reaches than this node, or 0 if the counts are not comparable."""
+    local, remote = parts.machines[name].life.reach, _of(parts, name, node)
+    return remote.reached - local.reached if local and remote and local.mark == remote.mark else 0
 
 
 def may_return(parts: NodeContext, name: HierarchyId, node: NodeId) -> bool:
-    """May it get the hierarchy back from this node for its priority alone?"""
+    """Return whether `node` reaches no fewer targets than this node and has not recently handed over."""
     return lead(parts, name, node) >= 0 and not has_yielded(parts, name, node)
 
 
 def has_yielded(parts: NodeContext, name: HierarchyId, node: NodeId) -> bool:
-    """Did it leave the hierarchy to others of late, though it could run it?"""
+    """Return whether `node` recently handed the hierarchy over although it was able to run it."""
     if node == parts.state.me:
-        return any(each.hierarchy == name and each.yielded for each in parts.state.failures)
+        return any(failure.hierarchy == name and failure.yielded for failure in parts.state.failures)
     report = parts.reported(node, name)
     return report is not None and report.yielded
 
 
 def yielding(parts: NodeContext, name: HierarchyId, why: str, at: Instant) -> Failure:
-    """What this node remembers when it leaves a hierarchy to a node though it could run it."""
+    """Build the record of a voluntary handover, which this node stores for `failure_timeout`."""
     spec = parts.machines[name].spec
     until = later(at, spec.failure_timeout_ms)
     return Failure(hierarchy=name, tag=spec.resources[0].tag, until=until, why=why, yielded=True)
 
 
 def difference(parts: NodeContext, name: HierarchyId, node: NodeId) -> str:
-    """What a peer and this node reach, if that isn't as much; else nothing."""
-    here, there = parts.machines[name].life.reach, _of(parts, name, node)
-    if here is None or there is None or not lead(parts, name, node):
+    """Describe how many targets a peer and this node reach, or return "" if no difference is known."""
+    local, remote = parts.machines[name].life.reach, _of(parts, name, node)
+    if local is None or remote is None or not lead(parts, name, node):
         return ""
-    return f"{node} reaches {there.reached} of {there.asked} targets, and this node {here.reached}"
+    return f"{node} reaches {remote.reached} of {remote.asked} targets and this node reaches {local.reached}"
 
 
 def outlook(parts: NodeContext, name: HierarchyId) -> str:
-    """Of an owner, where another node reaches more: whether it goes there; else nothing."""
-    life, spec = parts.machines[name].life, parts.machines[name].spec
+    """Describe, on the owner, whether the hierarchy will move to a peer that reaches more targets.
+
+    Return "" if no peer reaches more targets.
+    """
+    hierarchy, spec = parts.machines[name].life, parts.machines[name].spec
     peers = [node for node in spec.nodes if node != parts.state.me]
     ahead = max(peers, key=lambda node: lead(parts, name, node), default=None)
     if ahead is None or lead(parts, name, ahead) <= 0:
         return ""
-    moved = has_yielded(parts, name, ahead) or any(each.hierarchy == name for each in parts.state.failures)
-    if life.hands_off:
-        then = "it stays while it is in maintenance"
+    moved = has_yielded(parts, name, ahead) or any(
+        failure.hierarchy == name for failure in parts.state.failures
+    )
+    if hierarchy.hands_off:
+        outcome = "the hierarchy does not move while it is in maintenance"
     elif moved:
-        then = f"it stays, because it was moved recently; to move it: kage in-service {name} --node {ahead}"
-    elif ahead in life.outreached:
-        then = f"it goes there if that lasts {CALM_MS // 1_000} s"
+        outcome = (
+            "the hierarchy does not move because it was moved recently. "
+            f"To move it, run: kage in-service {name} --node {ahead}"
+        )
+    elif ahead in hierarchy.outreached:
+        outcome = f"the hierarchy moves to {ahead} if this persists for {CALM_MS // 1_000} s"
     else:
-        then = f"{ahead} can't take it"
-    return f"{difference(parts, name, ahead)}: {then}"
+        outcome = f"{ahead} is not eligible to take over"
+    return f"{difference(parts, name, ahead)}: {outcome}"
 
 
 def _of(parts: NodeContext, name: HierarchyId, node: NodeId) -> Reach | None:

@@ -1,8 +1,10 @@
-"""What this node does about each hierarchy, decided anew after every event from what it knows.
+"""Reconciliation loop that decides this node's next actions for each hierarchy after every event.
 
-Keeps: nothing of a hierarchy is started without authority over it (`AuthorityMode.standing`); what runs
-without authority is stopped, or the node fences itself, before anybody else may start it; authority
-is given up only when everything is certainly down.
+Invariants:
+- No resource of a hierarchy is started without authority over the hierarchy (`AuthorityMode.status`).
+- Resources that run without authority are stopped, or the node self-fences, before another node may start
+  them.
+- Authority is released only when every resource is known to be stopped.
 """
 
 from __future__ import annotations
@@ -39,37 +41,42 @@ from agent.core.resources.action_results import why_it_stays
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Activity, Candidacy, Goal, Leaving, Trouble
 
-TRY_AGAIN_FIRST_MS, TRY_AGAIN_MOST_MS = 30_000, 600_000  # local tries while there is nowhere to go
-CALM_MS = 3_600_000  # after so long without trouble they begin anew
+# Backoff bounds for local retries while a failover is not possible.
+TRY_AGAIN_FIRST_MS, TRY_AGAIN_MOST_MS = 30_000, 600_000
+CALM_MS = 3_600_000  # The backoff is reset after this time without a failure.
 
 
 def reconcile(parts: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
-    """The next steps for one hierarchy."""
-    machine, standing = parts.machines[name], parts.authority.standing(name, at)
+    """Return the next actions for one hierarchy, based on this node's authority and the resource states."""
+    machine, status = parts.machines[name], parts.authority.standing(name, at)
     probing = machine.life.goal is Goal.PROBE and not machine.probed
-    counts = machine.life.reach is not None and parts.authority.register(name).owner == parts.state.me
-    reachability.compare(parts, name, others(parts, name, at) if counts else (), at)
+    compares_reach = machine.life.reach is not None and parts.authority.register(name).owner == parts.state.me
+    reachability.compare(parts, name, others(parts, name, at) if compares_reach else (), at)
     if machine.life.ending:
-        return machine.advance(at) if probing else []  # nothing else helps
+        return machine.advance(at) if probing else []  # The node is already self-fencing.
     if _must_end(parts, name, at):
         return _be_harmless(parts, machine, at)
     if machine.life.stuck:
         return stop_failure.go_on(parts, machine, at)
     if probing:
         return machine.advance(at)
-    match standing:
+    match status:
         case Standing.SEEKING | Standing.EXPIRED:
             return _clear_away(parts, machine, at)
         case Standing.HELD:
             return [] if parts.is_late_to_begin(name, at) else _as_owner(parts, machine, at)
-        case Standing.NONE if parts.was_left_running(name):  # come back to it without a touch
+        # The previous run left the hierarchy running, so reacquire it without touching its resources.
+        case Standing.NONE if parts.was_left_running(name):
             return parts.authority.seek(name, at)
         case Standing.NONE:
             return _without_authority(parts, machine, at)
 
 
 def end(parts: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
-    """All that a stopping agent does: what runs without authority ends, what is down is released."""
+    """Reconcile one hierarchy while the agent is stopping.
+
+    Release the hierarchy if it is stopped. If it runs without authority, stop it or self-fence.
+    """
     machine = parts.machines[name]
     if machine.is_down:
         return shutdown.give_up(parts, name, at)
@@ -77,14 +84,14 @@ def end(parts: NodeContext, name: HierarchyId, at: Instant) -> list[Effect]:
 
 
 def fail_over(parts: NodeContext, machine: HierarchyMachine, trouble: Trouble, at: Instant) -> list[Effect]:
-    """A failure that couldn't be fixed here: move the hierarchy, if there is a node to take it."""
+    """Fail over after a failure that local recovery could not fix, or retry locally if that is impossible."""
     name = machine.spec.name
     successor = next_node(parts, name, at)
-    why = why_it_stays(machine, trouble)
-    if not why and successor is None:
-        why = why_nobody(candidates(parts, name, at))
-    if why:
-        return _stay(parts, machine, trouble, at=at, because=why)
+    obstacle = why_it_stays(machine, trouble)
+    if not obstacle and successor is None:
+        obstacle = why_nobody(candidates(parts, name, at))
+    if obstacle:
+        return _stay(parts, machine, trouble, at=at, because=obstacle)
     until = later(at, machine.spec.failure_timeout_ms)
     failure = Failure(hierarchy=name, tag=trouble.tag, until=until, why=trouble.why)
     return _give(
@@ -101,144 +108,161 @@ def _give(
     to: NodeId | None,
     why: Words,
 ) -> list[Effect]:
-    """Stop it here so that another node gets it, and remember why."""
+    """Record `failure` against this node, raise a failover alarm, and stop the hierarchy to hand it over."""
     name = machine.spec.name
     remember(parts, failure)
     machine.life.leaving = Leaving(successor=to)
     text = say("failing-over", to=str(to), why=why)
-    told = notify(at, Kind.FAILOVER_BEGUN, Severity.ALARM, text, hierarchy=name)
-    return [parts.authority.record(), told, *machine.begin(Goal.DOWN, at)]
+    notice = notify(at, Kind.FAILOVER_BEGUN, Severity.ALARM, text, hierarchy=name)
+    return [parts.authority.record(), notice, *machine.begin(Goal.DOWN, at)]
 
 
 def begin_move(
     parts: NodeContext, name: HierarchyId, at: Instant, why: Words, *, to: NodeId | None, held: bool = False
 ) -> list[Effect]:
-    """Stop it here cleanly, then release it to `to` (None and not held: whoever fits)."""
+    """Start a clean stop of the hierarchy, after which it is released to the node `to`.
+
+    If `to` is None, any eligible node may take over, unless `held` keeps the hierarchy out of service. If
+    `to` is this node, the hierarchy is restarted in place.
+    """
     machine = parts.machines[name]
     machine.life.leaving = Leaving(successor=to, held=held)
     is_stopped = held or (to is None and machine.life.hands_off)
-    begun = say("move-out", why=why) if is_stopped else say("move", to=to or say("any-node"), why=why)
-    begun = say("move-restart", why=why) if to == parts.state.me else begun
-    told = notify(at, Kind.MOVE_BEGUN, Severity.INFO, begun, hierarchy=name)
-    return [told, *machine.begin(Goal.DOWN, at)]
+    text = say("move-out", why=why) if is_stopped else say("move", to=to or say("any-node"), why=why)
+    text = say("move-restart", why=why) if to == parts.state.me else text
+    notice = notify(at, Kind.MOVE_BEGUN, Severity.INFO, text, hierarchy=name)
+    return [notice, *machine.begin(Goal.DOWN, at)]
 
 
 def why_no_restart(parts: NodeContext, name: HierarchyId, at: Instant) -> str:
-    """Why it can't stop and start here now; empty: it can."""
+    """Return the reason why the hierarchy cannot be restarted in place on this node now, or "" if it can."""
     machine = parts.machines.get(name)
     if machine is None:
-        return "it isn't configured any more"
-    life = machine.life
-    if life.hands_off:
-        return "it is in maintenance"
-    if stopped := [tag for tag, each in life.resources.items() if each.stopped]:
+        return "the hierarchy is no longer configured"
+    hierarchy = machine.life
+    if hierarchy.hands_off:
+        return "the hierarchy is in maintenance"
+    if stopped := [tag for tag, resource in hierarchy.resources.items() if resource.stopped]:
         return f"an operator stopped {', '.join(stopped)}"
-    if life.goal is not Goal.UP or not life.arrived or life.trouble is not None or life.leaving is not None:
-        return "it isn't in service here, or about to stop"
+    if (
+        hierarchy.goal is not Goal.UP
+        or not hierarchy.arrived
+        or hierarchy.trouble is not None
+        or hierarchy.leaving is not None
+    ):
+        return "the hierarchy is not in service on this node, or is about to stop"
     if preconditions.keeps_running(parts, name):
-        return "it couldn't start again before the node that it was taken from is fenced"
-    return "" if parts.authority.standing(name, at) is Standing.HELD else "this node may be about to lose it"
+        return "the hierarchy could not be started again until its former owner is fenced"
+    return (
+        ""
+        if parts.authority.standing(name, at) is Standing.HELD
+        else "this node may be about to lose ownership of the hierarchy"
+    )
 
 
 def begin_anew(parts: NodeContext, name: HierarchyId, at: Instant, why: str) -> list[Effect]:
-    """Stop what is in service here, and start it again; this node owns it all the while."""
+    """Stop and start the hierarchy on this node without releasing ownership, if that is possible now."""
     return [] if why_no_restart(parts, name, at) else begin_move(parts, name, at, why, to=parts.state.me)
 
 
 def remember(parts: NodeContext, failure: Failure) -> None:
-    """Hold a failure against this node until it times out or is cleared."""
-    others = [each for each in parts.state.failures if each.hierarchy != failure.hierarchy]
-    parts.state.failures[:] = [*others, failure]
+    """Record this node's latest failure to run a hierarchy, which counts until it expires or is cleared."""
+    unrelated = [record for record in parts.state.failures if record.hierarchy != failure.hierarchy]
+    parts.state.failures[:] = [*unrelated, failure]
 
 
 def forget_failures(parts: NodeContext, name: HierarchyId, at: Instant, why: Phrase) -> list[Effect]:
-    """Hold nothing against this node any more."""
-    for each in parts.state.remedies:
-        each.forgiven = each.forgiven or each.remedy.hierarchy == name
-    if all(each.hierarchy != name for each in parts.state.failures):
+    """Clear this node's failure records for the hierarchy, and lift the restriction after a self-fence."""
+    for self_fence in parts.state.remedies:
+        self_fence.forgiven = self_fence.forgiven or self_fence.remedy.hierarchy == name
+    if all(failure.hierarchy != name for failure in parts.state.failures):
         return []
-    parts.state.failures[:] = [each for each in parts.state.failures if each.hierarchy != name]
+    parts.state.failures[:] = [failure for failure in parts.state.failures if failure.hierarchy != name]
     if parts.machines[name].life.goal is Goal.DOWN:
-        for _, life in parts.machines[name].each():
-            life.failed_why = ""
-    told = notify(at, Kind.FAILURES_CLEARED, Severity.INFO, why, hierarchy=name)
-    return [parts.authority.record(), told]
+        for _, resource in parts.machines[name].each():
+            resource.failed_why = ""
+    notice = notify(at, Kind.FAILURES_CLEARED, Severity.INFO, why, hierarchy=name)
+    return [parts.authority.record(), notice]
 
 
 def try_again(machine: HierarchyMachine) -> None:
-    """Let everything that failed be repaired anew."""
+    """Reset the recovery counts of the failed resources, so that each is recovered or restored again."""
     machine.life.trouble = None
-    for spec, life in machine.each():
-        if life.failed_why:
-            life.recoveries.clear()
-            if machine.life.arrived and spec.local_recovery and life.started is not False:
-                life.needs_recovery = True
+    for spec, resource in machine.each():
+        if resource.failed_why:
+            resource.recoveries.clear()
+            if machine.life.arrived and spec.local_recovery and resource.started is not False:
+                resource.needs_recovery = True
             else:
-                life.failed_why = ""  # it is simply restored again
+                resource.failed_why = ""  # The resource is restored instead of recovered.
 
 
 def ask_anew(machine: HierarchyMachine, tags: Collection[Tag], at: Instant) -> list[Effect]:
-    """What was found of these counts no more: they have other parameters or limits.
+    """Discard the check results of resources whose parameters or timeouts have changed, and check them again.
 
-    What failed is tried at once: it may have failed for the mistake that was corrected.
+    Failed resources are retried at once, because the configuration change may have fixed the cause.
     """
-    lives = {tag: life for tag, life in machine.life.resources.items() if tag in tags}
-    if lives and machine.life.trouble is not None:
+    resources = {tag: resource for tag, resource in machine.life.resources.items() if tag in tags}
+    if resources and machine.life.trouble is not None:
         try_again(machine)
-    for tag, life in lives.items():
-        life.recoveries.clear()
+    for tag, resource in resources.items():
+        resource.recoveries.clear()
         machine.look_again(tag, at)
-        if life.running is not None:
-            life.running.outdated = True
-    running = [life.running for life in lives.values() if life.running is not None]
-    return [CancelAction(each.id) for each in running if each.action is Action.CHECK]
+        if resource.running is not None:
+            resource.running.outdated = True
+    running = [resource.running for resource in resources.values() if resource.running is not None]
+    return [CancelAction(action.id) for action in running if action.action is Action.CHECK]
 
 
 def _as_owner(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    life, name = machine.life, machine.spec.name
-    # The register of this term says the rest; a word on those it was taken from holds until they are heard.
-    life.harmless_by, life.candidacy = None, Candidacy(vouched_off=life.candidacy.vouched_off)
+    hierarchy, name = machine.life, machine.spec.name
+    # The register of this term supersedes the candidacy. Only an operator's confirmations that former owners
+    # are off remain valid, until those nodes are seen again.
+    hierarchy.harmless_by, hierarchy.candidacy = None, Candidacy(vouched_off=hierarchy.candidacy.vouched_off)
     if parts.was_left_running(name):
         return parts.authority.amend(replace(parts.authority.register(name), unattended=False))
     return preconditions.clear_suspects(parts, name, at) + _run(parts, machine, at)
 
 
 def _run(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    life, name = machine.life, machine.spec.name
-    if life.leaving is not None:
-        return _leave(parts, machine, life.leaving, at)
+    """Return the owner's next actions: continue a move, start, fail over, switch back or monitor."""
+    hierarchy, name = machine.life, machine.spec.name
+    if hierarchy.leaving is not None:
+        return _leave(parts, machine, hierarchy.leaving, at)
     if parts.state.departing:
         return _depart(parts, machine, at)
-    if (emptied := _empty(parts, machine, at)) is not None:
-        return emptied
-    if life.goal is not Goal.UP:
+    if (effects := _empty(parts, machine, at)) is not None:
+        return effects
+    if hierarchy.goal is not Goal.UP:
         return _begin_here(parts, machine, at)
-    if life.hands_off:
+    if hierarchy.hands_off:
         return machine.advance(at)
-    if life.trouble is not None:
-        return fail_over(parts, machine, life.trouble, at)
+    if hierarchy.trouble is not None:
+        return fail_over(parts, machine, hierarchy.trouble, at)
     if preconditions.keeps_running(parts, name):
         return machine.advance(at)
-    if life.arrived and (better := reachability.better(parts, name, at)) is not None:
-        why = reachability.difference(parts, name, better)
-        return _give(parts, machine, reachability.yielding(parts, name, why, at), at, to=better, why=why)
-    if (better := switchback.due_to(parts, machine, at)) is not None:
-        return begin_move(parts, name, at, say("switchback", node=better), to=better)
+    if hierarchy.arrived and (target := reachability.better(parts, name, at)) is not None:
+        reason = reachability.difference(parts, name, target)
+        return _give(
+            parts, machine, reachability.yielding(parts, name, reason, at), at, to=target, why=reason
+        )
+    if (target := switchback.due_to(parts, machine, at)) is not None:
+        return begin_move(parts, name, at, say("switchback", node=target), to=target)
     return machine.advance(at)
 
 
 def _begin_here(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    """Start what this node owns, or go on with what it finds."""
-    life = machine.life
-    if life.goal is Goal.PROBE and not machine.all_active and not life.settled:
-        return []  # a restarted agent looks around first: a peer may have taken it over meanwhile
+    """Start or adopt a hierarchy that this node owns, unless a restarted agent or a cloned host must wait."""
+    hierarchy = machine.life
+    if hierarchy.goal is Goal.PROBE and not machine.all_active and not hierarchy.settled:
+        return []  # A restarted agent waits for its peers' reports, because one of them may have taken over.
     if not parts.state.addressed and not machine.some_active:
-        return []  # a copy of the owner owns it by its register, too
+        return []  # A clone of the owner's host has the same register, but must not start the hierarchy.
     return _take_up(parts, machine, at)
 
 
 def _empty(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect] | None:
-    """Stop it, or give it away, where maintenance says so; None: it doesn't, or nobody can take it."""
+    """Stop or move the hierarchy if maintenance requires it. Return None if not, or if it cannot be moved."""
     name, state = machine.spec.name, parts.state
     if maintenance.stops(state, name):
         return begin_move(parts, name, at, say("stopped-for-maintenance"), to=None)
@@ -250,52 +274,61 @@ def _empty(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[E
 
 
 def _take_up(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    """The only way to the goal UP; repairs of what is up don't come by here."""
+    """Bring the hierarchy in service, adopting the resources that already run.
+
+    This is the normal path to the goal UP, and it enforces the fencing and in-sync preconditions. Local
+    recovery of a running hierarchy does not pass through this function.
+    """
     name, effects = machine.spec.name, list[Effect]()
     if preconditions.lacks_evidence(parts, name) and not adoption.needs_no_start(machine):
         machine.life.candidacy.waits_for = Reason.FENCING
         return adoption.probe_again(parts, machine, at)
     if machine.life.goal is Goal.PROBE and machine.acting:
         return adoption.end_probes(machine)
-    if machine.is_down and why_not_in_sync(parts, name):  # it ran on without its own copy
+    # The hierarchy may have kept running after this node's own replica left the in-sync set.
+    if machine.is_down and why_not_in_sync(parts, name):
         return parts.authority.release(name, at, successor=next_node(parts, name, at), held=False)
     if machine.all_active:
         effects.append(notify(at, Kind.ADOPTED, Severity.INFO, say("adopted"), hierarchy=name))
     elif machine.life.goal is Goal.PROBE and machine.life.hands_off:
         maintenance.adopt(machine, at)
         return machine.advance(at)
-    for spec, life in machine.each():
-        life.failed_why = ""
-        life.check_at = later(at, spec.check_interval_ms)
+    for spec, resource in machine.each():
+        resource.failed_why = ""
+        resource.check_at = later(at, spec.check_interval_ms)
         if adoption.is_taken_to_run(machine, spec):
-            life.activity = Activity.ACTIVE
+            resource.activity = Activity.ACTIVE
     return effects + machine.begin(Goal.UP, at)
 
 
 def _leave(parts: NodeContext, machine: HierarchyMachine, leaving: Leaving, at: Instant) -> list[Effect]:
+    """Continue stopping the hierarchy, then release it, or restart it if no other node can take over."""
     effects = machine.begin(Goal.DOWN, at)
     if not machine.is_down:
         return effects
     machine.life.leaving = None
     name, successor = machine.spec.name, leaving.successor
-    fit = {each.node for each in candidates(parts, name, at) if each.can_take}
+    eligible = {candidate.node for candidate in candidates(parts, name, at) if candidate.can_take}
     stays = parts.state.departing and machine.spec.on_shutdown is OnShutdown.STOP
-    if successor == parts.state.me and successor in fit:
-        return effects + _take_up(parts, machine, at)  # it was to begin anew
-    if successor not in fit:
+    if successor == parts.state.me and successor in eligible:
+        return effects + _take_up(parts, machine, at)  # This is a restart in place.
+    if successor not in eligible:
         successor = None if leaving.held or stays else _heir(parts, machine, at)
     if parts.state.departing and successor is None and not leaving.held:
         return effects + _depart(parts, machine, at)
     if successor is None and not leaving.held and not maintenance.stops(parts.state, name):
-        yielded = [each for each in parts.state.failures if each.hierarchy == name and each.yielded]
+        yielded = [
+            failure for failure in parts.state.failures if failure.hierarchy == name and failure.yielded
+        ]
         effects += forget_failures(parts, name, at, say("trying-here-again"))
-        parts.state.failures += yielded  # else it would be given away at once when another one can
+        # Keep these records, or the hierarchy would be handed over again as soon as a peer is eligible.
+        parts.state.failures += yielded
         return effects + _take_up(parts, machine, at)
     return effects + parts.authority.release(name, at, successor=successor, held=leaving.held)
 
 
 def _depart(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    """The machine stops: another node gets it, or it stays down until this one is back."""
+    """Apply `on_shutdown` during a host shutdown: hand the hierarchy over, or stop it until the next boot."""
     name, stays = machine.spec.name, machine.spec.on_shutdown is OnShutdown.STOP
     if not machine.is_down:
         to = None if stays else _heir(parts, machine, at)
@@ -308,72 +341,84 @@ def _depart(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[
 
 
 def _heir(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> NodeId | None:
-    """Who gets it unasked."""
+    """Return the successor for an automatic handover, or None if there is none or maintenance is active."""
     return None if machine.life.hands_off else next_node(parts, machine.spec.name, at)
 
 
 def _without_authority(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    life, name, effects = machine.life, machine.spec.name, list[Effect]()
+    """Stop a hierarchy for which this node has no authority, and then consider taking it over."""
+    hierarchy, name, effects = machine.life, machine.spec.name, list[Effect]()
     register = parts.authority.register(name)
-    life.leaving, life.trouble, life.harmless_by = None, None, None
-    life.replicas.clear()
+    hierarchy.leaving, hierarchy.trouble, hierarchy.harmless_by = None, None, None
+    hierarchy.replicas.clear()
     if machine.is_down:
         parts.authority.nothing_runs(name, at)
-    is_new = life.goal is Goal.PROBE and machine.spec.on_demand and register.term == 0
+    is_new = hierarchy.goal is Goal.PROBE and machine.spec.on_demand and register.term == 0
     if is_new and machine.application_may_run:
-        return parts.authority.seek(name, at)  # it ran before anybody could ask for it
-    foreign = register.owner is not None or register.held
-    ours = register.owner == parts.state.me and parts.state.cluster.quorum is Quorum.MAJORITY
-    if ours and machine.is_down and not parts.authority.unheard_voters():
+        # The application already ran before an operator could request it.
+        return parts.authority.seek(name, at)
+    is_owned_or_held = register.owner is not None or register.held
+    names_this_node = register.owner == parts.state.me and parts.state.cluster.quorum is Quorum.MAJORITY
+    if names_this_node and machine.is_down and not parts.authority.unheard_voters():
         return parts.authority.release(name, at, successor=None, held=False)
-    if life.goal is Goal.DOWN:
+    if hierarchy.goal is Goal.DOWN:
         effects += machine.advance(at)
-    elif life.goal is Goal.UP or foreign or not machine.some_active:
-        effects += machine.begin(Goal.DOWN, at)  # what can't be told is removed as well: then it is certain
+    elif hierarchy.goal is Goal.UP or is_owned_or_held or not machine.some_active:
+        # Resources in an unknown state are removed too, which makes it certain that they are stopped.
+        effects += machine.begin(Goal.DOWN, at)
     if machine.phase not in (Phase.STOPPED, Phase.PROBING):
         return effects
     return effects + takeover.go_on(parts, machine, at)
 
 
 def _clear_away(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    """While votes are missing, remove what an earlier agent ran here and no check finds.
+    """While waiting for votes, remove resources that a previous run started and that no check finds.
 
-    Once that is certain, nothing has to end with this node's time, and it may wait for as long as it takes.
-    What is in maintenance is touched only for that reason.
+    Once the resources are known to be stopped, the node has no self-fence deadline for them and can wait for
+    votes indefinitely. A hierarchy in maintenance is touched only if such a deadline applies.
     """
-    life, name = machine.life, machine.spec.name
-    soon_ms = parts.state.cluster.heartbeat.interval_ms * 3 // 2  # a peer's grant is here by then
-    if not life.past.in_part or not parts.deadlines.passed(later(life.begun, soon_ms), at):
+    hierarchy, name = machine.life, machine.spec.name
+    grant_wait_ms = parts.state.cluster.heartbeat.interval_ms * 3 // 2  # A peer's grant arrives by then.
+    if not hierarchy.past.in_part or not parts.deadlines.passed(later(hierarchy.begun, grant_wait_ms), at):
         return []
-    if life.goal is Goal.PROBE and machine.finds_nothing:
-        return [] if life.hands_off and parts.is_left_alone(name) else machine.begin(Goal.DOWN, at)
-    return machine.advance(at) if life.goal is Goal.DOWN else []
+    if hierarchy.goal is Goal.PROBE and machine.finds_nothing:
+        return [] if hierarchy.hands_off and parts.is_left_alone(name) else machine.begin(Goal.DOWN, at)
+    return machine.advance(at) if hierarchy.goal is Goal.DOWN else []
 
 
 def _must_end(parts: NodeContext, name: HierarchyId, at: Instant) -> bool:
-    """Does it run here while others wait only so long for its end? What was left cleanly may stay."""
-    over = parts.authority.standing(name, at) is Standing.NONE and parts.runs_on_authority(name)
-    return over and not parts.was_left_running(name)
+    """Return whether the hierarchy may still be running on this node after its authority has ended.
+
+    Other nodes wait only a limited time before they start it. A hierarchy that was left running unattended at
+    a clean agent stop is exempt.
+    """
+    authority_lost = parts.authority.standing(name, at) is Standing.NONE and parts.runs_on_authority(name)
+    return authority_lost and not parts.was_left_running(name)
 
 
 def _be_harmless(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    """The authority for what runs here is gone: another node may start it after the margin."""
-    life, cluster = machine.life, parts.state.cluster
+    """Self-fence after a loss of authority, because another node may start the hierarchy after the margin.
+
+    With `on_authority_lost = "stop"`, first try to stop the resources within `stop_timeout`.
+    """
+    hierarchy, cluster = machine.life, parts.state.cluster
     if cluster.on_authority_lost is OnAuthorityLost.STOP:
-        if life.harmless_by is None:
-            life.harmless_by, life.leaving = later(at, cluster.stop_within_ms), None
-        if not parts.deadlines.passed(life.harmless_by, at):
+        if hierarchy.harmless_by is None:
+            hierarchy.harmless_by, hierarchy.leaving = later(at, cluster.stop_within_ms), None
+        if not parts.deadlines.passed(hierarchy.harmless_by, at):
             return machine.begin(Goal.DOWN, at)
-    life.ending = True
+    hierarchy.ending = True
     name = machine.spec.name
-    told = notify(at, Kind.FENCING_MYSELF, Severity.ALARM, say("may-not-run", hierarchy=name), hierarchy=name)
-    return [told, FenceMyself(f"this node may no longer run {name}")]
+    notice = notify(
+        at, Kind.FENCING_MYSELF, Severity.ALARM, say("may-not-run", hierarchy=name), hierarchy=name
+    )
+    return [notice, FenceMyself(f"this node has lost its authority to run {name}")]
 
 
 def _stay(
     parts: NodeContext, machine: HierarchyMachine, trouble: Trouble, *, at: Instant, because: str
 ) -> list[Effect]:
-    """Nowhere to go: say so once, and try again here, more slowly each time."""
+    """Retry a failed hierarchy locally with exponential backoff, with one alarm for each failed attempt."""
     if trouble.told and not parts.deadlines.passed(trouble.retry_at, at):
         return machine.advance(at)
     if trouble.told:
@@ -386,5 +431,5 @@ def _stay(
     machine.life.tries += 1
     machine.life.trouble = replace(trouble, told=True, retry_at=later(at, wait_ms))
     text = say("stays-here", why=trouble.why, because=because, seconds=wait_ms // 1000)
-    told = machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=trouble.tag)
-    return [told, *machine.advance(at)]
+    notice = machine.notify(at, Kind.NOWHERE_TO_GO, Severity.ALARM, text, tag=trouble.tag)
+    return [notice, *machine.advance(at)]

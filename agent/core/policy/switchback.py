@@ -1,4 +1,4 @@
-"""When an owner gives a hierarchy back to a node of higher priority (`switchback = "automatic"`)."""
+"""Automatic switchback of a hierarchy to a node of higher priority (`switchback = "automatic"`)."""
 
 from __future__ import annotations
 
@@ -12,24 +12,35 @@ from agent.core.resources.machine import HierarchyMachine
 
 
 def preferred(parts: NodeContext, spec: Hierarchy, at: Instant) -> NodeId | None:
-    """A fit node of higher priority than this one, if switchback is automatic; `spec` may be a new one."""
+    """Return the highest-priority eligible node that outranks this node, or None if no switchback applies.
+
+    `spec` may come from a configuration that is not active yet.
+    """
     if spec.switchback is not Switchback.AUTOMATIC or parts.state.me not in spec.nodes:
         return None
-    before = spec.nodes[: spec.rank(parts.state.me)]
-    fit = [each.node for each in candidates(parts, spec.name, at) if each.can_take]
+    higher_priority = spec.nodes[: spec.rank(parts.state.me)]
+    eligible = [candidate.node for candidate in candidates(parts, spec.name, at) if candidate.can_take]
     return next(
-        (node for node in before if node in fit and reachability.may_return(parts, spec.name, node)), None
+        (
+            node
+            for node in higher_priority
+            if node in eligible and reachability.may_return(parts, spec.name, node)
+        ),
+        None,
     )
 
 
 def due_to(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> NodeId | None:
-    """The node of higher priority to give it back to, once it has been fit for long enough."""
-    life = machine.life
-    better = preferred(parts, machine.spec, at) if life.arrived else None
-    if better is None:
-        life.better_since = None
+    """Return the switchback target once a higher-priority node has been eligible for long enough, or None.
+
+    As a side effect, start or reset the timer for that delay.
+    """
+    hierarchy = machine.life
+    target = preferred(parts, machine.spec, at) if hierarchy.arrived else None
+    if target is None:
+        hierarchy.better_since = None
         return None
-    if life.better_since is None:
-        life.better_since = at
-    is_time = parts.deadlines.passed(later(life.better_since, machine.spec.switchback_after_ms), at)
-    return better if is_time else None
+    if hierarchy.better_since is None:
+        hierarchy.better_since = at
+    is_due = parts.deadlines.passed(later(hierarchy.better_since, machine.spec.switchback_after_ms), at)
+    return target if is_due else None

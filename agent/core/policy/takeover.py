@@ -1,13 +1,16 @@
-"""Whether this node takes a hierarchy that nobody runs; if not, why, and what it does about that.
+"""The decision whether this node takes over a hierarchy that is not running, and the work to clear blockers.
 
-One sequence of questions, in this order. The first that isn't answered with yes is why it doesn't run here:
+The conditions are evaluated in this order, and the first that fails is the reported blocker:
 
-    held, owner, fit, heard, turn    whose it should be (`placement`)
-    maintenance, isolated, confirmed, fenced    what comes before a takeover (`gates`)
-    votes, promised                  who must agree (`authority`)
+1. Placement (`placement`): no out-of-service hold, no live owner, this node is eligible, the peers have
+   reported, and it is this node's turn.
+2. Preconditions (`preconditions`): no maintenance, this node is not isolated, the operator has confirmed, and
+   the lost owner is fenced.
+3. Election (`authority`): a majority is available, and no promise to another node is in effect.
 
-An operator who asks for it here needs no turn, no outside and no confirmation. Once it is won, a lost owner
-that must be fenced first still holds up its start (`gates.lacks_evidence`).
+A takeover that an operator requested on this node skips the turn, the isolation check and the confirmation.
+After the election is won, a lost owner that must be fenced still delays the start
+(`preconditions.awaits_fencing`).
 """
 
 from __future__ import annotations
@@ -26,7 +29,8 @@ from agent.core.policy.placement import PlacementView, why, why_not_ours
 from agent.core.resources.machine import HierarchyMachine
 from agent.core.state import Candidacy
 
-# Told to people and peers: the others are no wait of this node's, but how things should be.
+# The blockers that are reported to operators and peers. Any other reason means that this node is not
+# supposed to run the hierarchy, so it is not waiting for anything.
 WAITS = (
     *(Reason.MAINTENANCE, Reason.ISOLATED, Reason.CONFIRMING, Reason.FENCING),
     *(Reason.VOTES, Reason.UNREACHED, Reason.ARBITER_BOUND, Reason.PROMISED),
@@ -35,55 +39,58 @@ WAITS = (
 
 @dataclass(frozen=True)
 class TakeoverDecision:
-    """What there is to say about this node and a hierarchy."""
+    """The result of evaluating whether this node should take over a hierarchy."""
 
-    reason: Reason  # why it would take it
-    wait: Blocker | None  # what keeps it from that; None: nothing
-    free_since: Instant | None  # since when it could, were it its turn
+    reason: Reason  # Why this node would take over, or the blocker's reason if placement rules the node out.
+    wait: Blocker | None  # None if the takeover can start now.
+    # Since when this node has been waiting only for its turn; None if it is not in line.
+    free_since: Instant | None
 
 
 def look(parts: NodeContext, name: HierarchyId, at: Instant) -> TakeoverDecision:
-    """Ask the questions; changes nothing."""
-    view, is_wanted = _view(parts, name, at), _is_wanted(parts, name, at)
-    wait = why_not_ours(view)
-    if wait is not None:
-        parts.deadlines.passed(wait.until, at)  # so that a step is due then
-    is_in_line = wait is None or wait.reason is Reason.NOT_FIRST
-    is_in_line = is_in_line and not parts.machines[name].life.hands_off  # whose end everybody hears at once
+    """Evaluate the takeover conditions for a hierarchy, without changing the node's state."""
+    view, is_requested = _view(parts, name, at), _is_wanted(parts, name, at)
+    blocker = why_not_ours(view)
+    if blocker is not None:
+        parts.deadlines.passed(blocker.until, at)  # Schedule a step for when the blocker expires.
+    is_in_line = blocker is None or blocker.reason is Reason.NOT_FIRST
+    # All nodes learn at the same time that maintenance has ended, so their turns start counting only then.
+    is_in_line = is_in_line and not parts.machines[name].life.hands_off
     free_since = view.free_since if is_in_line else None
-    if wait is not None and not is_wanted:
-        return TakeoverDecision(wait.reason, wait, free_since)
-    reason = Reason.ASKED if is_wanted else why(view)
-    wait = preconditions.why_not(parts, name, reason, at) or parts.authority.why_not(name, at)
-    return TakeoverDecision(reason, wait, free_since)
+    if blocker is not None and not is_requested:
+        return TakeoverDecision(blocker.reason, blocker, free_since)
+    reason = Reason.ASKED if is_requested else why(view)
+    blocker = preconditions.why_not(parts, name, reason, at) or parts.authority.why_not(name, at)
+    return TakeoverDecision(reason, blocker, free_since)
 
 
 def go_on(parts: NodeContext, machine: HierarchyMachine, at: Instant) -> list[Effect]:
-    """Take it, or do what ends the wait."""
+    """Start a takeover if nothing blocks it, and otherwise start the action that can clear the blocker."""
     name, owner = machine.spec.name, parts.authority.register(machine.spec.name).owner
     if owner is not None and parts.standing_of(owner) is PeerStanding.ALIVE:
         machine.life.candidacy = Candidacy()
-        return []  # what `look` would find; asked here because it is so almost always
+        return []  # This is a fast path for the common case; `evaluate` would reach the same result.
     effects = preconditions.answer_in_time(parts, name, at)
-    outlook, candidacy = look(parts, name, at), machine.life.candidacy
-    reason, wait, candidacy.free_since = outlook.reason, outlook.wait, outlook.free_since
-    waits_for = wait.reason if wait is not None and wait.reason in WAITS else None
-    is_news = waits_for is Reason.MAINTENANCE is not candidacy.waits_for
-    if is_news and not maintenance.stops(parts.state, name):
+    decision, candidacy = look(parts, name, at), machine.life.candidacy
+    reason, blocker, candidacy.free_since = decision.reason, decision.wait, decision.free_since
+    waits_for = blocker.reason if blocker is not None and blocker.reason in WAITS else None
+    newly_blocked = waits_for is Reason.MAINTENANCE is not candidacy.waits_for
+    if newly_blocked and not maintenance.stops(parts.state, name):
         effects.append(maintenance.leaves(name, owner, at))
     candidacy.waits_for = waits_for
-    if wait is not None and not wait.is_for_votes:
-        return effects + preconditions.work_on(parts, name, wait.reason, at)
-    effects += parts.authority.seek(name, at, trust(parts, name, at))  # which looks after votes that lack
-    if wait is not None:
+    if blocker is not None and not blocker.is_for_votes:
+        return effects + preconditions.work_on(parts, name, blocker.reason, at)
+    # If votes are missing, this call refreshes the arbiter's record instead of starting a campaign.
+    effects += parts.authority.seek(name, at, trust(parts, name, at))
+    if blocker is not None:
         return effects
     text = say("taking", why=say(f"reason-{reason.word}"))
-    told = notify(at, Kind.OWNERSHIP_SOUGHT, Severity.INFO, text, hierarchy=name, peer=owner, reason=reason)
-    return [*effects, told]
+    notice = notify(at, Kind.OWNERSHIP_SOUGHT, Severity.INFO, text, hierarchy=name, peer=owner, reason=reason)
+    return [*effects, notice]
 
 
 def _is_wanted(parts: NodeContext, name: HierarchyId, at: Instant) -> bool:
-    """Did an operator ask for it here, and nothing has answered that yet, nor would forbid it now?"""
+    """Return whether an operator's request to run the hierarchy on this node is pending and permitted."""
     until = parts.machines[name].life.candidacy.wanted_until
     if (
         until is None
@@ -95,11 +102,14 @@ def _is_wanted(parts: NodeContext, name: HierarchyId, at: Instant) -> bool:
 
 
 def _view(parts: NodeContext, name: HierarchyId, at: Instant) -> PlacementView:
-    """What `placement` judges by."""
-    register, life = parts.authority.register(name), parts.machines[name].life
-    owner, free_since = register.owner, life.candidacy.free_since
-    cluster, settled_at = parts.state.cluster, life.settled_at if life.settled_at is not None else at
-    # The longest, so that nodes whose files differ count their turns from the same moment.
+    """Collect the inputs of the placement decision for a hierarchy."""
+    register, hierarchy = parts.authority.register(name), parts.machines[name].life
+    owner, free_since = register.owner, hierarchy.candidacy.free_since
+    cluster, settled_at = (
+        parts.state.cluster,
+        hierarchy.settled_at if hierarchy.settled_at is not None else at,
+    )
+    # Use the longest value, so that nodes with different configurations count their turns from the same time.
     runs_ms = max([cluster.runs_ms, *[peer.runs_ms for peer in parts.state.peers.values()]])
     return PlacementView(
         me=parts.state.me,
@@ -107,7 +117,7 @@ def _view(parts: NodeContext, name: HierarchyId, at: Instant) -> PlacementView:
         hierarchy=parts.machines[name].spec,
         register=register,
         candidates=candidates(parts, name, at),
-        owner_standing=_owner_standing(parts, owner, life.told_at, at) if owner is not None else None,
+        owner_standing=_owner_standing(parts, owner, hierarchy.told_at, at) if owner is not None else None,
         grace_until=parts.grace_until(name),
         free_since=free_since if free_since is not None else at,
         votes_free_at=later(settled_at, runs_ms) if cluster.quorum is Quorum.MAJORITY else NEVER,
@@ -116,7 +126,11 @@ def _view(parts: NodeContext, name: HierarchyId, at: Instant) -> PlacementView:
 
 
 def _owner_standing(parts: NodeContext, owner: NodeId, told_at: Instant, at: Instant) -> PeerStanding | None:
-    """An owner of which others tell since it was lost lives: it has `dead_after` to be heard here too."""
+    """Return the owner's liveness. A lost owner counts as alive if peers have since sent a newer register.
+
+    Such a register suggests that the owner is still active, so it gets another `dead_after` to reach this
+    node.
+    """
     peer = parts.state.peers.get(owner)
     if peer is None or peer.standing is not PeerStanding.LOST or told_at <= peer.since:
         return parts.standing_of(owner)
