@@ -1,11 +1,16 @@
-"""What a kit is. The agent calls it, one action at a time for each resource.
+"""The interface between the agent and a recovery kit. Kit authors import everything from this module.
 
-A kit's invariants:
-- every method is idempotent and may be cut short (cancelled) at any await and called again;
-- `remove` returns only when the resource is certainly inactive on this node, and needs no network;
-- a method returns or raises `KitError`; `Unanswered` (a KitError) says that nobody could tell:
-  an API, IMDS or the network didn't answer. That is an alarm, never a reason to move a service;
-- it doesn't choose nodes, retry for ever, keep time limits (the agent does), or block the event loop.
+A kit is a subclass of `Kit` that manages one type of resource, like a Pacemaker resource agent. Its main
+actions are `restore` (start), `remove` (stop), `quick_check` (monitor) and `recover` (repair in place). The
+agent runs one action at a time for each resource.
+
+Invariants that every kit must maintain:
+- Every method is idempotent. It may be cancelled at any `await` and then called again.
+- `remove` returns only when the resource is definitely inactive on this node, and it works without a network.
+- A method either returns or raises `KitError`. The subclass `Unanswered` means that the result is unknown
+  because an API, IMDS or the network did not respond. That raises an alarm and never causes a failover.
+- A kit does not choose nodes, retry forever, enforce action timeouts (the agent does that) or block the event
+  loop.
 """
 
 from __future__ import annotations
@@ -35,7 +40,7 @@ from recovery_kits.sdk.results import (
 )
 from recovery_kits.sdk.tools import ALWAYS, Authority, Aws, Ec2, Group, Identity, PoolEvent, Run, Site, Tools
 
-__all__ = [  # all that a kit's author needs, from one place
+__all__ = [  # Kit authors import all of these names from this module.
     "ALWAYS",
     "EVERY_PART",
     "FOREVER",
@@ -74,184 +79,285 @@ __all__ = [  # all that a kit's author needs, from one place
 ]
 
 P = TypeVar("P")
+# The AWS services that an `Aws` session can call, by their botocore names.
 Service = Literal[
     "ec2", "route53", "elbv2", "autoscaling", "dynamodb", "s3", "sts", "sns", "ses", "cloudwatch"
-]  # of AWS
+]
 
 
 @dataclass(frozen=True)
 class Same:
-    """Something that has to be the same on every node that may run a resource."""
+    """A file, program, user or group that must be identical on every node that can run a resource.
 
-    kind: Literal["file", "program", "user", "group"]  # by its contents, its package's version, its number
-    name: str  # a path, or the name of a user or group
+    `Kit.relies_on` returns these, and `kage ready` compares them between the owner and its standbys.
+    """
+
+    # A file is compared by its contents, a program by its package version, and a user or group by numeric ID.
+    kind: Literal["file", "program", "user", "group"]
+    name: str  # the path of the file or program, or the name of the user or group
 
 
 @dataclass(frozen=True, kw_only=True)
 class Permission:
-    """A statement of the IAM policy that a node's role needs for one resource of one kit."""
+    """An IAM policy statement that the node's role needs for one resource. `Kit.permissions` returns
+    these.
+    """
 
-    why: str  # the statement's id: letters and digits only, e.g. "RouteVip"
-    actions: tuple[str, ...]  # "ec2:ReplaceRoute"
-    # ARNs, in which {partition}, {region} and {account} stand for the cluster's own; "*" only where the
-    # action knows no resources, as most of EC2's Describe… do.
+    why: str  # the statement ID (Sid), in letters and digits only, such as "RouteVip"
+    actions: tuple[str, ...]  # IAM actions, such as "ec2:ReplaceRoute"
+    # ARNs, in which {partition}, {region} and {account} are replaced by the cluster's values. Use "*" only
+    # for actions without resource-level permissions, such as most EC2 Describe actions.
     resources: tuple[str, ...] = ("*",)
-    conditions: Mapping[str, Mapping[str, str | tuple[str, ...]]] = field(  # operator -> key -> value(s)
-        default_factory=dict
-    )
+    # The statement's Condition block: operator -> condition key -> value or values.
+    conditions: Mapping[str, Mapping[str, str | tuple[str, ...]]] = field(default_factory=dict)
 
 
 class Kit(ABC, Generic[P]):
-    """One resource on this node."""
+    """The base class of recovery kits. An instance manages one resource on the local node.
 
-    kind: ClassVar[str]  # "ip": the `kit = …` of the TOML
-    summary: ClassVar[str]  # one line for people
-    Parameters: ClassVar[
-        type[Any]
-    ]  # frozen keyword-only dataclass; see agent.config.toml.reader for its types
-    aws_services: ClassVar[tuple[Service, ...]] = ()  # the agent loads their clients before it is urgent
-    reasserts: ClassVar[bool] = False  # True: a former owner's late call may undo it; see `reassert`
-    replicated: ClassVar[bool] = False  # True: each node has a copy of its data; see `Replicas`
-    is_application: ClassVar[bool] = True  # False: a mount or the like, which alone is no instance of a pool
-    by_limits: ClassVar[bool] = False  # True: it plans by `tools.limits`, and is made anew when they change
-    brings: ClassVar[tuple[Part, ...]] = EVERY_PART  # what is on a node only while this is in service
-    looks_at: ClassVar[tuple[Part, ...]] = EVERY_PART  # what `validate` can't judge before it is there
-    default_check_interval_ms: ClassVar[int] = 10_000  # where the TOML has no check_interval
+    A subclass sets `kind`, `summary` and `Parameters`, and implements `restore`, `remove` and `quick_check`.
+    Everything else is optional. `self.parameters` holds the resource's configuration, and `self.tools`
+    provides commands, logging and AWS access. The agent may restart while the resource keeps running, so a
+    new instance must not assume that the resource is stopped.
+    """
+
+    kind: ClassVar[str]  # the name that selects this kit in the configuration, such as "ip" in `kit = "ip"`
+    summary: ClassVar[str]  # a one-line description for operators
+    # The resource's configuration keys, as a frozen keyword-only dataclass. `agent.config.toml.reader` lists
+    # the supported field types.
+    Parameters: ClassVar[type[Any]]
+    # The AWS services that the kit calls. The agent preloads their clients so that a failover is not delayed.
+    aws_services: ClassVar[tuple[Service, ...]] = ()
+    # True if a delayed API call from the previous owner can undo `restore`. The agent then calls `reassert`.
+    reasserts: ClassVar[bool] = False
+    # True if each node has its own replica of the resource's data. The kit then uses `tools.replicas`.
+    replicated: ClassVar[bool] = False
+    # False for supporting resources, such as a mount, that do not by themselves count as the application of
+    # an instance in a managed pool.
+    is_application: ClassVar[bool] = True
+    # True if the kit needs the action timeouts in `tools.limits`. The agent then supplies the configured
+    # values, and creates a new instance of the kit whenever they change.
+    by_limits: ClassVar[bool] = False
+    # The categories of host objects that this resource makes available only while it is in service. For
+    # example, a mounted filesystem provides "files".
+    brings: ClassVar[tuple[Part, ...]] = EVERY_PART
+    # The categories of host objects that `validate` inspects. The agent ignores a finding if a dependency
+    # that `brings` its category is not in service on this node, because the object may appear later.
+    looks_at: ClassVar[tuple[Part, ...]] = EVERY_PART
+    # The interval between calls of `quick_check` if the configuration sets no `check_interval`.
+    default_check_interval_ms: ClassVar[int] = 10_000
 
     def __init__(self, parameters: P, tools: Tools) -> None:
         self.parameters, self.tools = parameters, tools
 
     @classmethod
-    def can_check(cls, parameters: P) -> bool:  # noqa: ARG003 (most kits always can)
-        """False where nothing can tell whether it is in service (a script without quickCheck)."""
+    def can_check(cls, parameters: P) -> bool:  # noqa: ARG003 (used by overrides)
+        """Return whether `quick_check` can determine the state of a resource with these parameters.
+
+        Return False, for example, for a script resource without a quickCheck script. The agent then does not
+        monitor the resource.
+        """
         return True
 
     @classmethod
-    def can_recover(cls, parameters: P) -> bool:  # noqa: ARG003 (most kits always can)
-        """False where nothing can repair it in place: `recover` isn't called, a failure is a failover."""
+    def can_recover(cls, parameters: P) -> bool:  # noqa: ARG003 (used by overrides)
+        """Return whether a resource with these parameters can be repaired in place.
+
+        If not, the agent never calls `recover`, and a failed check leads directly to a failover.
+        """
         return True
 
     @classmethod
-    def may_lose(cls, parameters: P) -> str:  # noqa: ARG003 (most kits lose nothing)
-        """What a takeover from a lost owner may cost, for the alarm; "": nothing that was acknowledged."""
+    def may_lose(cls, parameters: P) -> str:  # noqa: ARG003 (used by overrides)
+        """Describe the data that may be lost when a node takes over this resource from a failed owner.
+
+        The text appears in the alarm for the takeover. Return "" if no acknowledged write can be lost.
+        """
         return ""
 
     @classmethod
-    def notes(cls, parameters: P) -> Sequence[str]:  # noqa: ARG003 (most have none)
-        """What is allowed in the configuration but not wise, one sentence each; `kage check` shows it."""
+    def notes(cls, parameters: P) -> Sequence[str]:  # noqa: ARG003 (used by overrides)
+        """Return warnings about parameters that are valid but inadvisable, one sentence each, for `kage
+        check`.
+        """
         return ()
 
     @classmethod
     def answers_on(cls, parameters: P) -> Sequence[IPv4Address | IPv6Address]:  # noqa: ARG003
-        """The virtual addresses that the node has by it."""
+        """Return the virtual IP addresses that this resource configures on the node.
+
+        `kage check` compares them with the networks that other resources route to the node (`leads`), and
+        warns about a mismatch.
+        """
         return ()
 
     @classmethod
     def leads(cls, parameters: P) -> Sequence[IPv4Network | IPv6Network]:  # noqa: ARG003
-        """Whose packets come to the node by it; another resource answers on them."""
+        """Return the IP networks whose traffic this resource routes to the node, for example with a VPC
+        route.
+
+        Another resource is expected to configure an address in them on the node (see `answers_on`).
+        """
         return ()
 
     @classmethod
     def touches(cls, parameters: P) -> Sequence[Thing]:
-        """What it changes outside the agent; two resources of any names and kits that name the same collide.
+        """Return the objects that this resource manages, such as an IP address, a device or a mount point.
 
-        Name what there is once, and nothing that others may use beside it. `local`: each node has its own.
-        Default: the kind with all its parameters, once in the cluster.
+        The agent identifies a resource by these objects. Two resources that return the same `Thing` conflict,
+        whatever their tags and kits. List only objects that the resource needs exclusively, and none that it
+        can share. Set `Thing.local` for an object of which each node has its own.
+
+        The default is one cluster-wide object, named after the kit's `kind` and all of its parameters.
         """
         fields = dataclasses.fields(parameters) if dataclasses.is_dataclass(parameters) else ()
-        given = ", ".join(f"{each.name} {getattr(parameters, each.name)}" for each in fields)
-        return (Thing(f"{cls.kind} with {given}" if given else cls.kind),)
+        description = ", ".join(
+            f"{parameter.name} {getattr(parameters, parameter.name)}" for parameter in fields
+        )
+        return (Thing(f"{cls.kind} with {description}" if description else cls.kind),)
 
     async def touches_here(self) -> Sequence[Thing]:
-        """The same by names that only this host or AWS can tell: what has several, has one here.
+        """Return the objects that this resource manages, under canonical names resolved on this host or by
+        AWS.
 
-        Changes nothing; raises KitError where nobody can tell.
+        Override this method if an object can have several names, such as a device and its symbolic links, so
+        that the agent detects conflicts that `touches` misses. It must have no side effects. Raise KitError
+        if the names cannot be resolved.
         """
         return self.touches(self.parameters)
 
     @classmethod
-    def permissions(cls, parameters: P) -> Sequence[Permission]:  # noqa: ARG003 (most kits need none)
-        """What AWS must allow the node's role for it: for `validate` and every action, nothing else."""
+    def permissions(cls, parameters: P) -> Sequence[Permission]:  # noqa: ARG003 (used by overrides)
+        """Return the minimal IAM permissions that the node's role needs for `validate` and for every
+        action.
+        """
         return ()
 
     @abstractmethod
     async def restore(self) -> None:
-        """Bring it in service here; in service already is success."""
+        """Start the resource on this node. Succeed if it is already in service."""
 
     @abstractmethod
     async def remove(self) -> None:
-        """Take it out of service here; returns only when it is certainly inactive."""
+        """Stop the resource on this node. Return only when it is definitely inactive, and otherwise raise
+        KitError.
+
+        The method must work without a network, and must succeed if the resource is already stopped.
+        """
 
     async def force_remove(self) -> None:
-        """The last try after `remove` failed, by rougher means; default: `remove` again."""
+        """Stop the resource forcibly after `remove` has failed. The default calls `remove` again.
+
+        This is the last attempt. If it also fails, the node self-fences.
+        """
         await self.remove()
 
     @abstractmethod
     async def quick_check(self) -> Check:
-        """Look whether it is in service here and works; cheap, and changes nothing."""
+        """Check whether the resource is in service on this node and healthy.
+
+        The agent calls this method periodically, so it must be cheap and have no side effects.
+        """
 
     async def recover(self) -> None:
-        """Repair it in place; default: remove, then restore."""
+        """Repair the resource on this node after a failed check. The default calls `remove` and then
+        `restore`.
+        """
         await self.remove()
         await self.restore()
 
     async def reassert(self) -> None:
-        """Say once more what another node's late call may have undone; only where `reasserts`."""
+        """Apply the resource's state again, in case a delayed API call from the previous owner has
+        overwritten it.
+
+        The agent calls this method only if `reasserts` is true: 1, 5 and 30 s after `restore`, and after a
+        check that returns `Check.not_shown`. The default calls `restore`.
+        """
         await self.restore()
 
     async def attend(self) -> None:
-        """Look after it for as long as it is in service here, until cancelled: then all is left as it is.
+        """Run background work while the resource is in service on this node. The default does nothing.
 
-        Runs beside `quick_check`, and beside no action that changes the resource. It may return early; when
-        it raises it is begun again after a pause. Default: there is nothing to look after.
+        The agent runs this method concurrently with `quick_check`, but never with an action that changes the
+        resource. When cancelled, it must leave everything as it is. It may return early. If it raises an
+        exception, the agent restarts it after a delay.
         """
 
     async def stand_by(self) -> None:
-        """The same for as long as it is certainly out of service here: a copy that another node fills."""
+        """Run background work while the resource is definitely out of service on this node. The default does
+        nothing.
+
+        An example is serving a replica that the owner writes to. Concurrency, cancellation and restarts
+        follow the same rules as for `attend`.
+        """
 
     async def withdraw(self) -> None:
-        """End what `attend` and `stand_by` left running: it is out of service, and not this node's any more.
+        """Stop whatever `attend` and `stand_by` left running, after the resource is deleted from this node's
+        configuration.
 
-        It is cancelled if the resource comes back with this kit. If the resource is deleted while the agent
-        is stopped, the next agent calls this method on a new instance of the kit.
+        The resource is out of service when the agent calls this method. The call is cancelled if the resource
+        is added again with the same kit. If the resource is deleted while the agent is stopped, the next
+        agent calls this method on a new instance of the kit.
         """
 
     async def reach(self) -> Mapping[str, bool]:
-        """Which of the targets that it needs this node reaches, by their names; default: it has none.
+        """Return, by name, whether this node can reach each external target that the resource needs.
 
-        Asked each second on every node that may run it, in service or not: one that reaches more takes it
-        over (agent/core/policy/reachability.py). Names are alike on all nodes. Raises KitError where nobody
-        can tell.
+        The agent calls this method every second on every node that can run the resource, whether or not it is
+        in service there. A node that reaches more targets than the owner takes over (see
+        agent/core/policy/reachability.py). Use the same names on all nodes, and raise KitError if
+        reachability cannot be determined. The default returns no targets.
         """
         return {}
 
     def processes(self) -> Collection[int]:
-        """The application's, as far as that is known without asking anybody; asked after each action.
+        """Return the PIDs of the application's processes, as far as they are known without a command or
+        request.
 
-        If one of them is killed, `quick_check` is called at once.
+        The agent calls this method after each action and watches the processes. If one is killed, it calls
+        `quick_check` immediately. The default returns the processes in `tools.group`.
         """
         return self.tools.group.processes() if self.tools.group is not None else ()
 
     def details(self) -> Mapping[str, Any]:
-        """What people may want to know of it beyond its state: plain data, from memory; default: nothing."""
+        """Return kit-specific status information for operators, as JSON-serializable data. The default is
+        empty.
+
+        Use only data that is already in memory.
+        """
         return {}
 
     async def control(self, verb: str, arguments: Mapping[str, str]) -> str:  # noqa: ARG002
-        """Do what an operator asks of this kit alone, and say what was done; KitError if it can't be done."""
-        raise self.error(verb, f"the kit {self.kind} has nothing of that name")
+        """Execute the kit-specific operator command `verb`, and return a message that describes the result.
+
+        Raise KitError if the command is unknown or fails. The default rejects every command.
+        """
+        raise self.error(verb, f"the {self.kind} kit does not support this command")
 
     async def validate(self) -> list[Finding]:
-        """Find in advance what would fail; changes nothing."""
+        """Return the problems that would make an action fail on this node, such as a missing script.
+
+        This preflight check must have no side effects.
+        """
         return []
 
     async def relies_on(self) -> Sequence[Same]:
-        """What a standby needs to be as good as this node; asked every few minutes where it is in service."""
+        """Return the files, programs, users and groups that must be identical on the owner and its standbys.
+
+        The agent calls this method every few minutes on the node where the resource is in service. `kage
+        ready` reports the differences.
+        """
         return ()
 
     def error(self, action: str, reason: str, *, missing: bool = False, everywhere: bool = False) -> KitError:
-        """The KitError of this resource."""
+        """Return a `KitError` for this resource, for the caller to raise when `action` has failed.
+
+        `KitError` describes `missing` and `everywhere`.
+        """
         return KitError(self.tools.tag, action, reason, missing=missing, everywhere=everywhere)
 
     def unanswered(self, action: str, reason: str) -> Unanswered:
-        """The Unanswered of this resource."""
+        """Return an `Unanswered` error for this resource, for the caller to raise when the result of `action`
+        is unknown.
+        """
         return Unanswered(self.tools.tag, action, reason)

@@ -1,8 +1,9 @@
-"""pytest's options for the tests of `recovery_kits.testing`, so that a kit needs no file of tests for them.
+"""A pytest plugin that runs the contract tests of `recovery_kits.testing` on a kit, without a test file.
 
     pytest --kage-kit our_kits:OurKit --kage-example example.toml
 
-Every pytest beside Kagemusha loads this, so without these options it imports and does nothing.
+pytest loads this plugin in every environment where Kagemusha is installed, so it imports and runs nothing
+unless these options are given.
 """
 
 from __future__ import annotations
@@ -15,32 +16,35 @@ import pytest
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """The two options."""
+    """Add the `--kage-kit` and `--kage-example` options to pytest."""
     group = parser.getgroup("kagemusha")
-    group.addoption("--kage-kit", metavar="MODULE:CLASS", help="test that this kit keeps the contract")
+    group.addoption(
+        "--kage-kit", metavar="MODULE:CLASS", help="run the kit contract tests on this recovery kit"
+    )
     group.addoption(
         "--kage-example",
         metavar="FILE",
         type=Path,
-        help="its resource, which is really started on this machine; default: example.toml beside the kit",
+        help="TOML file that defines the resource to test, which is really started on this host "
+        "(default: example.toml in the kit's directory)",
     )
 
 
-@pytest.hookimpl(tryfirst=True)  # before -k chooses among them
+@pytest.hookimpl(tryfirst=True)  # Run before pytest applies the -k filter.
 def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.Item]) -> None:
-    """Add the contract's tests of that kit."""
+    """Add the contract tests for the kit named by `--kage-kit` to the collected tests."""
     name, example = map(session.config.getoption, ("kage_kit", "kage_example"))
     if name is None:
         if example is not None:
-            raise pytest.UsageError("--kage-example needs --kage-kit MODULE:CLASS")
+            raise pytest.UsageError("--kage-example requires --kage-kit MODULE:CLASS")
         return
-    from recovery_kits.testing import contract_of  # noqa: PLC0415 (it takes half a second)
+    from recovery_kits.testing import contract_of  # noqa: PLC0415 (the import takes half a second)
 
     tests = ModuleType("contract")
     try:
         vars(tests)["TestContract"] = contract_of(pkgutil.resolve_name(name), example)
-    except (ImportError, AttributeError, ValueError) as problem:
-        raise pytest.UsageError(f"--kage-kit {name}: {problem}") from problem
+    except (ImportError, AttributeError, ValueError) as error:
+        raise pytest.UsageError(f"--kage-kit {name}: {error}") from error
     module = pytest.Module.from_parent(session, path=Path(__file__), nodeid=name)
     module.obj = tests
     items += session.genitems(module)

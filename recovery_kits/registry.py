@@ -1,15 +1,15 @@
-"""Which kits there are: the built-in ones, and those that other packages bring.
+"""The registry of available recovery kits, both built-in and provided by other packages.
 
-A package adds a kit by an entry point of the group `kagemusha.recovery_kits`, named like its `kind`:
+A package adds a kit with an entry point in the group `kagemusha.recovery_kits`, named after the kit's `kind`:
 
     [project.entry-points."kagemusha.recovery_kits"]
     oracle = "our_kits.oracle:OracleKit"
 
-A built-in kit is a folder here with an `example.toml`: `elastic_ip` has the class `ElasticIpKit`, of the kind
-`elastic-ip`.
+A built-in kit is a subdirectory of this package that contains an `example.toml`. For example, the directory
+`elastic_ip` provides the class `ElasticIpKit` for the kind `elastic-ip`.
 
-A kit is imported when it is first asked for, so an agent pays only for those it uses. One that can't be
-used is as if it weren't there; the journal and `broken()` say why.
+Kits are imported on first use, so an agent loads only those that it needs. A kit that fails to load is
+treated as absent, and the reason is logged and recorded in `KitRegistry.broken`.
 """
 
 from __future__ import annotations
@@ -25,16 +25,19 @@ from typing import Any
 from recovery_kits.contract import Kit
 
 GROUP = "kagemusha.recovery_kits"
-BUILT_IN = {  # by their folders, so that a source tree works without being installed
+# Built-in kits are discovered by directory, so that a source tree works without being installed.
+BUILT_IN = {
     name.replace("_", "-"): f"recovery_kits.{name}:{name.title().replace('_', '')}Kit"
-    for name in sorted(each.parent.name for each in Path(__file__).parent.glob("*/example.toml"))
+    for name in sorted(example.parent.name for example in Path(__file__).parent.glob("*/example.toml"))
 }
 
 _journal = logging.getLogger(__name__)
 
 
 class Kits(Mapping[str, type[Kit[Any]]]):
-    """Kits by kind. `broken` says of each kind that was asked for and can't be used what is wrong."""
+    """A lazily loaded mapping from kind to kit class. `broken` maps each kind that failed to load to the
+    reason.
+    """
 
     def __init__(self, points: Mapping[str, EntryPoint]) -> None:
         self._points = dict(sorted(points.items()))
@@ -43,7 +46,9 @@ class Kits(Mapping[str, type[Kit[Any]]]):
         self.broken = MappingProxyType(self._broken)
 
     def __getitem__(self, kind: str) -> type[Kit[Any]]:
-        """The kit of that kind, imported now if need be; KeyError when there is none that works."""
+        """Return the kit class for `kind`, importing it if necessary. Raise KeyError if it is unknown or
+        broken.
+        """
         if kind not in self._loaded:
             if kind in self._broken:
                 raise KeyError(kind)
@@ -51,46 +56,48 @@ class Kits(Mapping[str, type[Kit[Any]]]):
         return self._loaded[kind]
 
     def __iter__(self) -> Iterator[str]:
-        """All kinds except those that turned out to be broken."""
+        """Iterate over all kinds, except those that have failed to load."""
         return (kind for kind in self._points if kind not in self._broken)
 
     def __len__(self) -> int:
-        """How many kinds."""
+        """Return the number of kinds, excluding those that have failed to load."""
         return len(self._points) - len(self._broken)
 
     def _load(self, kind: str, point: EntryPoint) -> None:
         try:
             kit = point.load()
-            why = _objection(kind, kit)
-        except Exception as problem:  # noqa: BLE001 (somebody else's code runs here: anything may come out)
-            why = f"{type(problem).__name__}: {problem}"
+            reason = _objection(kind, kit)
+        except Exception as error:  # noqa: BLE001 (third-party code may raise anything)
+            reason = f"{type(error).__name__}: {error}"
         else:
-            if why is None:
+            if reason is None:
                 self._loaded[kind] = kit
                 return
-        self._broken[kind] = f"{point.value}: {why}"
-        _journal.warning("kit %s can't be used: %s", kind, self._broken[kind])
+        self._broken[kind] = f"{point.value}: {reason}"
+        _journal.warning("cannot load the kit %s: %s", kind, self._broken[kind])
         raise KeyError(kind)
 
 
 @functools.cache
 def kits() -> Kits:
-    """All kits. A built-in one can't be replaced: another of the same name is left out."""
+    """Return the registry of all kits. A third-party kit with the same name as a built-in kit is ignored."""
     points = {point.name: point for point in entry_points(group=GROUP)}
     for kind, value in BUILT_IN.items():
         if kind in points and points[kind].value != value:
-            _journal.warning("kit %s of %s is left out: that name is built in", kind, points[kind].value)
+            _journal.warning(
+                "ignoring the kit %s from %s: a built-in kit has the same name", kind, points[kind].value
+            )
         points[kind] = EntryPoint(kind, value, GROUP)
     return Kits(points)
 
 
 def _objection(kind: str, kit: object) -> str | None:
-    """Why this can't be used as a kit, or None."""
+    """Return the reason why `kit` is not a valid kit class for `kind`, or None if it is valid."""
     if not (isinstance(kit, type) and issubclass(kit, Kit)):
         return "not a subclass of recovery_kits.contract.Kit"
     missing = [name for name in ("kind", "summary", "Parameters") if not hasattr(kit, name)]
     if missing:
-        return f"lacks {', '.join(missing)}"
+        return f"the class does not define {', '.join(missing)}"
     if kit.kind != kind:
-        return f"calls itself {kit.kind!r}"
+        return f"the class has the kind {kit.kind!r}, which differs from the name of its entry point"
     return None

@@ -1,4 +1,6 @@
-"""AWS for everything else here: one bounded session, errors told apart, this machine's identity."""
+"""AWS access for the agent and its kits: a session with bounded time and threads, classified errors, and the
+identity of this EC2 instance.
+"""
 
 from agent.aws.errors import AwsError, AwsFault
 from agent.aws.metadata import Machine

@@ -1,10 +1,11 @@
-"""botocore, held in one place: making a client and calling it.
+"""A blocking wrapper around a botocore client.
 
-A call is sent once. botocore makes one attempt (total_max_attempts), and lets urllib3 make one: a pooled
-connection that the server has closed is opened anew before anything is sent, one that breaks later ends
-the call.
+Each request is sent at most once, because botocore (`total_max_attempts`) and urllib3 each make a single
+attempt. A pooled connection that the server has closed is reopened before anything is sent. If the connection
+breaks after that, the call fails.
 
-Importing this and making a client take some tenths of a second: agent.aws.session does both in a thread.
+Importing this module and creating a client take a few hundred milliseconds, so `agent.aws.session` does both
+in a worker thread.
 """
 
 from __future__ import annotations
@@ -24,16 +25,16 @@ from agent.aws.guard import CallGuard, GuardedBody
 from agent.aws.setup import CallLimits, new_session
 from recovery_kits.contract import Authority
 
-LONGEST_BODY = 65_536  # bytes
+LONGEST_BODY = 65_536
 
 
 class Client:
-    """A service's blocking client; several threads may call it at once."""
+    """A thread-safe, blocking client for one AWS service."""
 
     def __init__(self, service: str, region: str, credentials: KeptCredentials, limits: CallLimits) -> None:
-        """Raises AwsError, also when there are no credentials."""
+        """Create the botocore client. Raise AwsError if that fails or if no credentials are available."""
         self._service, self._role = service, credentials.role
-        self._thread = threading.local()  # .guard: of the call that the thread is making
+        self._thread = threading.local()  # `guard` is the CallGuard of this thread's current call, or None.
         credentials.get_frozen_credentials()
         with in_our_words(service, "make a client", self._role):
             session = new_session()
@@ -44,11 +45,11 @@ class Client:
 
     @property
     def endpoint(self) -> str:
-        """Where the calls go, e.g. https://ec2.ap-northeast-1.amazonaws.com."""
+        """Return the endpoint URL, such as https://ec2.ap-northeast-1.amazonaws.com."""
         return str(self._client.meta.endpoint_url)
 
     def takes(self, method: str) -> Collection[str]:
-        """The names of the parameters that e.g. "describe_volumes" knows."""
+        """Return the names of the parameters that an API method, such as "describe_volumes", accepts."""
         meta = self._client.meta
         shape = meta.service_model.operation_model(meta.method_to_api_mapping[method]).input_shape
         return frozenset(shape.members) if shape else frozenset()
@@ -56,50 +57,57 @@ class Client:
     def call(
         self, method: str, parameters: Mapping[str, Any], authority: Authority | None = None
     ) -> dict[str, Any]:
-        """Call e.g. "replace_route"; raises AwsError. Blocks for connect and read time-out at most, mostly:
-        slow DNS and a reply that trickles in are bounded by nothing here.
+        """Call an API method, such as "replace_route", and return its response. Raise AwsError on failure.
 
-        Where AWS streams a "Body", its first LONGEST_BODY bytes are read, and the rest is left.
-        With `authority` it isn't sent unless that lasts still: the error's kind is NO_AUTHORITY then.
+        The call normally blocks for at most the connect timeout plus the read timeout. Slow DNS resolution
+        and a response that arrives very slowly can take longer, so the caller needs an overall timeout.
+
+        A streamed "Body" is replaced by its first `MAX_BODY_BYTES` bytes, and the rest is discarded. If
+        `authority` is given and has expired, the request is not sent and the error's kind is NO_AUTHORITY.
         """
         operation = self._client.meta.method_to_api_mapping[method]
         self._thread.guard = CallGuard(operation, authority) if authority else None
         with in_our_words(self._service, operation, self._role):
-            answer: dict[str, Any] = getattr(self._client, method)(**parameters)
-            if isinstance(body := answer.get("Body"), StreamingBody):
+            response: dict[str, Any] = getattr(self._client, method)(**parameters)
+            if isinstance(body := response.get("Body"), StreamingBody):
                 with contextlib.closing(body):
-                    answer["Body"] = body.read(LONGEST_BODY)
-            return answer
+                    response["Body"] = body.read(LONGEST_BODY)
+            return response
 
     def close(self) -> None:
-        """Drop the pooled connections."""
+        """Close the pooled connections."""
         self._client.close()
 
     def _before_send(self, request: AWSPreparedRequest, **_: object) -> None:
-        """Called by botocore in the thread of the call, when the request is signed and goes out next."""
+        """Check the call's authority now, and again when the request body is transmitted.
+
+        botocore calls this hook in the calling thread, after it has signed the request and before it sends
+        it.
+        """
         guard: CallGuard | None = self._thread.guard
         if guard is not None:
             guard()
-            sent = request.body.encode() if isinstance(request.body, str) else request.body
-            assert isinstance(sent, bytes | bytearray), "what changes something has parameters"
-            body = GuardedBody(bytes(sent), guard)
-            request.body = body  # type: ignore[assignment]  # urllib3 takes whatever can be iterated over
+            payload = request.body.encode() if isinstance(request.body, str) else request.body
+            assert isinstance(payload, bytes | bytearray), "a mutating request must have a body"
+            body = GuardedBody(bytes(payload), guard)
+            request.body = body  # type: ignore[assignment]  # urllib3 accepts any iterable as a body.
 
 
 def _read_certificates_once(client: Any) -> None:
-    """Else botocore reads all trusted certificates again for each connection: 50 ms of processor time.
+    """Make a botocore client load the trusted CA certificates only once.
 
-    A failover opens one for each route table. No setting changes that, so this uses botocore's private names;
-    with a version that has other ones, connections are only slower.
+    By default, botocore reloads them for every connection, which costs 50 ms of CPU time, and a failover
+    opens one connection per route table. No setting changes this, so the function patches private attributes
+    of botocore. If a botocore version lacks them, the only effect is that connections are slower.
     """
     with contextlib.suppress(AttributeError, KeyError):
         connections = client._endpoint.http_session  # noqa: SLF001
         context = connections._manager.connection_pool_kw["ssl_context"]  # noqa: SLF001
-        read, reading = functools.cache(context.load_verify_locations), threading.Lock()
+        load, lock = functools.cache(context.load_verify_locations), threading.Lock()
 
-        def read_once(*places: str | None, **named: str | None) -> None:
-            with reading:
-                read(*places, **named)
+        def load_once(*args: str | None, **kwargs: str | None) -> None:
+            with lock:
+                load(*args, **kwargs)
 
-        context.load_verify_locations = read_once
-        connections._get_ssl_context = lambda: context  # noqa: SLF001 (for those by a proxy)
+        context.load_verify_locations = load_once
+        connections._get_ssl_context = lambda: context  # noqa: SLF001 (for connections through a proxy)

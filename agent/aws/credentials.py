@@ -1,12 +1,14 @@
-"""What calls are signed with: kept in memory, and renewed beside the calls.
+"""An in-memory cache of AWS credentials that is refreshed in the background.
 
-Its invariants:
-- a call takes what is kept, at once, for as long as that lasts: botocore itself would ask for new
-  credentials in the middle of a call from 15 minutes before their end, and fail it in the last 10;
-- the node's own are read again every few minutes: they stop working long before their end when the instance
-  gets another role and the old one is deleted, or when the role's sessions are revoked;
-- credentials that can't be renewed are used until they end;
-- once they have ended, or where there are none, a call waits for new ones and fails without.
+Invariants:
+- A call uses the cached credentials without delay for as long as they are valid. By default, botocore would
+  refresh them during a call from 15 minutes before they expire, and in the last 10 minutes it would fail the
+  call if the refresh fails.
+- The node's own credentials are reloaded every few minutes. They stop working long before they expire if the
+  instance gets another role and the old one is deleted, or if the role's sessions are revoked.
+- Credentials that cannot be refreshed remain in use until they expire.
+- If the credentials have expired or were never loaded, a call waits for new ones, and fails if there are
+  none.
 """
 
 from __future__ import annotations
@@ -30,19 +32,21 @@ from agent.aws.errors import CREDENTIALS_STEP, AwsError, AwsFault
 from agent.aws.metadata import require_no_role
 from agent.aws.setup import CallLimits, new_session
 
-RENEW_BEFORE_S = 900  # before their end: IMDS has new ones by then, and may be away for a while
-READ_AGAIN_S = 300  # the node's own
-ROLE_LIFE_S = 3_600  # the longest that AWS grants to who has a role already, as an instance has
+# Credentials are refreshed this long before they expire. IMDS has new ones by then, and the margin covers a
+# temporary IMDS outage.
+RENEW_BEFORE_S = 900
+READ_AGAIN_S = 300  # the interval at which the node's own credentials are reloaded
+ROLE_LIFE_S = 3_600  # AWS's maximum for role chaining, which applies because the instance already has a role
 METADATA_TIMEOUT_S = 1.0
 ASSUME = "AssumeRole"
 
 
 class KeptCredentials(Credentials):
-    """One identity's credentials, shared by its clients; used by several threads."""
+    """The cached credentials of one IAM identity, shared by all of its clients. Thread-safe."""
 
     def __init__(self, load: Callable[[], Credentials | None], role: str | None = None) -> None:
-        super().__init__("", "", method="kept")  # nobody asks it for more than the frozen ones
-        self.role = role  # an ARN; None: the node's own
+        super().__init__("", "", method="kept")  # Callers use only `get_frozen_credentials`.
+        self.role = role  # the role's ARN, or None for the node's own credentials
         self._load = load
         self._kept: tuple[Credentials, ReadOnlyCredentials] | None = None
         self._loaded_s = 0.0
@@ -50,25 +54,33 @@ class KeptCredentials(Credentials):
 
     @property
     def due(self) -> bool:
-        """Whether they end soon, or there may be other ones."""
-        old = self.role is None and time.monotonic() - self._loaded_s >= READ_AGAIN_S
-        return self._kept is not None and (old or _ends(self._kept[0], RENEW_BEFORE_S))
+        """Return whether the cached credentials expire soon, or are the node's own and due for a reload."""
+        stale = self.role is None and time.monotonic() - self._loaded_s >= READ_AGAIN_S
+        return self._kept is not None and (stale or _ends(self._kept[0], RENEW_BEFORE_S))
 
     def get_frozen_credentials(self) -> ReadOnlyCredentials:
-        """Called by botocore for each call; raises AwsError."""
-        kept = self._kept
-        return kept[1] if kept and not _ends(kept[0], 0) else self.renew(early=False)
+        """Return the cached credentials, loading them first if they are missing or have expired.
+
+        botocore calls this method to sign each request. Raise AwsError if the credentials cannot be loaded.
+        """
+        cached = self._kept
+        return cached[1] if cached and not _ends(cached[0], 0) else self.renew(early=False)
 
     def renew(self, *, early: bool = True) -> ReadOnlyCredentials:
-        """Load new ones if those kept have ended, or `early` if they are due; blocks, raises AwsError."""
+        """Load new credentials if necessary, and return the current ones. Block, and raise AwsError on
+        failure.
+
+        With `early`, credentials are reloaded as soon as `needs_refresh` is true. Without it, they are
+        reloaded only after they have expired.
+        """
         with self._loading:
             if self._kept and not (self.due if early else _ends(self._kept[0], 0)):
-                return self._kept[1]  # another thread was quicker
+                return self._kept[1]  # Another thread has already refreshed them.
             with in_our_words("sts", ASSUME if self.role else "credentials", self.role):
                 loaded = self._load()
                 frozen = loaded.get_frozen_credentials() if loaded else None
             if loaded is None or frozen is None:
-                text = "there are no credentials"
+                text = "no AWS credentials were found"
                 raise AwsError(
                     AwsFault.AUTH, "credentials", "NoCredentialsError", text=text, step=CREDENTIALS_STEP
                 )
@@ -76,15 +88,17 @@ class KeptCredentials(Credentials):
             return frozen
 
     def load_credentials(self) -> Credentials:
-        """Itself: this is what a botocore session calls its provider of credentials by."""
+        """Return `self`, so that this object can also serve as the credential provider of a botocore
+        session.
+        """
         return self
 
     def close(self) -> None:
-        """Drop connections."""
+        """Do nothing. Subclasses that have network connections close them here."""
 
 
 class Assumed(KeptCredentials):
-    """A role's credentials, which STS gives for the node's own."""
+    """The cached credentials of an IAM role, obtained from STS AssumeRole with the node's own credentials."""
 
     def __init__(
         self, own: KeptCredentials, role: str, session_name: str, *, region: str, limits: CallLimits
@@ -93,26 +107,31 @@ class Assumed(KeptCredentials):
             session = new_session()
             session.register_component("credential_provider", own)
             self._sts: Any = session.create_client("sts", region, config=limits.config())
-        wish = {"RoleArn": role, "RoleSessionName": session_name, "DurationSeconds": ROLE_LIFE_S}
-        assume = create_assume_role_refresher(self._sts, wish)
+        request = {"RoleArn": role, "RoleSessionName": session_name, "DurationSeconds": ROLE_LIFE_S}
+        assume = create_assume_role_refresher(self._sts, request)
         super().__init__(lambda: DeferredRefreshableCredentials(assume, "assume-role"), role)
 
     def close(self) -> None:
-        """Drop connections."""
+        """Close the connections to STS."""
         self._sts.close()
 
 
 def own_credentials() -> KeptCredentials:
-    """The node's own: the environment's, else those of the instance's role."""
+    """Return a cache for the node's own credentials, which come from the environment or the instance role."""
     return KeptCredentials(_find_own)
 
 
 def _find_own() -> Credentials | None:
-    """None only where the instance certainly has no role: botocore says so too while IMDS doesn't answer."""
-    found = new_session().get_credentials()
-    if found is None and os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() != "true":
+    """Find the node's own credentials. Return None only if the instance definitely has no role, or IMDS is
+    disabled.
+
+    botocore also returns None while IMDS is not responding, so that result is confirmed with IMDS, which
+    raises AwsError if the instance may have a role.
+    """
+    credentials = new_session().get_credentials()
+    if credentials is None and os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() != "true":
         require_no_role(METADATA_TIMEOUT_S)
-    return found
+    return credentials
 
 
 def _ends(credentials: Credentials, within_s: int) -> bool:

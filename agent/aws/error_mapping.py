@@ -1,4 +1,6 @@
-"""botocore's exceptions in our words: kinds of failure, with what an operator can do about them."""
+"""Translates botocore's exceptions into `AwsError`, with a failure kind and a suggested fix for the
+operator.
+"""
 
 from __future__ import annotations
 
@@ -22,24 +24,26 @@ from agent.aws.errors import CREDENTIALS_STEP, AwsError, AwsFault, answered
 
 @contextlib.contextmanager
 def in_our_words(service: str, operation: str, role: str | None = None) -> Iterator[None]:
-    """Raise AwsError for whatever botocore raises; `role`: the ARN of the role called as.
+    """Convert every exception raised inside the `with` block into an AwsError.
 
-    That is more than its own exceptions: ValueError for an endpoint without https://, RuntimeError for
-    credentials that have ended when they come, and what breaks below it. None of it ends the agent.
+    `role` is the ARN of the assumed role, if any. botocore raises more than its own exception types:
+    ValueError for an endpoint without https://, RuntimeError for credentials that have already expired when
+    they arrive, and errors from the libraries below it. All of them are converted so that none terminates the
+    agent.
     """
     try:
         yield
     except AwsError:
         raise
     except ClientError as error:
-        told = error.response.get("Error", {})
+        details = error.response.get("Error", {})
         status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
-        code, text = told.get("Code", "?"), told.get("Message", "")
+        code, text = details.get("Code", "?"), details.get("Message", "")
         raise answered(service, operation, code, text=text, status=status, role=role) from error
     except HTTPClientError as error:
-        refusal = error.kwargs.get("error")
-        if isinstance(refusal, AwsError):  # the guard's, which botocore took for a broken connection
-            raise refusal from None
+        cause = error.kwargs.get("error")
+        if isinstance(cause, AwsError):  # botocore mistook the CallGuard's error for a broken connection.
+            raise cause from None
         code, text = type(error).__name__, str(error)
         raise AwsError(AwsFault.NETWORK, operation, code, text=text, role=role) from error
     except (BotoCoreError, ResponseParserError) as error:
@@ -60,12 +64,14 @@ def in_our_words(service: str, operation: str, role: str | None = None) -> Itera
 
 def _other_step(error: Exception) -> str:
     if isinstance(error, ValueError) and "endpoint" in str(error):
-        return "write the endpoint with https://: see AWS_ENDPOINT_URL and ~/.aws/config"
-    return "check that this machine's clock is right" if "expired" in str(error) else ""
+        return "start the endpoint URL with https:// in AWS_ENDPOINT_URL or ~/.aws/config"
+    return "check that this host's clock is correct" if "expired" in str(error) else ""
 
 
 def _own_failure(error: Exception) -> tuple[AwsFault, str]:
-    """The kind of an error that botocore raised itself, without an answer that it could read."""
+    """Return the failure kind and suggested fix for an error that botocore raised without a readable
+    response.
+    """
     match error:
         case MetadataRetrievalError() | CredentialRetrievalError():
             return AwsFault.NETWORK, "check that this instance has IMDSv2 enabled"
@@ -73,6 +79,6 @@ def _own_failure(error: Exception) -> tuple[AwsFault, str]:
             return AwsFault.AUTH, CREDENTIALS_STEP
         case ParamValidationError():
             return AwsFault.REFUSED, ""
-        case ResponseParserError():  # EC2's 500 without a body that it could read
+        case ResponseParserError():  # EC2 returned status 500 with a body that cannot be parsed.
             return AwsFault.SERVER, ""
-    return AwsFault.NETWORK, ""  # could not connect, was cut off, timed out: AWS has told nothing
+    return AwsFault.NETWORK, ""  # The connection failed, broke or timed out before AWS responded.

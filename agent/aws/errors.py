@@ -1,6 +1,6 @@
-"""What can go wrong with AWS, told apart by what it means for a cluster and for its operator.
+"""`AwsError` and the classification of AWS failures by what they mean for the cluster and the operator.
 
-Free of botocore, so that kits and tests can import it at no cost.
+This module does not import botocore, so kits and tests can import it cheaply.
 """
 
 from __future__ import annotations
@@ -9,15 +9,17 @@ from enum import Enum
 
 
 class AwsFault(Enum):
-    """The kinds of failure."""
+    """The category of a failed AWS call, available as `AwsError.kind`."""
 
-    AUTH = "not permitted"  # answered: missing permission, expired or missing credentials
-    THROTTLED = "throttled"  # refused for now: too many requests
-    NOT_FOUND = "not found"  # answered: there is no such thing
-    NETWORK = "no answer"  # nobody answered in time; a change may or may not have been applied
-    REFUSED = "refused"  # answered: the request is wrong
-    SERVER = "server error"  # AWS failed; a change may or may not have been applied
-    NO_AUTHORITY = "not sent"  # this node may not act any more: another may have changed the thing by now
+    AUTH = "not permitted"  # A permission is missing, or the credentials are missing or have expired.
+    THROTTLED = "throttled"  # A rate limit rejected the request. A later retry may succeed.
+    NOT_FOUND = "not found"  # AWS responded that the object does not exist.
+    NETWORK = "no answer"  # No response arrived in time. A change may or may not have been applied.
+    REFUSED = "refused"  # The request is invalid.
+    SERVER = "server error"  # AWS had an internal error. A change may or may not have been applied.
+    # The request was not sent because this node's authority over the hierarchy has expired. Another node may
+    # already have changed the object.
+    NO_AUTHORITY = "not sent"
 
 
 UNANSWERED = frozenset({AwsFault.THROTTLED, AwsFault.NETWORK, AwsFault.SERVER, AwsFault.NO_AUTHORITY})
@@ -41,7 +43,7 @@ CREDENTIAL_CODES = frozenset(
         "UnrecognizedClientException",
     }
 )
-TOO_MANY_REQUESTS = 429  # an HTTP status
+TOO_MANY_REQUESTS = 429  # HTTP status code
 THROTTLE_CODES = frozenset(
     {
         "EC2ThrottledException",
@@ -57,7 +59,7 @@ THROTTLE_CODES = frozenset(
 )
 SERVER_CODES = frozenset(
     {
-        "ConditionalRequestConflict",  # S3: another write of the same object was under way
+        "ConditionalRequestConflict",  # S3: another write to the same object was in progress.
         "InternalError",
         "InternalFailure",
         "InternalServerError",
@@ -70,12 +72,17 @@ SERVER_CODES = frozenset(
 )
 NOT_FOUND_CODES = frozenset({"NoSuchBucket", "NoSuchHostedZone", "NoSuchKey", "ResourceNotFoundException"})
 OWN_ROLE = "the node's role"
-IAM_NAMES = {"elbv2": "elasticloadbalancing"}  # where IAM calls a service otherwise than botocore
-CREDENTIALS_STEP = "check that the instance has an instance profile and that its clock is right"
+IAM_NAMES = {"elbv2": "elasticloadbalancing"}  # IAM service prefixes that differ from botocore's names
+CREDENTIALS_STEP = "check that the instance has an instance profile and that its clock is correct"
 
 
 class AwsError(Exception):
-    """One call failed. Reads `ReplaceRoute: UnauthorizedOperation: … (give the node's role …)`."""
+    """A failed AWS call.
+
+    `kind` classifies the failure. `operation`, `code` and `text` are the API operation, the error code and
+    the error message. The string form is `OPERATION: CODE: TEXT (SUGGESTED FIX)`, for example `ReplaceRoute:
+    UnauthorizedOperation: … (grant ec2:ReplaceRoute to the node's role)`.
+    """
 
     def __init__(  # noqa: PLR0917 (kits may pass these by position)
         self, kind: AwsFault, operation: str, code: str, text: str, step: str = "", role: str | None = None
@@ -83,29 +90,34 @@ class AwsError(Exception):
         call = f"{operation} as {role}" if role else operation
         super().__init__(f"{call}: {code}: {text.strip()}" + (f" ({step})" if step else ""))
         self.kind, self.operation, self.code, self.text = kind, operation, code, text.strip()
-        self.step = step  # what the operator can do about it
-        self.role = role  # whose ARN it was called with; None: the node's own
+        self.step = step  # the suggested fix for the operator, or ""
+        self.role = role  # the ARN of the assumed role, or None if the node's own credentials were used
 
     @property
     def unanswered(self) -> bool:
-        """Nobody can tell from this whether the thing is so, or whether the change was made."""
+        """Return whether the failure is inconclusive, so that it says nothing about the state of the AWS
+        object.
+
+        This is true for throttling, network errors, server errors and expired authority. A kit reports such a
+        failure as `Unanswered` or `Check.unknown`, which does not cause a failover.
+        """
         return self.kind in UNANSWERED
 
     @property
     def maybe_applied(self) -> bool:
-        """The change may have been made all the same."""
+        """Return whether AWS may have applied the requested change despite this error."""
         return self.kind in {AwsFault.NETWORK, AwsFault.SERVER}
 
     @property
     def passing(self) -> bool:
-        """The same call may be answered in a moment."""
+        """Return whether the failure is transient, so that retrying the same call may succeed."""
         return self.unanswered and self.kind is not AwsFault.NO_AUTHORITY
 
 
 def answered(
     service: str, operation: str, code: str, *, text: str, status: int, role: str | None = None
 ) -> AwsError:
-    """The error that AWS answered with: its code, its message, the HTTP status."""
+    """Build an AwsError from the error code, message and HTTP status of an AWS error response."""
     kind, step = _meaning(service, operation, code, status=status, role=role)
     return AwsError(kind, operation, code, text=text, step=step, role=role)
 
@@ -128,5 +140,7 @@ def _meaning(
 
 def _grant(service: str, operation: str, role: str | None) -> str:
     if operation == "AssumeRole":
-        return "give the node's role sts:AssumeRole on that role, and let that role trust the node's"
-    return f"give {role or OWN_ROLE} {IAM_NAMES.get(service, service)}:{operation}"
+        return (
+            "grant sts:AssumeRole on that role to the node's role, and make that role trust the node's role"
+        )
+    return f"grant {IAM_NAMES.get(service, service)}:{operation} to {role or OWN_ROLE}"

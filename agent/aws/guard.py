@@ -1,9 +1,10 @@
-"""Stops a call whose node may not act any more, at the last moment before AWS could apply it.
+"""Aborts an AWS request at the last possible moment if this node's authority over the hierarchy has expired.
 
-Names are resolved, a connection is made and TLS is agreed on after botocore's last event; that may take
-seconds, for nothing bounds slow DNS. So the authority is asked twice: before any of this, and again when
-the head of the request is out and its body is wanted. A request without its body is none: EC2 and the load
-balancers read the operation from there, Route 53 the changes.
+DNS resolution, the TCP connect and the TLS handshake all happen after botocore's last event hook. They can
+take seconds, because DNS resolution has no timeout. The authority is therefore checked twice: in that hook,
+and again after the request headers have been sent, just before the body. A request without its body has no
+effect, because EC2 and Elastic Load Balancing read the operation from the body, and Route 53 reads the
+changes from it.
 """
 
 from __future__ import annotations
@@ -17,21 +18,24 @@ from recovery_kits.contract import Authority
 
 @dataclass(frozen=True)
 class CallGuard:
-    """Asks one call's authority."""
+    """A callable that checks whether this node still has the authority to send one AWS request."""
 
     operation: str
     authority: Authority
 
     def __call__(self) -> None:
-        """Raise AwsError (NO_AUTHORITY) unless this node may still act."""
+        """Raise an AwsError of kind NO_AUTHORITY if this node's authority over the hierarchy has expired."""
         if self.authority.ms_left() <= 0:
-            text = "this node's authority over the hierarchy has run out"
+            text = "the request was not sent because this node's authority over the hierarchy has expired"
             raise AwsError(AwsFault.NO_AUTHORITY, self.operation, "NoAuthority", text=text)
 
 
 @dataclass(frozen=True)
 class GuardedBody:
-    """A request's body, which urllib3 iterates over once the connection stands and the head is sent."""
+    """An HTTP request body that runs a `CallGuard` immediately before it is transmitted.
+
+    urllib3 iterates over the body after it has connected and sent the request headers.
+    """
 
     body: bytes
     guard: CallGuard

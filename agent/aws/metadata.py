@@ -1,4 +1,4 @@
-"""Who this machine is to AWS, from the instance metadata service, version 2 only.
+"""A client for the EC2 instance metadata service (IMDSv2 only) that reads the identity of this instance.
 
 Source: the EC2 user guide, "Instance metadata categories".
 """
@@ -20,31 +20,33 @@ from agent.aws.errors import TOO_MANY_REQUESTS, AwsError, AwsFault
 
 T = TypeVar("T")
 
-ENDPOINT_VARIABLE = "AWS_EC2_METADATA_SERVICE_ENDPOINT"  # botocore honours the same one
-MODE_VARIABLE = f"{ENDPOINT_VARIABLE}_MODE"  # and this one: "IPv6" on an instance without IPv4
+ENDPOINT_VARIABLE = "AWS_EC2_METADATA_SERVICE_ENDPOINT"  # botocore also honours this variable.
+MODE_VARIABLE = f"{ENDPOINT_VARIABLE}_MODE"  # "IPv6" on an instance without IPv4; botocore honours it too.
 DEFAULT_ENDPOINT, IPV6_ENDPOINT = "http://169.254.169.254", "http://[fd00:ec2::254]"
 OPERATION = "instance metadata"
 TOKEN_LIFE_S = 60
-MISSING = "404"  # the code of a page that isn't there
-LONGEST_PAGE = 65_536  # bytes
+MISSING = "404"  # the `AwsError.code` for a metadata path that does not exist
+LONGEST_PAGE = 65_536
 UNREACHABLE_STEP = "enable the metadata service (IMDSv2) of this EC2 instance"
 DEVICE_STEP = "correct `device` for this node"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Machine:
-    """This instance's identity."""
+    """The identity of this EC2 instance and its network interfaces (ENIs), as reported by IMDS."""
 
     instance_id: str
     region: str
     availability_zone: str
-    interfaces: Mapping[str, str]  # MAC address in lower case -> ENI id
-    new: frozenset[str] = frozenset()  # MAC addresses that came so lately that IMDS may not know them yet
+    interfaces: Mapping[str, str]  # lower-case MAC address -> ENI ID
+    # MAC addresses that appeared so recently that IMDS may not list them yet
+    new: frozenset[str] = frozenset()
 
     def interface(self, device: str) -> str:
-        """The ENI id behind a device such as "eth0".
+        """Return the ID of the ENI that backs a network device such as "eth0".
 
-        Raises AwsError: NOT_FOUND when there is no such device, or when it isn't an ENI.
+        Raise an AwsError of kind NOT_FOUND if the device does not exist or is not an ENI, and of kind SERVER
+        if the device was attached so recently that IMDS may not list it yet.
         """
         mac = _macs().get(device)
         if mac is None:
@@ -52,69 +54,85 @@ class Machine:
                 AwsFault.NOT_FOUND,
                 OPERATION,
                 "NoSuchDevice",
-                text=f"there is no device {device}",
+                text=f"the network device {device} does not exist",
                 step=DEVICE_STEP,
             )
         try:
             return self.interfaces[mac]
         except KeyError:
             if mac in self.new:
-                text = f"{device} ({mac}) was just attached, and isn't listed yet"
+                text = f"{device} ({mac}) was just attached and is not listed in the instance metadata yet"
                 raise AwsError(AwsFault.SERVER, OPERATION, "NotYetListed", text=text) from None
-            text = f"{device} ({mac}) isn't an ENI that is attached to {self.instance_id}"
+            text = f"{device} ({mac}) is not an ENI attached to {self.instance_id}"
             raise AwsError(
                 AwsFault.NOT_FOUND, OPERATION, "NoSuchInterface", text=text, step=DEVICE_STEP
             ) from None
 
 
 def links() -> frozenset[str]:
-    """The MAC addresses of this machine's devices now; costs a fraction of a millisecond. Raises AwsError."""
+    """Return the current MAC addresses of this host's network devices, or raise AwsError.
+
+    The call takes a fraction of a millisecond.
+    """
     return frozenset(_macs().values())
 
 
 def _macs() -> dict[str, str]:
-    # The kernel of this network namespace is asked; /sys may show another one's devices.
+    # Query the kernel for this network namespace, because /sys may show the devices of another namespace.
     try:
-        found = psutil.net_if_addrs()
-    except OSError as error:  # for want of descriptors, say
-        text = f"this machine's devices can't be listed: {error}"
+        addresses_by_device = psutil.net_if_addrs()
+    except OSError as error:  # For example, the process has run out of file descriptors.
+        text = f"cannot list this host's network devices: {error}"
         raise AwsError(AwsFault.SERVER, OPERATION, type(error).__name__, text=text) from error
     return {
         device: address.address.lower()
-        for device, addresses in found.items()
+        for device, addresses in addresses_by_device.items()
         for address in addresses
         if address.family == psutil.AF_LINK
     }
 
 
 def read_machine(timeout_s: float) -> Machine:
-    """Ask IMDSv2; blocks for up to `timeout_s` at each of a few requests. Raises AwsError."""
+    """Read the identity of this instance from IMDSv2, or raise AwsError.
+
+    The function makes a few requests and blocks for up to `timeout_s` on each.
+    """
     return _connected(timeout_s, _read)
 
 
 def read_account(timeout_s: float) -> tuple[str, str]:
-    """The account's number and the region of this instance; otherwise as `read_machine`."""
+    """Read the AWS account ID and the region of this instance from IMDSv2, or raise AwsError.
+
+    The function blocks for up to `timeout_s` on each request.
+    """
     return _connected(timeout_s, _read_account)
 
 
 def read_pages(names: Iterable[str], timeout_s: float) -> dict[str, str]:
-    """Pages about this instance, by name, but for those that aren't there; otherwise as `read_machine`."""
+    """Read the given paths below /latest/meta-data from IMDSv2, and return their contents by path.
+
+    Paths that do not exist are omitted. Block for up to `timeout_s` on each request, and raise AwsError on
+    failure.
+    """
 
     def read(connection: http.client.HTTPConnection) -> dict[str, str]:
-        token, pages = _token(connection), dict[str, str]()
+        token, contents = _token(connection), dict[str, str]()
         for name in names:
             try:
-                pages[name] = _ask(connection, "GET", f"/latest/meta-data/{name}", token)
+                contents[name] = _ask(connection, "GET", f"/latest/meta-data/{name}", token)
             except AwsError as error:
                 if error.code != MISSING:
                     raise
-        return pages
+        return contents
 
     return _connected(timeout_s, read)
 
 
 def answers(timeout_s: float) -> bool:
-    """Whether this thread can connect to it; nothing is asked. Blocks for that time at most."""
+    """Return whether the calling thread can open a TCP connection to IMDS within `timeout_s`.
+
+    The function blocks and sends no request.
+    """
     try:
         endpoint = urlsplit(_url())
         socket.create_connection((endpoint.hostname or "", endpoint.port or 80), timeout_s).close()
@@ -124,7 +142,10 @@ def answers(timeout_s: float) -> bool:
 
 
 def require_no_role(timeout_s: float) -> None:
-    """Return if this instance certainly has no role; otherwise as `read_machine`."""
+    """Confirm with IMDSv2 that this instance has no IAM role. Raise AwsError if it has one or if IMDS fails.
+
+    The function blocks for up to `timeout_s` on each request.
+    """
     _connected(timeout_s, _require_no_role)
 
 
@@ -135,7 +156,7 @@ def _require_no_role(connection: http.client.HTTPConnection) -> None:
         if error.code != MISSING:
             raise
         return
-    text = f"there are no credentials of the role {role} yet"
+    text = f"the credentials of the role {role} are not available yet"
     raise AwsError(AwsFault.SERVER, OPERATION, "NoCredentials", text=text)
 
 
@@ -146,16 +167,16 @@ def _connected(timeout_s: float, read: Callable[[http.client.HTTPConnection], T]
         endpoint = urlsplit(url)
         connection.host, connection.port = endpoint.hostname or "", endpoint.port or 80
         return read(connection)
-    except (OSError, ValueError, http.client.HTTPException) as error:  # ValueError: of a wrong endpoint
-        code, text = type(error).__name__, f"{url} doesn't answer: {error}"
+    except (OSError, ValueError, http.client.HTTPException) as error:  # ValueError: a malformed endpoint URL
+        code, text = type(error).__name__, f"no response from {url}: {error}"
         raise AwsError(AwsFault.NETWORK, OPERATION, code, text=text, step=UNREACHABLE_STEP) from error
     finally:
         connection.close()
 
 
 def _url() -> str:
-    by_ipv6 = os.environ.get(MODE_VARIABLE, "").lower() == "ipv6"
-    return os.environ.get(ENDPOINT_VARIABLE) or (IPV6_ENDPOINT if by_ipv6 else DEFAULT_ENDPOINT)
+    use_ipv6 = os.environ.get(MODE_VARIABLE, "").lower() == "ipv6"
+    return os.environ.get(ENDPOINT_VARIABLE) or (IPV6_ENDPOINT if use_ipv6 else DEFAULT_ENDPOINT)
 
 
 def _read_account(connection: http.client.HTTPConnection) -> tuple[str, str]:
@@ -164,34 +185,37 @@ def _read_account(connection: http.client.HTTPConnection) -> tuple[str, str]:
         document = json.loads(text)
         return str(document["accountId"]), str(document["region"])
     except (ValueError, TypeError, KeyError) as error:
-        what = "the instance identity document can't be read"
-        raise AwsError(AwsFault.SERVER, OPERATION, "Unreadable", text=what, step=UNREACHABLE_STEP) from error
+        reason = "cannot parse the instance identity document"
+        raise AwsError(
+            AwsFault.SERVER, OPERATION, "Unreadable", text=reason, step=UNREACHABLE_STEP
+        ) from error
 
 
 def _token(connection: http.client.HTTPConnection) -> dict[str, str]:
-    life = {"X-aws-ec2-metadata-token-ttl-seconds": str(TOKEN_LIFE_S)}
-    return {"X-aws-ec2-metadata-token": _ask(connection, "PUT", "/latest/api/token", life)}
+    ttl_header = {"X-aws-ec2-metadata-token-ttl-seconds": str(TOKEN_LIFE_S)}
+    return {"X-aws-ec2-metadata-token": _ask(connection, "PUT", "/latest/api/token", ttl_header)}
 
 
 def _read(connection: http.client.HTTPConnection) -> Machine:
     token = _token(connection)
 
-    def page(name: str) -> str:
+    def get(name: str) -> str:
         return _ask(connection, "GET", f"/latest/meta-data/{name}", token)
 
     def interfaces() -> Iterator[tuple[str, str]]:
-        for line in page("network/interfaces/macs/").splitlines():
+        for line in get("network/interfaces/macs/").splitlines():
             mac = line.strip("/")
             try:
-                yield mac.lower(), page(f"network/interfaces/macs/{mac}/interface-id")
-            except AwsError as error:  # one that has left is listed for minutes, with nothing below it
+                yield mac.lower(), get(f"network/interfaces/macs/{mac}/interface-id")
+            # A detached interface stays listed for minutes, without its attributes.
+            except AwsError as error:
                 if error.code != MISSING:
                     raise
 
     return Machine(
-        instance_id=page("instance-id"),
-        region=page("placement/region"),
-        availability_zone=page("placement/availability-zone"),
+        instance_id=get("instance-id"),
+        region=get("placement/region"),
+        availability_zone=get("placement/availability-zone"),
         interfaces=dict(interfaces()),
     )
 
@@ -202,9 +226,9 @@ def _ask(connection: http.client.HTTPConnection, method: str, path: str, headers
     body = reply.read(LONGEST_PAGE).decode("latin1").strip()
     if reply.status == 200 and body:
         return body
-    unsure = reply.status >= 500 or reply.status == 200  # an empty page is no answer either
-    kind = AwsFault.SERVER if unsure else AwsFault.REFUSED
-    text = f"{method} {path} was answered with {reply.status}{'' if body else ' and nothing more'}"
-    if reply.status == TOO_MANY_REQUESTS:  # of all processes of this machine together
+    transient = reply.status >= 500 or reply.status == 200  # An empty body also counts as a server error.
+    kind = AwsFault.SERVER if transient else AwsFault.REFUSED
+    text = f"{method} {path} returned HTTP {reply.status}{'' if body else ' with an empty body'}"
+    if reply.status == TOO_MANY_REQUESTS:  # All processes on this host share the IMDS rate limit.
         raise AwsError(AwsFault.THROTTLED, OPERATION, str(reply.status), text=text)
     raise AwsError(kind, OPERATION, str(reply.status), text=text, step=UNREACHABLE_STEP)

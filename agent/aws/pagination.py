@@ -1,7 +1,7 @@
-"""EC2's lists, each as one answer, whether it comes on one page or on many.
+"""Fetches all pages of an EC2 list operation and merges them into one response.
 
-In an account with very many things EC2 refuses a list that isn't asked for in pages, or never finishes it.
-Source: the EC2 developer guide, "Pagination".
+In an account with very many objects, an unpaginated list request is rejected or never completes. Source: the
+EC2 developer guide, "Pagination".
 """
 
 from __future__ import annotations
@@ -12,39 +12,46 @@ from typing import Any
 
 from agent.aws.errors import AwsError, AwsFault
 
-PAGE = 100  # the most that every list allows on a page
-MOST_PAGES = 50  # then the search is too wide
-AGAIN_S = 0.2  # before a page that was throttled is asked for once more
+PAGE = 100  # the largest page size that every list operation accepts
+MOST_PAGES = 50  # A query that returns more pages is rejected as too broad.
+AGAIN_S = 0.2  # the delay before the single retry of a throttled page
 TOKEN, LENGTH = "NextToken", "MaxResults"
 
 Ask = Callable[[Mapping[str, Any]], Awaitable[dict[str, Any]]]
 
 
 async def whole(takes: Collection[str], parameters: Mapping[str, Any], ask: Ask) -> dict[str, Any]:
-    """All pages of what `ask` is answered; `takes`: the parameters that the operation knows.
+    """Fetch every page with `fetch_page` and return the merged response, or raise AwsError.
 
-    A caller that names pages itself gets those alone. Raises AwsError.
+    `accepted_parameters` are the parameter names that the operation accepts. If `parameters` already contains
+    NextToken or MaxResults, the caller handles pagination itself and gets only that page.
     """
     if parameters.keys() & {TOKEN, LENGTH}:
         return await ask(parameters)
-    if {TOKEN, LENGTH} <= set(takes) and parameters.keys() <= {"Filters"}:  # EC2 takes it beside no ids
+    # EC2 rejects MaxResults in a request that names object IDs.
+    if {TOKEN, LENGTH} <= set(takes) and parameters.keys() <= {"Filters"}:
         parameters = {**parameters, LENGTH: PAGE}
-    found: dict[str, Any] = {}
+    merged: dict[str, Any] = {}
     for _ in range(MOST_PAGES):
         try:
             page = await ask(parameters)
         except AwsError as error:
-            if not (found and error.kind is AwsFault.THROTTLED):
+            if not (merged and error.kind is AwsFault.THROTTLED):
                 raise
-            await asyncio.sleep(AGAIN_S)  # once: else who calls would ask for all pages before it again
+            # Retry once here, because a retry by the caller would fetch all earlier pages again.
+            await asyncio.sleep(AGAIN_S)
             page = await ask(parameters)
         token = page.pop(TOKEN, None)
         for name, value in page.items():
-            found[name] = found.get(name, []) + value if isinstance(value, list) else value
+            merged[name] = merged.get(name, []) + value if isinstance(value, list) else value
         if not token:
-            return found
+            return merged
         parameters = {**parameters, TOKEN: token}
-    text = f"more than {MOST_PAGES} pages"
+    text = f"the result has more than {MOST_PAGES} pages"
     raise AwsError(
-        AwsFault.REFUSED, "EC2's list", "TooMany", text=text, step="limit the search, by a tag or to one VPC"
+        AwsFault.REFUSED,
+        "EC2 list request",
+        "TooMany",
+        text=text,
+        step="restrict the query to a tag or to one VPC",
     )

@@ -1,4 +1,4 @@
-"""AWS's own divisions of the world, as botocore's list has them."""
+"""Maps AWS regions to partitions (such as "aws" or "aws-cn") using botocore's partition data."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from typing import Any
 
 import msgspec
 
-USUAL = "aws"  # where most regions are, and those that the list doesn't know
+USUAL = "aws"  # the partition of most regions, also used for regions that botocore does not know
 
 
 @cache
 def _listed() -> list[dict[str, Any]]:
     file = resources.files("botocore") / "data/partitions.json"
-    listed: list[dict[str, Any]] = msgspec.json.decode(file.read_bytes())["partitions"]
-    return listed
+    partitions: list[dict[str, Any]] = msgspec.json.decode(file.read_bytes())["partitions"]
+    return partitions
 
 
 def partition_of(region: str) -> str:
-    """What ARNs of that region begin with after "arn:", e.g. "aws-cn"."""
-    for each in _listed():
-        if region in each["regions"] or re.match(each["regionRegex"], region):
-            return str(each["id"])
+    """Return the partition of `region`, such as "aws-cn", which follows "arn:" in its ARNs."""
+    for partition in _listed():
+        if region in partition["regions"] or re.match(partition["regionRegex"], region):
+            return str(partition["id"])
     return USUAL

@@ -1,7 +1,8 @@
-"""From permissions to one IAM policy document: merged, sorted, and the same for the same permissions.
+"""Builds one IAM policy document from `Permission` objects. The output is merged, sorted and deterministic.
 
-Keeps: exactly the pairs of action and resource that were asked for are allowed, each under its own
-conditions; nothing is widened to make the document shorter.
+Invariants:
+- The policy allows exactly the requested pairs of action and resource, each under its own conditions. No
+  permission is widened to shorten the document.
 """
 
 from __future__ import annotations
@@ -15,62 +16,65 @@ from typing import Any
 from agent.aws.partitions import partition_of
 from recovery_kits.contract import Permission
 
-LONGEST_INLINE = 10_240  # characters of all inline policies of a role, white space left out
+LONGEST_INLINE = 10_240  # IAM's limit for all inline policies of a role, in non-whitespace characters
 ANYTHING = frozenset({"*"})
-_LOOKING = ("Describe", "Get", "List", "Search")  # how the names of actions begin that change nothing
+_LOOKING = ("Describe", "Get", "List", "Search")  # name prefixes of read-only actions
 
 
 @dataclass(frozen=True, kw_only=True)
 class Home:
-    """What the {region} and {account} of ARNs stand for; "*": not known, so any."""
+    """The values for the {region} and {account} placeholders in ARNs. An unknown value is "*" (any)."""
 
     region: str = "*"
     account: str = "*"
 
     @property
     def partition(self) -> str:
-        """AWS's own division of the world, by the region's name; IAM takes no "*" here."""
+        """Return the AWS partition of the region. IAM does not accept "*" as the partition of an ARN."""
         return partition_of(self.region)
 
     def fill(self, arn: str) -> str:
-        """The ARN with its placeholders filled in."""
+        """Return `arn` with its {partition}, {region} and {account} placeholders substituted."""
         for name in ("partition", "region", "account"):
             arn = arn.replace(f"{{{name}}}", getattr(self, name))
         return arn
 
 
 def document(permissions: Iterable[Permission], home: Home) -> dict[str, Any]:
-    """The policy that allows exactly this."""
-    reasons, resources = _by_action(permissions, home)
+    """Return the IAM policy document that allows exactly `permissions`."""
+    sids, resources = _by_action(permissions, home)
     merged: dict[tuple[frozenset[str], str], list[str]] = defaultdict(list)
     for (action, condition), arns in resources.items():
         merged[frozenset(arns) if "*" not in arns else ANYTHING, condition].append(action)
     statements = [
-        _statement(actions, arns, json.loads(condition), [reasons[each, condition] for each in actions])
+        _statement(actions, arns, json.loads(condition), [sids[action, condition] for action in actions])
         for (arns, condition), actions in merged.items()
     ]
-    statements.sort(key=lambda each: (each["Sid"], each["Action"], each["Resource"]))
+    statements.sort(key=lambda statement: (statement["Sid"], statement["Action"], statement["Resource"]))
     _number(statements)
     return {"Version": "2012-10-17", "Statement": statements}
 
 
 def size(policy: Mapping[str, Any]) -> int:
-    """Its length as IAM counts it."""
+    """Return the length of a policy as IAM counts it, which excludes whitespace."""
     return len("".join(json.dumps(policy).split()))
 
 
 def _by_action(
     permissions: Iterable[Permission], home: Home
 ) -> tuple[dict[tuple[str, str], set[str]], dict[tuple[str, str], set[str]]]:
-    """Why, and on what, for each action under each condition (as JSON, which compares and sorts)."""
-    reasons: dict[tuple[str, str], set[str]] = defaultdict(set)
+    """Group the permissions by (action, condition), and return the statement IDs and the ARNs of each group.
+
+    A condition is represented as canonical JSON so that it can be compared and sorted.
+    """
+    sids: dict[tuple[str, str], set[str]] = defaultdict(set)
     resources: dict[tuple[str, str], set[str]] = defaultdict(set)
-    for each in permissions:
-        condition = json.dumps(_plain(each.conditions), sort_keys=True)
-        for action in each.actions:
-            reasons[action, condition].add(each.why)
-            resources[action, condition].update(map(home.fill, each.resources))
-    return reasons, resources
+    for permission in permissions:
+        condition = json.dumps(_plain(permission.conditions), sort_keys=True)
+        for action in permission.actions:
+            sids[action, condition].add(permission.why)
+            resources[action, condition].update(map(home.fill, permission.resources))
+    return sids, resources
 
 
 def _plain(conditions: Mapping[str, Mapping[str, str | Sequence[str]]]) -> dict[str, Any]:
@@ -83,9 +87,9 @@ def _plain(conditions: Mapping[str, Mapping[str, str | Sequence[str]]]) -> dict[
 def _statement(
     actions: list[str], resources: Set[str], condition: dict[str, Any], reasons: list[set[str]]
 ) -> dict[str, Any]:
-    looks_only = all(action.partition(":")[2].startswith(_LOOKING) for action in actions)
-    plain = looks_only and resources == ANYTHING and not condition
-    sid = "Look" if plain else "And".join(sorted(set().union(*reasons)))
+    read_only = all(action.partition(":")[2].startswith(_LOOKING) for action in actions)
+    unrestricted_read = read_only and resources == ANYTHING and not condition
+    sid = "Look" if unrestricted_read else "And".join(sorted(set().union(*reasons)))
     statement: dict[str, Any] = {
         "Sid": sid,
         "Effect": "Allow",
@@ -96,9 +100,9 @@ def _statement(
 
 
 def _number(statements: list[dict[str, Any]]) -> None:
-    """Give each statement an id of its own, as IAM wants it."""
+    """Append a number to each repeated statement ID (Sid), because IAM requires them to be unique."""
     seen: dict[str, int] = defaultdict(int)
-    for each in statements:
-        seen[each["Sid"]] += 1
-        if seen[each["Sid"]] > 1:
-            each["Sid"] += str(seen[each["Sid"]])
+    for statement in statements:
+        seen[statement["Sid"]] += 1
+        if seen[statement["Sid"]] > 1:
+            statement["Sid"] += str(seen[statement["Sid"]])

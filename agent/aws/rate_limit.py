@@ -1,7 +1,8 @@
-"""A limit of our own on how often AWS is called: a fault in one kit must not use up the account's.
+"""Client-side rate limiting of AWS calls, so that a faulty kit cannot exhaust the account's API quota.
 
-AWS counts the calls of an account and region, for each kind of call in a bucket: EC2 gives 100 at once and
-20 a second for those that describe, 50 and 5 for those that change (EC2 API reference, "Request throttling").
+AWS throttles each account and region with one token bucket per category of call. EC2 allows a burst of 100
+and 20 per second for Describe calls, and a burst of 50 and 5 per second for mutating calls (EC2 API
+reference, "Request throttling").
 """
 
 from __future__ import annotations
@@ -13,26 +14,32 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, kw_only=True)
 class Rate:
-    """So many at once, and so many a second in the long run."""
+    """The parameters of a token bucket: its capacity (`burst`) and its refill rate in requests per second."""
 
     burst: int
     per_s: float
 
 
-READS = Rate(burst=50, per_s=10.0)  # half of EC2's: the other nodes and everybody else have the rest
-CHANGES = Rate(burst=50, per_s=5.0)  # as EC2: a failover isn't to be slower than AWS itself would be
-ROUTE53 = Rate(burst=10, per_s=2.0)  # reads and changes: a whole account has 10 a second, in all regions
+READS = Rate(burst=50, per_s=10.0)  # half of EC2's quota, leaving the rest to other nodes and clients
+CHANGES = Rate(burst=50, per_s=5.0)  # EC2's full quota, so that this limit does not slow a failover
+# Covers reads and changes. The account's quota is 10 per second across all regions.
+ROUTE53 = Rate(burst=10, per_s=2.0)
 
 
 class Bucket:
-    """Tokens that fill up again. Who comes when it is empty is told how long to wait, in order of coming."""
+    """A token bucket. When it is empty, callers reserve future tokens in FIFO order and get a time to
+    wait.
+    """
 
     def __init__(self, rate: Rate, clock_s: Callable[[], float] = time.monotonic) -> None:
         self.rate, self._clock_s = rate, clock_s
         self._tokens, self._at_s = float(rate.burst), clock_s()
 
     def take(self, patience_s: float) -> float | None:
-        """Take a token: how long to wait for it, in seconds; None, and none is taken, if that is too long."""
+        """Reserve a token and return the number of seconds to wait before using it.
+
+        Return None and reserve nothing if the wait would exceed `max_wait_s`.
+        """
         now_s = self._clock_s()
         self._tokens = min(self.rate.burst, self._tokens + (now_s - self._at_s) * self.rate.per_s)
         self._at_s = now_s

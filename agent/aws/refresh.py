@@ -1,7 +1,9 @@
-"""What is done for an AWS session beside its calls, so that no call has to wait for it.
+"""Refreshes an AWS session's credentials and instance identity in the background, so that calls need not
+wait.
 
-Every LOOK_EVERY_S, from memory and the kernel alone, it looks whether credentials end soon or a network
-interface came or went since this machine's identity was read; only then is anybody asked.
+Every `POLL_INTERVAL_S`, the task checks whether credentials are due for a refresh, and whether a network
+interface has been added or removed since the instance identity was read. These checks use only memory and the
+kernel. IMDS or STS is contacted only if a refresh is needed.
 """
 
 from __future__ import annotations
@@ -13,13 +15,13 @@ from collections.abc import Awaitable, Callable
 from agent.aws.errors import AwsError
 
 LOOK_EVERY_S = 10.0
-AGAIN = 5  # reads after a link changed: IMDS may hear of an interface later than the kernel
+AGAIN = 5  # the number of IMDS reads after an interface change, because IMDS may lag behind the kernel
 
 _log = logging.getLogger(__name__)
 
 
 class Upkeep:
-    """Looks after one session until cancelled. A failure is told once, and tried again."""
+    """The background refresh task of one AWS session. A failed refresh is logged once and retried."""
 
     def __init__(
         self,
@@ -27,27 +29,35 @@ class Upkeep:
         links_changed: Callable[[], bool],
         refresh: Callable[[], Awaitable[object]],
     ) -> None:
-        """`renewals`: what is due now, by whose credentials they are."""
+        """Create the refresher.
+
+        `renewals` returns a refresh function for each set of credentials that is due, keyed by the name of
+        the identity. `refresh` rereads the instance identity after `links_changed` has returned true.
+        """
         self._renewals, self._links_changed, self._refresh = renewals, links_changed, refresh
         self._again = 0
         self._failing = set[str]()
 
     async def run(self) -> None:
-        """Look again and again."""
+        """Call `poll` every `POLL_INTERVAL_S` until cancelled."""
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
             await self.look()
 
     async def look(self) -> None:
-        """Do what is due."""
-        for whose, renew in self._renewals().items():
-            await self._try(f"credentials of {whose} can't be renewed; they work until they expire", renew)
+        """Refresh the credentials that are due, and reread the instance identity after an interface
+        change.
+        """
+        for identity, renew in self._renewals().items():
+            await self._try(
+                f"cannot renew the AWS credentials of {identity}; they remain valid until they expire", renew
+            )
         if self._links_changed():
             self._again = AGAIN
         if self._again:
             self._again -= 1
             await self._try(
-                "a network interface changed, and this machine's data can't be read again", self._refresh
+                "cannot reread the instance metadata after a network interface changed", self._refresh
             )
 
     async def _try(self, trouble: str, work: Callable[[], Awaitable[object]]) -> None:

@@ -1,4 +1,5 @@
-"""What AWS announces of this instance: its reboot, its retirement, the end of a Spot instance.
+"""Reads the events that AWS has scheduled for this instance, such as a reboot, retirement or Spot
+interruption.
 
 Source: the EC2 user guide, "Scheduled events for your instances" and "Spot Instance interruption notices".
 """
@@ -19,30 +20,35 @@ SCHEDULED, SPOT = "events/maintenance/scheduled", "spot/instance-action"
 
 @dataclass(frozen=True, kw_only=True)
 class Announcement:
-    """One event to come; times in seconds since the epoch."""
+    """A scheduled maintenance event or Spot interruption of this instance. Times are in seconds since the
+    epoch.
+    """
 
     id: str
     code: str  # "system-reboot", "instance-retirement", "spot-terminate", …
-    begins: float
-    ends: float  # the latest that it begins, or the same as `begins` where AWS says no more
+    begins: float  # the earliest start time (NotBefore)
+    ends: float  # the end of the event's window (NotAfter), or `begins` if AWS gives none
 
 
 def read_announcements(timeout_s: float = 1.0) -> tuple[Announcement, ...]:
-    """Ask IMDSv2; blocks for up to `timeout_s` at each of three requests. Raises AwsError."""
-    pages = read_pages((SCHEDULED, SPOT), timeout_s)
+    """Read this instance's scheduled events and Spot interruption notice from IMDSv2, or raise AwsError.
+
+    The function makes three requests and blocks for up to `timeout_s` on each.
+    """
+    metadata = read_pages((SCHEDULED, SPOT), timeout_s)
     try:
-        return tuple(_announced(pages))
+        return tuple(_announced(metadata))
     except (ValueError, TypeError, KeyError) as error:
-        text = f"what is announced of this instance can't be read: {error!r}"
+        text = f"cannot parse the scheduled events of this instance: {error!r}"
         raise AwsError(AwsFault.SERVER, OPERATION, "Unreadable", text=text) from error
 
 
 def _announced(pages: Mapping[str, str]) -> Iterator[Announcement]:
-    for each in json.loads(pages.get(SCHEDULED, "[]")):
-        if each["State"] == "active":
-            begins = parsedate_to_datetime(each["NotBefore"]).timestamp()
-            ends = parsedate_to_datetime(each["NotAfter"]).timestamp() if each.get("NotAfter") else begins
-            yield Announcement(id=each["EventId"], code=each["Code"], begins=begins, ends=ends)
+    for event in json.loads(pages.get(SCHEDULED, "[]")):
+        if event["State"] == "active":
+            begins = parsedate_to_datetime(event["NotBefore"]).timestamp()
+            ends = parsedate_to_datetime(event["NotAfter"]).timestamp() if event.get("NotAfter") else begins
+            yield Announcement(id=event["EventId"], code=event["Code"], begins=begins, ends=ends)
     if SPOT in pages:
         spot = json.loads(pages[SPOT])
         at = datetime.fromisoformat(spot["time"]).timestamp()

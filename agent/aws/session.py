@@ -1,13 +1,17 @@
-"""One AWS session, for all kits of an agent or for its arbiter: bounded in time, threads and memory.
+"""An asyncio interface to AWS with bounded time, threads and memory.
 
-Its invariants:
-- no call keeps its caller for longer than its time limit, even where the thread behind it hangs
-  (slow DNS, a trickled reply); such a thread keeps its slot until it ends;
-- at most THREADS calls are under way, and who finds no free slot in time is told so;
-- a client is made once: whoever needs it while it is being made waits for the same thread;
-- nothing is retried here: who calls knows whether it still may act;
-- what changes something that stands for who runs a hierarchy is sent by an authority only, asked again
-  when the thread gets to it: its caller may have given up long ago, and another node may have taken over.
+An agent uses one session for all of its kits, and separate sessions for purposes such as the arbiter.
+
+Invariants:
+- No call keeps its caller waiting beyond its timeout, even if the worker thread hangs (slow DNS, or a
+  response that arrives very slowly). A hung thread holds its slot until it finishes.
+- At most `THREADS` calls are in flight. A caller that gets no free slot before its timeout receives an error.
+- Each client is created once. Concurrent callers wait for the same worker thread to create it.
+- The session does not retry failed calls, except for one throttled page of a list, because only the caller
+  knows whether it is still allowed to act.
+- A mutating call to a service that reflects the ownership of a hierarchy requires an `Authority`. The worker
+  thread checks it again before sending, because the caller may have timed out long ago and another node may
+  have taken over.
 """
 
 from __future__ import annotations
@@ -36,22 +40,28 @@ if TYPE_CHECKING:
     from agent.aws.setup import CallLimits
 
 T = TypeVar("T")
-Caller = tuple[Service, str | None]  # a client's service, and the ARN of the role that it calls as
-BY_AUTHORITY = frozenset({"ec2", "route53", "elbv2"})  # what stands for who runs a hierarchy lives there
-THREADS = 16  # also the pooled connections: as many route tables can be changed at once
-PATIENCE_S = 2.0  # how long a call waits for the session's own limit on calls a second
-GRACE_S = 0.5  # what a call may take beyond its connect and read time-outs
-RENEW_LIMIT_S = 10.0  # of credentials: nothing waits for them
-LOAD_LIMIT_S = 20.0  # loading botocore takes 0.5 s on an idle machine
-METADATA_TIMEOUT_S = 1.0  # each request: it is answered on the same host
-METADATA_LIMIT_S = 3.0
-LISTED_WITHIN_S = 60.0  # IMDS has heard of an interface up to 30 s after the kernel
-SESSION_NAME_REST, SESSION_NAME_LENGTH = re.compile(r"[^A-Za-z0-9_+=,.@-]"), 64  # what STS takes
-READING = ("describe_", "get_", "list_", "search_")  # how operations begin that change nothing
+Caller = tuple[Service, str | None]  # a service and the ARN of the assumed role, if any
+# The services whose objects, such as routes and DNS records, point at the owner of a hierarchy.
+BY_AUTHORITY = frozenset({"ec2", "route53", "elbv2"})
+THREADS = 16  # Also the connection pool size, so this many route tables can be changed concurrently.
+PATIENCE_S = 2.0  # the longest that a call waits for the client-side rate limiter
+GRACE_S = 0.5  # the time that a call may take in addition to its connect and read timeouts
+RENEW_LIMIT_S = 10.0  # for a background refresh of credentials, which delays no call
+LOAD_LIMIT_S = 20.0  # Loading botocore takes 0.5 s on an idle host.
+METADATA_TIMEOUT_S = 1.0  # for each IMDS request, which the physical host serves locally
+METADATA_LIMIT_S = 3.0  # for all IMDS requests that read the instance identity
+LISTED_WITHIN_S = 60.0  # IMDS has been seen to list a new interface up to 30 s later than the kernel.
+# The characters that STS rejects in a role session name, and the maximum length of that name.
+SESSION_NAME_REST, SESSION_NAME_LENGTH = re.compile(r"[^A-Za-z0-9_+=,.@-]"), 64
+READING = ("describe_", "get_", "list_", "search_")  # name prefixes of read-only operations
 
 
 class AwsSession:
-    """The `Aws` of recovery_kits.contract. Make it inside the event loop's thread, `close` it at the end."""
+    """An asyncio AWS session that implements `recovery_kits.contract.Aws` by running botocore in worker
+    threads.
+
+    Create it in the event loop's thread, and call `close` when it is no longer needed.
+    """
 
     def __init__(
         self,
@@ -65,12 +75,19 @@ class AwsSession:
         route53: Rate = ROUTE53,
         precede: Callable[[], None] | None = None,
     ) -> None:
-        """`name` is what CloudTrail shows beside a role that this node assumes, e.g. "demo.db-01".
+        """Create a session for `region`, or for this instance's region if that is None.
 
-        `reads` and `changes` bound how often each of EC2 and the load balancers is called, `route53` how
-        often that is: their quotas are the account's. An arbiter's table is the cluster's own, and a vote
-        mustn't wait: its calls are made in threads of their own that begin with `precede`; loading what they
-        need is not.
+        `name`, such as "demo.db-01", is the role session name that CloudTrail shows when this node assumes a
+        role.
+
+        `reads` and `changes` limit the rate of calls to EC2 and, separately, to Elastic Load Balancing.
+        `route53` limits the rate of calls to Route 53. These services are rate-limited because the whole
+        account shares their quotas. Other services are not: an arbiter's table belongs to the cluster, and a
+        vote must not be delayed.
+
+        If `precede` is given, API calls run in a dedicated thread pool whose threads call `precede` when they
+        start, for example to raise their priority. Clients, credentials and metadata still load in the
+        ordinary pool.
         """
         self._name = SESSION_NAME_REST.sub("-", name)[:SESSION_NAME_LENGTH]
         self._buckets = {
@@ -80,7 +97,7 @@ class AwsSession:
             ("elbv2", False): Bucket(changes),
         }
         self._buckets["route53", True] = self._buckets["route53", False] = Bucket(route53)
-        self._region = region  # None: this instance's
+        self._region = region  # None selects this instance's region.
         self._connect_s, self._read_s = connect_timeout_ms / 1_000, read_timeout_ms / 1_000
         self._threads = self._callers = ThreadPoolExecutor(THREADS, thread_name_prefix="aws")
         if precede is not None:
@@ -89,32 +106,35 @@ class AwsSession:
         self._under_way: set[asyncio.Future[Any]] = set()
         self._reading = asyncio.Lock()
         self._clients: dict[Caller, Client] = {}
-        self._making: dict[Caller, asyncio.Future[Client]] = {}  # until the thread ends, whoever waits
-        self._kept: dict[
-            str | None, KeptCredentials
-        ] = {}  # credentials by the role's ARN; None: the node's own
-        self._keeping = threading.Lock()  # `_kept` is filled in threads
+        # Clients that are being created. An entry stays until its thread finishes, even if no caller waits.
+        self._making: dict[Caller, asyncio.Future[Client]] = {}
+        # Credentials by role ARN. The key None holds the node's own credentials.
+        self._kept: dict[str | None, KeptCredentials] = {}
+        self._keeping = threading.Lock()  # Worker threads add entries to `_credentials_by_role`.
         self._machine: Machine | None = None
-        self._links = frozenset[str]()  # there were when the machine was read
-        self._came_s: dict[str, float] = {}  # when each of them was first seen; the first ones: long ago
+        self._links = frozenset[str]()  # the host's MAC addresses when `_machine` was read
+        # The monotonic time at which each MAC address was first seen, or -inf for those of the first read.
+        self._came_s: dict[str, float] = {}
         self._upkeep: asyncio.Task[None] | None = None
 
     @property
     def under_way(self) -> int:
-        """How many threads are at work, also for callers that have given up."""
+        """Return the number of calls running in worker threads, including those whose callers have timed
+        out.
+        """
         return len(self._under_way)
 
     @property
     def endpoint(self) -> str | None:
-        """Where EC2 calls go; None before the first."""
+        """Return the EC2 endpoint URL, or None if the EC2 client has not been created yet."""
         client = self._clients.get(("ec2", None))
         return client.endpoint if client else None
 
     async def warm_up(self, services: Iterable[Service] = ("ec2",)) -> None:
-        """Load what the first call of each of these services needs, before it is urgent.
+        """Preload the clients of `services` and the instance identity, so that the first real call is fast.
 
-        Raises AwsError when this machine's identity or the credentials can't be had; later calls
-        try again by themselves.
+        Raise AwsError if the instance identity or the credentials are unavailable. Later calls then try to
+        load them again.
         """
         for service in services:
             await self.load(service)
@@ -128,7 +148,10 @@ class AwsSession:
         role: str | None = None,
         **parameters: Any,
     ) -> dict[str, Any]:
-        """Call e.g. "replace_route" once; raises AwsError. See recovery_kits.contract.Ec2."""
+        """Call an EC2 operation, such as "replace_route", without retrying. Raise AwsError on failure.
+
+        `recovery_kits.contract.Ec2` describes the arguments.
+        """
         return await self.call("ec2", operation, authority=authority, role=role, **parameters)
 
     async def call(
@@ -140,56 +163,66 @@ class AwsSession:
         role: str | None = None,
         **parameters: Any,
     ) -> dict[str, Any]:
-        """Call e.g. "put_item" once; raises AwsError. See recovery_kits.contract.Aws.
+        """Call an operation of an AWS service, such as "put_item", without retrying. Raise AwsError on
+        failure.
 
-        A streamed "Body" comes as bytes (see Client.call), a list of EC2's whole (see agent.aws.pagination).
+        `recovery_kits.contract.Aws` describes the arguments. A streamed "Body" is returned as bytes (see
+        `Client.call`). The pages of an EC2 list are merged into one response (see `agent.aws.pagination`).
         """
-        reading = operation.startswith(READING)
-        if service in BY_AUTHORITY and authority is None and not reading:
-            raise TypeError(f"{operation} changes something: name the authority by which it is sent")
-        limit_s = self._connect_s + self._read_s + GRACE_S
+        read_only = operation.startswith(READING)
+        if service in BY_AUTHORITY and authority is None and not read_only:
+            raise TypeError(f"{operation} is a mutating operation and requires the `authority` argument")
+        timeout_s = self._connect_s + self._read_s + GRACE_S
 
-        async def ask(parameters: Mapping[str, Any]) -> dict[str, Any]:
+        async def send(parameters: Mapping[str, Any]) -> dict[str, Any]:
             if service in BY_AUTHORITY:
-                await self._wait_turn(service, operation, reading=reading)
+                await self._wait_turn(service, operation, reading=read_only)
             client = await self.load(service, role)
             call = partial(client.call, operation, parameters, authority)
-            return await self._in_thread(operation, limit_s, call, role=role, pool=self._callers)
+            return await self._in_thread(operation, timeout_s, call, role=role, pool=self._callers)
 
-        if service == "ec2" and reading:
-            return await whole((await self.load(service, role)).takes(operation), parameters, ask)
-        return await ask(parameters)
+        if service == "ec2" and read_only:
+            return await whole((await self.load(service, role)).takes(operation), parameters, send)
+        return await send(parameters)
 
     async def load(self, service: Service, role: str | None = None) -> Client:
-        """The service's client, made at its first use, its role assumed then; raises AwsError."""
+        """Return the client for `service`, creating it and assuming `role` on first use. Raise AwsError on
+        failure.
+        """
         self._look_after()
         region = self._region or (await self.identity()).region
-        caller = (service, role)
-        if client := self._clients.get(caller):
+        key = (service, role)
+        if client := self._clients.get(key):
             return client
-        if caller not in self._making:
-            making = asyncio.ensure_future(self._in_thread("load", None, lambda: self._load(caller, region)))
-            making.add_done_callback(lambda made: self._made(caller, made))
-            self._making[caller] = making
+        if key not in self._making:
+            creation = asyncio.ensure_future(self._in_thread("load", None, lambda: self._load(key, region)))
+            creation.add_done_callback(lambda future: self._made(key, future))
+            self._making[key] = creation
         try:
             async with asyncio.timeout(LOAD_LIMIT_S):
-                return await asyncio.shield(self._making[caller])
+                return await asyncio.shield(self._making[key])
         except TimeoutError as error:
-            text = f"no client within {LOAD_LIMIT_S:g} s"
+            text = f"the AWS client did not load within {LOAD_LIMIT_S:g} s"
             raise AwsError(AwsFault.NETWORK, "load", "TimedOut", text=text, role=role) from error
 
     async def identity(self) -> Machine:
-        """This machine's identity, read once; raises AwsError when IMDS can't be reached."""
+        """Return the cached instance identity, reading it from IMDS on first use. Raise AwsError if that
+        fails.
+        """
         async with self._reading:
             return self._machine or await self._read_machine()
 
     async def refresh_identity(self) -> Machine:
-        """Read it again, after a link came or went; raises AwsError and keeps the old one if IMDS is away."""
+        """Reread the instance identity from IMDS, for example after a network interface was attached or
+        detached.
+
+        If IMDS is unavailable, raise AwsError and keep the cached identity.
+        """
         async with self._reading:
             return await self._read_machine()
 
     def close(self) -> None:
-        """Let go of threads and connections; a thread that hangs ends by itself."""
+        """Release the session's threads and connections, without waiting for threads that are hung."""
         for task in (*self._under_way, *self._making.values(), self._upkeep):
             if task is not None:
                 task.cancel()
@@ -197,51 +230,59 @@ class AwsSession:
             pool.shutdown(wait=False, cancel_futures=True)
         for client in self._clients.values():
             client.close()
-        for kept in self._kept.values():
-            kept.close()
+        for credentials in self._kept.values():
+            credentials.close()
 
     async def _wait_turn(self, service: Service, operation: str, *, reading: bool) -> None:
         bucket = self._buckets[service, reading]
         wait_s = bucket.take(PATIENCE_S)
         if wait_s is None:
-            what = "reads" if reading else "changes"
-            text = f"not sent: this agent's own limit is {bucket.rate.per_s:g} {what} of {service} a second"
+            category = "read" if reading else "write"
+            text = (
+                f"the request was not sent because it exceeds this agent's rate limit of "
+                f"{bucket.rate.per_s:g} {service} {category} requests per second"
+            )
             raise AwsError(AwsFault.THROTTLED, operation, "OwnLimit", text=text)
         if wait_s > 0:
             await asyncio.sleep(wait_s)
 
     async def _read_machine(self) -> Machine:
-        links_then = links()
+        macs = links()
         now_s = time.monotonic()
-        first_s = now_s if self._came_s else -math.inf
-        self._came_s = {mac: self._came_s.get(mac, first_s) for mac in links_then}
+        first_seen_s = now_s if self._came_s else -math.inf
+        self._came_s = {mac: self._came_s.get(mac, first_seen_s) for mac in macs}
         new = frozenset(mac for mac, at_s in self._came_s.items() if now_s - at_s < LISTED_WITHIN_S)
-        read = await self._in_thread(OPERATION, METADATA_LIMIT_S, lambda: read_machine(METADATA_TIMEOUT_S))
-        self._links, self._machine = links_then, replace(read, new=new)
+        machine = await self._in_thread(OPERATION, METADATA_LIMIT_S, lambda: read_machine(METADATA_TIMEOUT_S))
+        self._links, self._machine = macs, replace(machine, new=new)
         return self._machine
 
     def _look_after(self) -> None:
-        """Begin the upkeep, which ends with the session."""
+        """Start the background refresh task unless it is already running. `close` cancels it."""
         if self._upkeep is None:
-            upkeep = Upkeep(self._renewals, self._links_changed, self.refresh_identity)
-            self._upkeep = asyncio.create_task(upkeep.run(), name="aws upkeep")
+            refresher = Upkeep(self._renewals, self._links_changed, self.refresh_identity)
+            self._upkeep = asyncio.create_task(refresher.run(), name="aws upkeep")
 
     def _renewals(self) -> dict[str, Callable[[], Awaitable[object]]]:
-        def renewal(kept: KeptCredentials) -> Callable[[], Awaitable[object]]:
-            return lambda: self._in_thread("credentials", RENEW_LIMIT_S, kept.renew, role=kept.role)
+        def renewal(credentials: KeptCredentials) -> Callable[[], Awaitable[object]]:
+            return lambda: self._in_thread(
+                "credentials", RENEW_LIMIT_S, credentials.renew, role=credentials.role
+            )
 
-        kept = list(self._kept.values())  # threads add to it
-        return {each.role or "this node": renewal(each) for each in kept if each.due}
+        cached = list(self._kept.values())  # Copy the values, because worker threads add entries.
+        return {entry.role or "this node": renewal(entry) for entry in cached if entry.due}
 
     def _links_changed(self) -> bool:
         try:
             return self._machine is not None and links() != self._links
         except AwsError:
-            return False  # it is asked again soon
+            return False  # The next poll checks again.
 
     def _load(self, caller: Caller, region: str) -> Client:
-        """Keep the client even where the caller has given up: the next one needn't load it again."""
-        from agent.aws.client import Client  # noqa: PLC0415 (costs 0.2 s: off the event loop)
+        """Create a client and cache it, so that it is reused even if the original caller has timed out.
+
+        This method blocks and runs in a worker thread.
+        """
+        from agent.aws.client import Client  # noqa: PLC0415 (takes 0.2 s, so not on the event loop)
         from agent.aws.setup import CallLimits  # noqa: PLC0415
 
         service, role = caller
@@ -264,7 +305,7 @@ class AwsSession:
     def _made(self, caller: Caller, made: asyncio.Future[Client]) -> None:
         del self._making[caller]
         if not made.cancelled():
-            made.exception()  # retrieved, also where every caller has given up
+            made.exception()  # Mark the exception as retrieved, in case every caller has timed out.
 
     async def _in_thread(
         self,
@@ -275,7 +316,10 @@ class AwsSession:
         role: str | None = None,
         pool: ThreadPoolExecutor | None = None,
     ) -> T:
-        """Run `work` in a thread, and stop waiting for it after `limit_s`; None: the caller has a limit."""
+        """Run `work` in a worker thread, and raise AwsError if it has not finished within `timeout_s`.
+
+        Pass None as the timeout only if the caller enforces its own.
+        """
         sent = False
         try:
             async with asyncio.timeout(limit_s):
@@ -284,19 +328,20 @@ class AwsSession:
                 sent = True
                 self._under_way.add(call)
                 call.add_done_callback(self._ended)
-                return await asyncio.shield(call)  # the slot is taken until the thread itself ends
+                return await asyncio.shield(call)  # The slot stays occupied until the thread finishes.
         except TimeoutError as error:
             text = (
-                f"no answer within {limit_s or 0:g} s"
+                f"no response within {limit_s or 0:g} s"
                 if sent
-                else f"not sent: {THREADS} earlier calls still wait for an answer"
+                else f"the request was not sent because {THREADS} earlier calls are still in progress"
             )
             raise AwsError(AwsFault.NETWORK, operation, "TimedOut", text=text, role=role) from error
 
     def _submit(self, operation: str, work: Callable[[], T], pool: ThreadPoolExecutor) -> Future[T]:
         try:
             return pool.submit(work)
-        except RuntimeError as error:  # this machine is out of threads; one of the pool's may still do it
+        # The host has run out of threads. An existing pool thread may still run `work`.
+        except RuntimeError as error:
             self._slots.release()
             raise AwsError(AwsFault.NETWORK, operation, "NoThread", text=str(error)) from error
 
@@ -304,4 +349,4 @@ class AwsSession:
         self._under_way.discard(call)
         self._slots.release()
         if not call.cancelled():
-            call.exception()  # retrieved: nobody else does where the caller has given up
+            call.exception()  # Mark the exception as retrieved, in case the caller has timed out.

@@ -1,4 +1,6 @@
-"""How botocore is set up here: one attempt of each call, its time-outs, its models read cheaply."""
+"""Configures botocore: a single attempt per call, timeouts, and fast, memory-efficient loading of API
+models.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +22,17 @@ from recovery_kits.contract import Service
 
 @dataclass(frozen=True, kw_only=True)
 class CallLimits:
-    """What bounds the calls of a client."""
+    """The timeouts and the connection pool size of an AWS client."""
 
     connect_timeout_s: float
     read_timeout_s: float
-    connections: int  # kept open for the calls to come
+    connections: int  # the maximum number of connections kept open for reuse
 
     def config(self) -> Config:
-        """The same for botocore. Who calls knows whether it still may: nothing is retried."""
+        """Return these limits as a botocore Config with retries disabled.
+
+        Retries are left to the caller, which alone knows whether it is still allowed to act.
+        """
         return Config(
             connect_timeout=self.connect_timeout_s,
             read_timeout=self.read_timeout_s,
@@ -38,44 +43,55 @@ class CallLimits:
 
 
 def new_session() -> Session:
-    """A botocore session, which takes proxies, endpoints, FIPS and dual stack from the environment."""
+    """Create a botocore session that reads its proxy, endpoint, FIPS and dual-stack settings from the
+    environment.
+    """
     session = Session()
     session.set_config_variable("ec2_metadata_v1_disabled", True)
-    more: str = session.get_config_variable("data_path") or ""
-    folders = [str(Path(each).expanduser()) for each in more.split(os.pathsep) if each]
+    data_path: str = session.get_config_variable("data_path") or ""
+    folders = [str(Path(folder).expanduser()) for folder in data_path.split(os.pathsep) if folder]
     session.register_component("data_loader", Models(folders, LeanModelFiles()))
     return session
 
 
-# How AWS's endpoints name those services that have another name there.
+# Endpoint prefixes of the services whose prefix differs from their botocore name.
 _AS_ENDPOINT = {"elbv2": "elasticloadbalancing", "ses": "email", "cloudwatch": "monitoring"}
-_ENDPOINTS = frozenset(_AS_ENDPOINT.get(each, each) for each in get_args(Service))
+_ENDPOINTS = frozenset(_AS_ENDPOINT.get(service, service) for service in get_args(Service))
 
 
 class Models(Loader):
-    """Finds botocore's models, without a look into the folders of AWS's 400 other services."""
+    """A botocore model loader that avoids scanning the directories of the 400 services that the agent never
+    calls.
+    """
 
     def list_available_services(self, type_name: str) -> list[str]:  # noqa: ARG002
-        """Those that an agent calls; one whose model isn't there is botocore's DataNotFoundError."""
+        """Return the AWS services that the agent uses. botocore raises DataNotFoundError if a model is
+        missing.
+        """
         return list(get_args(Service))
 
 
 class ModelFiles(JSONFileLoader):
-    """Reads botocore's models in a quarter of the time, and keeps them in less memory."""
+    """A loader for botocore's JSON model files that needs a quarter of the default loader's time and less
+    memory.
+    """
 
     def load_file(self, file_path: str) -> Any:
-        """The decoded file, whose ending isn't given; None if there is none."""
+        """Decode the model file at `file_path`, given without its extension. Return None if it does not
+        exist.
+        """
         return msgspec.json.decode(text) if (text := _read(file_path)) is not None else None
 
 
 class LeanModelFiles(ModelFiles):
-    """The same, without what an agent never uses of the two largest: that would take 8 MB.
+    """A model file loader that saves 8 MB by omitting unused parts of the EC2 model and the endpoint list.
 
-    They are decoded piece by piece: while one is, no other thread runs, not even the heartbeats'.
+    These two files are the largest. They are decoded in small pieces, because decoding holds the GIL and
+    would otherwise stall every other thread, including the one that sends heartbeats.
     """
 
     def load_file(self, file_path: str) -> Any:
-        """See `ModelFiles`."""
+        """Decode a model file, omitting unused parts if it is the EC2 model or the endpoint list."""
         if Path(file_path).match("ec2/*/service-2"):
             return _ec2(file_path)
         if Path(file_path).name == "endpoints":
@@ -84,10 +100,12 @@ class LeanModelFiles(ModelFiles):
 
 
 class _Shapes(Mapping[str, Any]):
-    """Each is decoded when it is asked for: of thousands a few dozen are."""
+    """The shapes (data types) of an API model, decoded on access. Only a few dozen out of thousands are
+    used.
+    """
 
     def __init__(self, shapes: Mapping[str, msgspec.Raw]) -> None:
-        self._encoded = {name: msgspec.json.encode(_lean(each)) for name, each in shapes.items()}
+        self._encoded = {name: msgspec.json.encode(_lean(shape)) for name, shape in shapes.items()}
 
     def __getitem__(self, name: str) -> Any:
         return msgspec.json.decode(self._encoded[name])
@@ -99,12 +117,12 @@ class _Shapes(Mapping[str, Any]):
         return len(self._encoded)
 
 
-@cache  # one for the clients of all roles
+@cache  # The clients of all roles share one copy.
 def _ec2(file_path: str) -> dict[str, Any] | None:
     if (text := _read(file_path)) is None:
         return None
     model = _pieces(text)
-    operations = {name: _lean(each) for name, each in _pieces(model.pop("operations")).items()}
+    operations = {name: _lean(operation) for name, operation in _pieces(model.pop("operations")).items()}
     shapes = _Shapes(_pieces(model.pop("shapes")))
     return {**_decoded(model), "operations": operations, "shapes": shapes}
 
@@ -114,8 +132,12 @@ def _endpoints(file_path: str) -> dict[str, Any] | None:
         return None
     content, partitions = _pieces(text), []
     for partition in msgspec.json.decode(content.pop("partitions"), type=list[dict[str, msgspec.Raw]]):
-        ours = {name: each for name, each in _pieces(partition.pop("services")).items() if name in _ENDPOINTS}
-        partitions.append({**_decoded(partition), "services": _decoded(ours)})
+        used_services = {
+            name: service
+            for name, service in _pieces(partition.pop("services")).items()
+            if name in _ENDPOINTS
+        }
+        partitions.append({**_decoded(partition), "services": _decoded(used_services)})
     return {**_decoded(content), "partitions": partitions}
 
 
@@ -124,20 +146,20 @@ def _pieces(text: bytes | msgspec.Raw) -> dict[str, msgspec.Raw]:
 
 
 def _decoded(pieces: Mapping[str, msgspec.Raw]) -> dict[str, Any]:
-    return {name: msgspec.json.decode(each) for name, each in pieces.items()}
+    return {name: msgspec.json.decode(raw) for name, raw in pieces.items()}
 
 
 def _lean(piece: msgspec.Raw) -> dict[str, Any]:
-    """An operation or a shape, without its texts for people."""
-    found: dict[str, Any] = msgspec.json.decode(piece)
-    for each in (found, *found.get("members", {}).values()):
-        each.pop("documentation", None)
-    return found
+    """Decode an operation or a shape of an API model and remove its documentation strings."""
+    decoded: dict[str, Any] = msgspec.json.decode(piece)
+    for item in (decoded, *decoded.get("members", {}).values()):
+        item.pop("documentation", None)
+    return decoded
 
 
 def _read(file_path: str) -> bytes | None:
-    for ending, unpack in ((".json", bytes), (".json.gz", gzip.decompress)):
-        path = Path(file_path + ending)
+    for extension, unpack in ((".json", bytes), (".json.gz", gzip.decompress)):
+        path = Path(file_path + extension)
         if path.is_file():
             return unpack(path.read_bytes())
     return None

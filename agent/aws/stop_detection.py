@@ -1,7 +1,11 @@
-"""Whether a machine is off, as far as EC2's descriptions show it.
+"""Decides from a series of DescribeInstances results whether an EC2 instance has stopped.
 
-Invariant: a description may be minutes old. One that says `stopped` may be from before the machine's last
-start, so it counts only after one that still showed the machine on, and when none but such came for a while.
+DescribeInstances is eventually consistent, so a result may be minutes old, and a `stopped` result may predate
+the instance's latest start.
+
+Invariants:
+- `stopped` counts only after a result that showed the instance as `running` or `stopping`.
+- `stopped` must then be reported at least `MIN_STOPPED_POLLS` times in a row, over at least `MIN_STOPPED_S`.
 """
 
 from __future__ import annotations
@@ -11,21 +15,23 @@ ON = frozenset({"running", "stopping"})
 
 
 class SwitchedOff:
-    """What descriptions of one instance have shown, one after the other."""
+    """Tracks the successive states of one EC2 instance to detect a confirmed transition to `stopped`."""
 
     def __init__(self) -> None:
-        # When they said `stopped`; None: none before has shown it on.
+        # The times of the consecutive `stopped` results, or None if no powered-on state has preceded them.
         self._off_at_s: list[float] | None = None
 
     def forget(self) -> None:
-        """Something newer than all descriptions is known: the next ones begin anew."""
+        """Discard all observed states, because newer information about the instance has superseded them."""
         self._off_at_s = None
 
     def settled(self, state: str, now_s: float) -> bool:
-        """Take the next description in; whether the machine was seen going off, and has stayed so."""
+        """Record an instance state, and return whether the instance was seen to stop and has stayed
+        stopped.
+        """
         if state != "stopped":
             self._off_at_s = [] if state in ON else None
         elif self._off_at_s is not None:
             self._off_at_s.append(now_s)
-        looks = self._off_at_s or []
-        return len(looks) >= SETTLED_LOOKS and looks[-1] - looks[0] >= SETTLED_S
+        stopped_at_s = self._off_at_s or []
+        return len(stopped_at_s) >= SETTLED_LOOKS and stopped_at_s[-1] - stopped_at_s[0] >= SETTLED_S

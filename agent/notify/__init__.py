@@ -1,1 +1,3 @@
-"""Tells people elsewhere what this node notices: in order, at least once, and never in a decision's way."""
+"""Delivers this node's notices to external destinations, in order and at least once, without delaying the
+core.
+"""

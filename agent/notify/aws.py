@@ -1,4 +1,4 @@
-"""Messages to an SNS topic, or by SES."""
+"""Notification destinations for Amazon SNS and Amazon SES."""
 
 from __future__ import annotations
 
@@ -13,32 +13,34 @@ from agent.notify.message import NoticeMessage
 
 
 class Topic:
-    """An SNS topic; a FIFO one keeps the order on the way to its subscribers, too."""
+    """A notification destination that publishes to an SNS topic. A FIFO topic also preserves the order for
+    subscribers.
+    """
 
     def __init__(self, parameters: SnsParameters, aws: AwsSession) -> None:
         self._arn, self._aws = parameters.topic, aws
 
     async def warm_up(self) -> None:
-        """Load the client."""
+        """Preload the SNS client, ignoring errors."""
         with suppress(AwsError):
             await self._aws.load("sns")
 
     async def send(self, message: NoticeMessage) -> None:
-        """Sent is what SNS has given a message id."""
-        about = {
+        """Publish a message to the SNS topic. Raise NotSentError unless SNS accepts it."""
+        attributes = {
             "cluster": message.cluster,
             "node": message.node,
             "severity": message.severity,
             "kind": message.kind,
             "hierarchy": message.hierarchy,
         }
-        queue: dict[str, Any] = (
+        fifo_parameters: dict[str, Any] = (
             {"MessageGroupId": f"{message.cluster}.{message.node}"[:128]}
             if self._arn.endswith(".fifo")
             else {}
         )
-        if queue:
-            queue["MessageDeduplicationId"] = message.once[:128]
+        if fifo_parameters:
+            fifo_parameters["MessageDeduplicationId"] = message.once[:128]
         try:
             await self._aws.call(
                 "sns",
@@ -46,30 +48,30 @@ class Topic:
                 TopicArn=self._arn,
                 Subject=message.subject,
                 Message=message.body,
-                MessageAttributes={  # for filter policies of subscriptions
+                MessageAttributes={  # Subscriptions can use these in filter policies.
                     name: {"DataType": "String", "StringValue": value}
-                    for name, value in about.items()
+                    for name, value in attributes.items()
                     if value
                 },
-                **queue,
+                **fifo_parameters,
             )
         except AwsError as error:
             raise NotSent(f"{self._arn}: {error}") from error
 
 
 class SesMail:
-    """E-mail by SES."""
+    """A notification destination that sends email through Amazon SES."""
 
     def __init__(self, parameters: SesParameters, aws: AwsSession) -> None:
         self._parameters, self._aws = parameters, aws
 
     async def warm_up(self) -> None:
-        """Load the client."""
+        """Preload the SES client, ignoring errors."""
         with suppress(AwsError):
             await self._aws.load("ses")
 
     async def send(self, message: NoticeMessage) -> None:
-        """Sent is what SES has taken."""
+        """Send a message as an email. Raise NotSentError unless SES accepts it."""
         try:
             await self._aws.call(
                 "ses",

@@ -1,7 +1,7 @@
-"""Figures for CloudWatch, and the alarms over them where topics for those are given.
+"""Publishes node metrics to CloudWatch, and creates CloudWatch alarms on them if alarm topics are configured.
 
-A cluster that is dead sends no notices; CloudWatch notices that its figures don't come. That is what the two
-alarms are for, and why missing figures count as bad in them.
+A cluster that is completely down cannot send notices, but CloudWatch can detect that its metrics have
+stopped. Both kinds of alarm therefore treat missing data as breaching.
 """
 
 from __future__ import annotations
@@ -17,31 +17,35 @@ from agent.aws.errors import AwsError
 from agent.config.schema.notify import CloudWatchParameters
 from agent.notify.contract import NotSent
 
-BAD_PERIODS = 3  # in a row are an alarm: one put may get lost
-DATA_PER_CALL = 1_000  # PutMetricData takes no more
+BAD_PERIODS = 3  # Consecutive breaching periods that trigger an alarm, so that one lost update does not.
+DATA_PER_CALL = 1_000  # the limit of PutMetricData
 
 
 @dataclass(frozen=True)
 class NodeFigures:
-    """What a node sees at one moment."""
+    """A snapshot of the values that a node publishes as CloudWatch metrics."""
 
-    nodes_alive: int  # this one among them
-    in_service: Mapping[str, bool]  # hierarchy -> all of it runs here
+    nodes_alive: int  # including this node
+    # hierarchy name -> whether all of its resources are in service on this node
+    in_service: Mapping[str, bool]
 
 
 class CloudWatch:
-    """Puts one node's figures."""
+    """Writes one node's metrics and alarm definitions to CloudWatch."""
 
     def __init__(self, parameters: CloudWatchParameters, cluster: str, node: str, aws: AwsSession) -> None:
         self._parameters, self._cluster, self._node, self._aws = parameters, cluster, node, aws
 
     async def warm_up(self) -> None:
-        """Load the client."""
+        """Preload the CloudWatch client, ignoring errors."""
         with suppress(AwsError):
             await self._aws.load("cloudwatch")
 
     async def put(self, notices: int, figures: NodeFigures | None = None) -> None:
-        """Put what there is, and how many notices there were since the last put; raises NotSent."""
+        """Publish the number of `notices` since the previous call and, if given, the node's `metrics`.
+
+        Raise NotSentError on failure.
+        """
         data = list(self._data(notices, figures))
         for first in range(0, len(data), DATA_PER_CALL):
             await self._call(
@@ -51,7 +55,11 @@ class CloudWatch:
             )
 
     async def put_alarms(self, hierarchies: Iterable[str]) -> None:
-        """Make the alarms, or make them what they should be; their state stays. Raises NotSent."""
+        """Create or update the CloudWatch alarms for this node and for `hierarchies`, preserving their
+        current state.
+
+        Do nothing if no alarm topics are configured. Raise NotSentError on failure.
+        """
         if not self._parameters.alarm_topics:
             return
         await self._put_alarm(
@@ -65,13 +73,16 @@ class CloudWatch:
             await self._put_alarm(f"{hierarchy} is not in service", "InService", "Maximum", dimensions)
 
     async def _put_alarm(self, what: str, metric: str, statistic: str, dimensions: Mapping[str, str]) -> None:
-        """One that goes off when the statistic is below 1, or there is none."""
+        """Create or update a CloudWatch alarm that fires when the metric's statistic is below 1 or has no
+        data.
+        """
         minutes = -(-self._parameters.interval_ms // 60_000)
         topics = list(self._parameters.alarm_topics)
         await self._call(
             "put_metric_alarm",
             AlarmName=f"{alarm_prefix(self._cluster)}{what}",
-            AlarmDescription=f"Kept by kagemusha on {self._node}: its next start undoes changes made here.",
+            AlarmDescription=f"Managed by Kagemusha on {self._node}. "
+            "Manual changes are overwritten when the agent next starts.",
             Namespace=self._parameters.namespace,
             MetricName=metric,
             Dimensions=_dimensions(dimensions),
@@ -86,12 +97,12 @@ class CloudWatch:
         )
 
     def _data(self, notices: int, figures: NodeFigures | None) -> Iterator[dict[str, Any]]:
-        here = {"Cluster": self._cluster, "Node": self._node}
-        yield _datum("Notices", notices, here)
+        node_dimensions = {"Cluster": self._cluster, "Node": self._node}
+        yield _datum("Notices", notices, node_dimensions)
         if figures is not None:
-            yield _datum("NodesAlive", figures.nodes_alive, here)
-            for hierarchy, yes in figures.in_service.items():
-                yield _datum("InService", int(yes), {"Cluster": self._cluster, "Hierarchy": hierarchy})
+            yield _datum("NodesAlive", figures.nodes_alive, node_dimensions)
+            for hierarchy, in_service in figures.in_service.items():
+                yield _datum("InService", int(in_service), {"Cluster": self._cluster, "Hierarchy": hierarchy})
 
     async def _call(self, operation: str, **parameters: Any) -> None:
         try:
@@ -101,7 +112,7 @@ class CloudWatch:
 
 
 def alarm_prefix(cluster: str) -> str:
-    """What the names of a cluster's alarms begin with."""
+    """Return the name prefix of a cluster's CloudWatch alarms."""
     return f"kagemusha {cluster}: "
 
 

@@ -1,6 +1,7 @@
-"""TCP connections that a thread talks over, and that the event loop cuts when their time is up.
+"""Blocking TCP connections that a worker thread uses and that the event loop aborts at an overall deadline.
 
-The time-out of a socket bounds each read alone: who sends a byte now and then could keep a thread for ever.
+A socket timeout applies to each read separately, so a server that sends an occasional byte could otherwise
+occupy the thread forever.
 """
 
 from __future__ import annotations
@@ -19,32 +20,37 @@ T = TypeVar("T")
 
 
 class ServerLine:
-    """One connection; `open` is for the thread that talks, `cut` for anybody, at any time."""
+    """A TCP connection with a deadline. A worker thread calls `open`, and any thread may call `abort` at any
+    time.
+    """
 
     def __init__(self, limit_s: float) -> None:
         self._until = time.monotonic() + limit_s
         self._lock = threading.Lock()
-        self._handle: socket.socket | None = (
-            None  # a second one: the first one's number may be another's by now
-        )
+        # This is a duplicate of the socket, because the original's descriptor may be closed and reused.
+        self._handle: socket.socket | None = None
         self._is_cut = False
 
     def open(self, host: str, port: int, context: ssl.SSLContext | None = None) -> socket.socket:
-        """Connect, and agree on TLS by `context`; raises OSError. The caller closes the socket."""
-        left_s = max(self._until - time.monotonic(), 0.001)
-        opened = socket.create_connection((host, port), timeout=left_s)
+        """Connect, perform a TLS handshake if `context` is given, and return the socket, which the caller
+        must close.
+
+        Raise OSError on failure.
+        """
+        remaining_s = max(self._until - time.monotonic(), 0.001)
+        sock = socket.create_connection((host, port), timeout=remaining_s)
         try:
             with self._lock:
                 if self._is_cut:
-                    raise TimeoutError("no connection in time")
-                self._handle = opened.dup()
-            return context.wrap_socket(opened, server_hostname=host) if context else opened
+                    raise TimeoutError("the connection attempt timed out")
+                self._handle = sock.dup()
+            return context.wrap_socket(sock, server_hostname=host) if context else sock
         except OSError:
-            opened.close()
+            sock.close()
             raise
 
     def cut(self) -> None:
-        """End it: whoever reads or writes there fails at once."""
+        """Shut down the connection, so that pending and future reads and writes fail immediately."""
         with self._lock:
             self._is_cut, handle, self._handle = True, self._handle, None
         if handle is not None:
@@ -52,25 +58,34 @@ class ServerLine:
                 try:
                     handle.shutdown(socket.SHUT_RDWR)
                 except OSError:
-                    return  # the other side has ended it already
+                    return  # The server has already closed the connection.
 
 
 async def talk(threads: Blocking, limit_s: float, work: Callable[[ServerLine], T]) -> T:
-    """What `work` returns or raises, from a thread; TimeoutError (an OSError) when its time is up."""
-    line = ServerLine(limit_s)
+    """Run `work` with a new connection object in a worker thread, and return its result or raise its
+    exception.
+
+    Raise TimeoutError (an OSError) on timeout. The connection is always aborted afterwards, which unblocks
+    the thread.
+    """
+    connection = ServerLine(limit_s)
     try:
-        return await threads.do(lambda: work(line))
+        return await threads.do(lambda: work(connection))
     finally:
-        line.cut()
+        connection.cut()
 
 
 def tls_context(ca_file: Path | None) -> ssl.SSLContext:
-    """Verifies certificates and names, by the system's authorities or one's own; raises OSError. Blocks."""
+    """Return a TLS context that verifies the server's certificate and host name, using `ca_file` or the
+    system's CAs.
+
+    The function performs blocking disk I/O and raises OSError on failure.
+    """
     return ssl.create_default_context(cafile=ca_file)
 
 
 def why(error: OSError) -> str:
-    """What went wrong with a connection, in words."""
+    """Return a human-readable description of a connection error."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate isn't trusted: {error.verify_message}"
+        return f"the server's certificate is not trusted: {error.verify_message}"
     return error.strerror or str(error) or type(error).__name__

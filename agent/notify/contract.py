@@ -1,4 +1,4 @@
-"""What a destination is: it takes one message at a time, or says why not."""
+"""The interface that notification destinations implement, and the error for a failed delivery."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from agent.notify.message import NoticeMessage
 
 
 class NotSent(Exception):
-    """A message didn't get there, or nobody can tell. Reads `why (what to do)`."""
+    """Raised when the delivery of a notification has failed or cannot be confirmed.
+
+    The string form is `REASON (SUGGESTED FIX)`.
+    """
 
     def __init__(self, why: str, step: str = "") -> None:
         super().__init__(f"{why} ({step})" if step else why)
@@ -16,10 +19,17 @@ class NotSent(Exception):
 
 
 class Destination(Protocol):
-    """Where messages go; one call at a time."""
+    """A notification destination, such as an SNS topic or a webhook. Its methods are never called
+    concurrently.
+    """
 
     async def warm_up(self) -> None:
-        """Load what the first message needs, before it is urgent; a failure is told by `send`."""
+        """Preload whatever the first delivery needs. Errors are ignored here, and `send` reports them
+        later.
+        """
 
     async def send(self, message: NoticeMessage) -> None:
-        """Return once the other side has taken it; raises NotSent, within a bounded time."""
+        """Deliver a message, and return once the receiver has accepted it.
+
+        Raise NotSentError if delivery fails or times out.
+        """

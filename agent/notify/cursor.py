@@ -1,4 +1,4 @@
-"""How far one destination has got: a number in a file, which is replaced in one step."""
+"""Persists each notification destination's delivery position (a notice ID) in an atomically replaced file."""
 
 from __future__ import annotations
 
@@ -13,26 +13,31 @@ _ENDING = ".position"
 
 
 class Damaged(Exception):
-    """The file doesn't hold a number."""
+    """Raised when a destination's position file does not contain a valid notice ID."""
 
 
 class Position:
-    """One destination's file. Its methods raise OSError; the loop never waits for the disk."""
+    """The file that stores the ID of the last notice that was processed for one notification destination.
+
+    The methods perform their disk I/O in a worker thread and raise OSError on failure.
+    """
 
     def __init__(self, directory: Path, name: str) -> None:
         self.path = directory / (name + _ENDING)
         self._disk = Blocking("the disk", limit_s=DISK_LIMIT_S, most=1)
 
     async def read(self) -> int | None:
-        """The id of the newest notice that was sent; None: nothing is known. Raises Damaged."""
+        """Return the stored notice ID, or None if the file does not exist. Raise CorruptPositionError if it
+        is invalid.
+        """
         return await self._disk.do(self._read)
 
     async def write(self, sent_id: int) -> None:
-        """Return when it is on disk."""
+        """Store `sent_id`, and return once it is durable."""
         await self._disk.do(lambda: replace_file(self.path, b"%d\n" % sent_id))
 
     async def forget(self) -> None:
-        """Begin anew next time."""
+        """Delete the position file, so that a later destination with the same name is treated as new."""
         await self._disk.do(lambda: self.path.unlink(missing_ok=True))
 
     def _read(self) -> int | None:
@@ -41,17 +46,17 @@ class Position:
         except FileNotFoundError:
             return None
         if not text.strip().isdigit() or len(text) > 20:
-            raise Damaged(f"{self.path} doesn't hold a number")
+            raise Damaged(f"the notification position file {self.path} does not contain a number")
         return int(text)
 
 
 async def forget_all_but(directory: Path, names: Collection[str]) -> None:
-    """Delete the positions of destinations that are no more; raises OSError."""
-    kept = {name + _ENDING for name in names}
+    """Delete the position files of all destinations except `names`. Raise OSError on failure."""
+    current_files = {name + _ENDING for name in names}
 
     def delete() -> None:
         for path in directory.glob(f"*{_ENDING}"):
-            if path.name not in kept:
+            if path.name not in current_files:
                 path.unlink(missing_ok=True)
 
     await Blocking("the disk", limit_s=DISK_LIMIT_S, most=1).do(delete)

@@ -1,4 +1,4 @@
-"""From the configuration to destinations that work."""
+"""Creates notification destinations from the configuration."""
 
 from __future__ import annotations
 
@@ -22,14 +22,20 @@ from agent.notify.webhook import Webhook
 
 
 class Sessions:
-    """AWS sessions of the notices' own, one for each region: kits and fencing never wait for a notice."""
+    """The AWS sessions for notifications, one per region.
+
+    They are separate from the sessions of kits and fencing, so that a notification never delays those.
+    """
 
     def __init__(self, config: Config) -> None:
         self._aws = config.aws
         self._made: dict[str | None, AwsSession] = {}
 
     def of(self, region: str | None) -> AwsSession:
-        """The region's; None: that of [aws], or this instance's."""
+        """Return the session for `region`, creating it on first use.
+
+        None selects the region in the `[aws]` table or, if that is unset, this instance's region.
+        """
         region = region or self._aws.region
         if region not in self._made:
             self._made[region] = AwsSession(
@@ -40,7 +46,7 @@ class Sessions:
         return self._made[region]
 
     def close(self) -> None:
-        """Let go of threads and connections."""
+        """Close all sessions, releasing their threads and connections."""
         for session in self._made.values():
             session.close()
 
@@ -48,7 +54,7 @@ class Sessions:
 def open_destination(
     setup: NotifySetup, cluster: str, node: str, sessions: Sessions
 ) -> Destination | CloudWatch:
-    """What `setup` describes."""
+    """Create the notification destination, or the CloudWatch writer, that `setup` configures."""
     match setup.parameters:
         case SnsParameters() as sns:
             return Topic(sns, sessions.of(sns.region))

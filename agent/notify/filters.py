@@ -1,4 +1,4 @@
-"""Which notices a destination is for."""
+"""Selects the notices that a notification destination receives."""
 
 from __future__ import annotations
 
@@ -13,13 +13,16 @@ _RANK = {severity: rank for rank, severity in enumerate((Severity.INFO, Severity
 
 
 class Wants:
-    """One destination's severity, kinds and hierarchies."""
+    """A predicate that applies one destination's filters: minimum severity, notice kinds and hierarchies."""
 
     def __init__(self, table: NotifyTable, homes: Mapping[Tag, HierarchyId]) -> None:
         self._table, self._homes = table, homes
 
     def __call__(self, notice: Notice) -> bool:
-        """Is it for this destination?"""
+        """Return whether the destination should receive `notice`.
+
+        A notice that concerns no hierarchy always passes the hierarchy filter.
+        """
         table = self._table
         if _RANK[notice.severity] < _RANK[table.severity] or (
             table.notices and notice.kind not in table.notices
@@ -30,5 +33,9 @@ class Wants:
 
 
 def homes(config: Config) -> dict[Tag, HierarchyId]:
-    """The hierarchy of each resource: some notices name the resource alone."""
-    return {resource.tag: each.name for each in config.cluster.hierarchies for resource in each.resources}
+    """Map each resource tag to its hierarchy, for filtering notices that name only a resource."""
+    return {
+        resource.tag: hierarchy.name
+        for hierarchy in config.cluster.hierarchies
+        for resource in hierarchy.resources
+    }

@@ -1,4 +1,4 @@
-"""Messages by e-mail, through a mail server."""
+"""A notification destination that sends email through an SMTP server."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from agent.notify.message import NoticeMessage, one_line
 from agent.notify.secretfile import read_secret
 from agent.system.blocking import Blocking
 
-TOLD = 200  # characters of what the server said
+TOLD = 200  # the maximum length of a server reply in an error or log message
 
 _log = logging.getLogger(__name__)
 
 
 class Mail:
-    """One server, one sender, its recipients."""
+    """A notification destination that sends email to fixed recipients through one SMTP server."""
 
     def __init__(self, parameters: SmtpParameters) -> None:
         self._parameters = parameters
@@ -30,20 +30,36 @@ class Mail:
         self._threads = Blocking("the server", limit_s=self._limit_s, most=1)
 
     async def warm_up(self) -> None:
-        """Nothing to load."""
+        """Do nothing, because SMTP delivery has nothing to preload."""
 
     async def send(self, message: NoticeMessage) -> None:
-        """Sent is what the server took for one recipient at least; those it refuses are logged."""
+        """Send a message as an email. Raise NotSentError unless the server accepts it for at least one
+        recipient.
+
+        If the server rejects only some recipients, log them.
+        """
         mail = _mail(message, self._parameters)
         try:
-            refused = await talk(self._threads, self._limit_s, lambda line: self._hand_over(line, mail))
-        except OSError as error:  # smtplib's own are
+            refused = await talk(
+                self._threads, self._limit_s, lambda connection: self._hand_over(connection, mail)
+            )
+        except OSError as error:  # smtplib's exceptions are subclasses of OSError.
             raise NotSent(f"{self._place}: {_words(error)}", _step(error)) from None
-        for address, (code, said) in refused.items():
-            _log.warning("%s refuses %s: %d %s", self._place, address, code, _said(said))
+        for address, (code, reply) in refused.items():
+            _log.warning(
+                "the mail server %s rejected the recipient %s: %d %s",
+                self._place,
+                address,
+                code,
+                _said(reply),
+            )
 
     def _hand_over(self, line: ServerLine, mail: EmailMessage) -> dict[str, tuple[int, bytes]]:
-        """The recipients that were refused while others weren't; in a thread."""
+        """Submit `mail` to the SMTP server, and return the recipients that it rejected while accepting
+        others.
+
+        This method blocks and runs in a worker thread.
+        """
         parameters = self._parameters
         password = read_secret(parameters.password_file) if parameters.password_file else ""
         server = _Server(line, parameters)
@@ -53,7 +69,7 @@ class Mail:
             if parameters.user is not None:
                 server.login(parameters.user, password)
             refused = server.send_message(mail, parameters.sender, parameters.to)
-            server.putcmd("quit")  # it has taken the mail: what it says now changes nothing
+            server.putcmd("quit")  # The server has accepted the mail, so its reply to QUIT does not matter.
             return refused
         finally:
             server.close()
@@ -62,7 +78,7 @@ class Mail:
 class _Server(smtplib.SMTP):
     def __init__(self, line: ServerLine, parameters: SmtpParameters) -> None:
         self._line, self._parameters = line, parameters
-        # Its own name is given: smtplib would look it up, and wait for the DNS.
+        # Pass the local host name, because smtplib would otherwise block on a DNS lookup to find it.
         super().__init__(parameters.host, parameters.port_used, local_hostname=socket.gethostname())
 
     def connect(self, host: str = "", port: int = 0, source_address: object = None) -> tuple[int, bytes]:  # noqa: ARG002
@@ -78,7 +94,7 @@ def _mail(message: NoticeMessage, parameters: SmtpParameters) -> EmailMessage:
     mail["To"] = ", ".join(parameters.to)
     mail["Date"] = localtime()
     mail["Message-ID"] = f"<{message.once}@kagemusha.invalid>"
-    mail["Auto-Submitted"] = "auto-generated"  # RFC 3834: no holiday replies
+    mail["Auto-Submitted"] = "auto-generated"  # Suppresses out-of-office replies (RFC 3834).
     mail.set_content(message.body, cte="quoted-printable")
     return mail
 
@@ -86,10 +102,11 @@ def _mail(message: NoticeMessage, parameters: SmtpParameters) -> EmailMessage:
 def _words(error: OSError) -> str:
     match error:
         case smtplib.SMTPRecipientsRefused():
-            code, said = next(iter(error.recipients.values()))
-            return f"every recipient was refused: {code} {_said(said)}"
+            code, reply = next(iter(error.recipients.values()))
+            return f"the server rejected all recipients: {code} {_said(reply)}"
         case smtplib.SMTPAuthenticationError():
-            return f"the login was refused: {error.smtp_code}"  # what was said may hold what was sent
+            # Omit the server's reply, because it may echo the credentials.
+            return f"the server rejected the login with code {error.smtp_code}"
         case smtplib.SMTPResponseException():
             return f"{error.smtp_code} {_said(error.smtp_error)}"
         case smtplib.SMTPException():
@@ -100,13 +117,15 @@ def _words(error: OSError) -> str:
 def _step(error: OSError) -> str:
     match error:
         case smtplib.SMTPAuthenticationError():
-            return "correct user, or the first line of password_file"
+            return "correct `user` or the first line of `password_file`"
         case smtplib.SMTPSenderRefused():
-            return "correct sender"
+            return "correct `sender`"
         case smtplib.SMTPRecipientsRefused():
-            return "correct to"
+            return "correct the addresses in `to`"
         case smtplib.SMTPNotSupportedError():
-            return "correct tls and port: the server doesn't offer it"
+            return (
+                "correct `tls` and `port`, because the server does not support the requested SMTP extension"
+            )
     return ""
 
 

@@ -1,6 +1,10 @@
-"""One notice as it is sent: the facts, what the cluster did, what is left to do; as JSON and as plain text.
+"""Formats a notice for delivery, as JSON and as plain text.
 
-Keeps: texts are bounded, and hold nothing that a mail header, a terminal or a log would take for its own.
+A message states what happened, what the cluster did, and what the operator still has to do.
+
+Invariants:
+- Texts have a bounded length, and contain no control characters that a mail header, terminal or log would
+  interpret.
 """
 
 from __future__ import annotations
@@ -17,76 +21,80 @@ from agent.core.ids import NodeId
 from agent.core.phrases import Phrase, say
 from agent.i18n import texts
 
-VERSION = 1  # of the JSON; keys may be added without another
-LONGEST_TEXT = 2_000  # characters of a notice's own text: a script may have printed any amount
-LONGEST_SUBJECT = 99  # characters; SNS takes less than 100
+VERSION = 1  # The version of the JSON format. Keys may be added without incrementing it.
+LONGEST_TEXT = 2_000  # in characters; a notice may quote any amount of script output
+LONGEST_SUBJECT = 99  # SNS requires fewer than 100 characters.
 _UNPRINTABLE = dict.fromkeys((*range(32), *range(127, 160), 0x2028, 0x2029), " ")
 
 
 class Logged(Protocol):
-    """A notice with its place in this node's log."""
+    """An entry in this node's notice log: a notice with its ID, time and node."""
 
     @property
     def id(self) -> int:
-        """Its number, above those of all earlier ones."""
+        """Return the entry's ID, which is greater than that of every earlier entry."""
 
     @property
     def time(self) -> float:
-        """Seconds since the epoch."""
+        """Return the time of the notice in seconds since the epoch."""
 
     @property
     def node(self) -> NodeId:
-        """Who noticed it."""
+        """Return the node that emitted the notice."""
 
     @property
     def notice(self) -> Notice:
-        """What it says."""
+        """Return the notice that this log entry records."""
 
     @property
     def kind(self) -> str:
-        """The word for what it is about, which may be a later version's."""
+        """Return the notice's kind as a string, which may be a kind that only a later release defines."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class NoticeMessage:
-    """What a destination is given; (cluster, node, id) is one message, however often it comes."""
+    """A notice in the form that destinations deliver. (cluster, node, id) identifies it across
+    redeliveries.
+    """
 
     cluster: str
     node: str
     id: int
     time: str  # ISO 8601, UTC, milliseconds
     severity: str  # "info" | "warning" | "alarm"
-    kind: str  # as in `kage events`; "notices-dropped" and "test" besides
-    happened: str
-    text: str  # the notice's own words
-    did: str
-    left: str
+    kind: str  # a kind as shown by `kage events`, or "notices-dropped" or "test"
+    happened: str  # a general description of this kind of event
+    text: str  # the text of this particular notice
+    did: str  # the action that the cluster took
+    left: str  # the action that the operator still has to take
     hierarchy: str | None = None
     resource: str | None = None
     peer: str | None = None
     action: str | None = None
     took_ms: int | None = None
     reason: str | None = None
-    language: str = "en"  # of `happened`, `text`, `did` and `left`
+    language: str = "en"  # the language of `happened`, `text`, `did` and `left`
 
     @property
     def once(self) -> str:
-        """The same where it is sent again, and of no other message: who has seen it drops it.
+        """Return a key that is unique to this message and stable across redeliveries, so receivers can drop
+        duplicates.
 
-        With the time: tests have one number, and a log that is made anew counts from 1 again.
+        The key includes the time, because all test messages have the same ID and a recreated log restarts its
+        IDs at 1.
         """
         return f"{self.id}.{''.join(filter(str.isalnum, self.time))}.{self.node}.{self.cluster}"
 
     @property
     def subject(self) -> str:
-        """One line of printable ASCII."""
-        about = "/".join(each for each in (self.hierarchy, self.resource) if each) or self.peer or ""
+        """Return the subject line for email and SNS, as one line of printable ASCII."""
+        about = "/".join(name for name in (self.hierarchy, self.resource) if name) or self.peer or ""
         line = f"[{self.cluster}] {self.severity.upper()} {self.node}: {self.kind} {about}".rstrip()
         return line.encode("ascii", "replace").decode()[:LONGEST_SUBJECT]
 
     @property
     def body(self) -> str:
-        """The same for people, in lines."""
+        """Return the message as human-readable plain text."""
         about = {
             "hierarchy": self.hierarchy,
             "resource": self.resource,
@@ -108,15 +116,17 @@ class NoticeMessage:
         return "\n".join(lines) + "\n"
 
     def json(self) -> bytes:
-        """The same for programs: one object, in which every key is there always."""
+        """Return the message as a JSON object in which every key is always present."""
         keys = {key: value for key, value in asdict(self).items() if key != "language"}
         return msgspec.json.encode({"version": VERSION, **keys})
 
 
 def message_of(logged: Logged, cluster: str, language: str = "en") -> NoticeMessage:
-    """A notice of the log as it is sent. Good news leaves nothing to do, whatever its kind."""
-    notice, words = logged.notice, texts(language)
-    meaning = words.notice[notice.kind.value]
+    """Build the message for a notice log entry. An INFO notice never asks the operator to act, whatever its
+    kind.
+    """
+    notice, catalogue = logged.notice, texts(language)
+    explanation = catalogue.notice[notice.kind.value]
     return NoticeMessage(
         cluster=cluster,
         node=logged.node,
@@ -124,10 +134,10 @@ def message_of(logged: Logged, cluster: str, language: str = "en") -> NoticeMess
         time=iso_time(logged.time),
         severity=notice.severity.value,
         kind=logged.kind,
-        happened=meaning.happened,
-        text=one_line(words.event(notice.phrase, notice.text)),
-        did=meaning.did,
-        left=words.page["nothing"] if notice.severity is Severity.INFO else meaning.left,
+        happened=explanation.happened,
+        text=one_line(catalogue.event(notice.phrase, notice.text)),
+        did=explanation.did,
+        left=catalogue.page["nothing"] if notice.severity is Severity.INFO else explanation.left,
         hierarchy=notice.hierarchy,
         resource=notice.tag,
         peer=notice.peer,
@@ -139,8 +149,10 @@ def message_of(logged: Logged, cluster: str, language: str = "en") -> NoticeMess
 
 
 def dropped_message(node: str, cluster: str, last_id: int, says: Phrase, *, language: str) -> NoticeMessage:
-    """Says in the place of what isn't kept any more, up to `last_id`, that it is missing."""
-    tell = texts(language).tell
+    """Build a warning that notices up to `last_id` may not have been delivered. `phrase` gives the
+    details.
+    """
+    render = texts(language).tell
     return NoticeMessage(
         cluster=cluster,
         node=node,
@@ -148,17 +160,17 @@ def dropped_message(node: str, cluster: str, last_id: int, says: Phrase, *, lang
         time=iso_time(time.time()),
         severity=Severity.WARNING.value,
         kind="notices-dropped",
-        happened=tell(say("dropped-happened")),
-        text=tell(says),
-        did=tell(say("dropped-did")),
-        left=tell(say("dropped-left")),
+        happened=render(say("dropped-happened")),
+        text=render(says),
+        did=render(say("dropped-did")),
+        left=render(say("dropped-left")),
         language=language,
     )
 
 
 def sample_message(node: str, cluster: str, language: str = "en") -> NoticeMessage:
-    """What `kage notify test` sends."""
-    words = texts(language)
+    """Build the test message that `kage notify test` sends."""
+    catalogue = texts(language)
     return NoticeMessage(
         cluster=cluster,
         node=node,
@@ -166,20 +178,22 @@ def sample_message(node: str, cluster: str, language: str = "en") -> NoticeMessa
         time=iso_time(time.time()),
         severity=Severity.INFO.value,
         kind="test",
-        happened=words.tell(say("test-happened")),
-        text=words.tell(say("test")),
-        did=words.page["nothing"],
-        left=words.page["nothing"],
+        happened=catalogue.tell(say("test-happened")),
+        text=catalogue.tell(say("test")),
+        did=catalogue.page["nothing"],
+        left=catalogue.page["nothing"],
         language=language,
     )
 
 
 def one_line(text: str, most: int = LONGEST_TEXT) -> str:
-    """A text that somebody else wrote, printable and bounded."""
+    """Sanitize untrusted text by replacing control characters with spaces and truncating it to
+    `max_length`.
+    """
     line = text.translate(_UNPRINTABLE).encode(errors="replace").decode()
     return line if len(line) <= most else line[: most - 1] + "…"
 
 
 def iso_time(time_s: float) -> str:
-    """Seconds since the epoch as ISO 8601 in UTC, with milliseconds."""
+    """Format seconds since the epoch as an ISO 8601 timestamp in UTC, with milliseconds."""
     return datetime.fromtimestamp(time_s, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")

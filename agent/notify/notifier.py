@@ -1,4 +1,6 @@
-"""All destinations of one node: each has a task of its own, and a reload changes only those that changed."""
+"""Runs one task for each of a node's notification destinations. A reload restarts only those that have
+changed.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class _At:
-    """A destination at work, and what it was made from."""
+    """A running destination: its worker, its task, and the configuration from which it was created."""
 
     made_from: object
     worker: Outbox | Meter
@@ -32,7 +34,10 @@ class _At:
 
 
 class Notifier:
-    """Tells people elsewhere what `source` holds; `directory` remembers how far each destination got."""
+    """Delivers the notices in `source` to all configured notification destinations.
+
+    `directory` stores each destination's delivery position.
+    """
 
     def __init__(
         self,
@@ -49,21 +54,24 @@ class Notifier:
         self._group: asyncio.TaskGroup | None = None
         self._sessions: Sessions | None = None
         self._at: dict[str, _At] = {}
-        self._ending: dict[str, set[asyncio.Task[None]]] = {}  # cancelled, or forgetting, and not gone yet
+        # Unfinished tasks by destination name, including cancelled workers and deletions of position files.
+        self._ending: dict[str, set[asyncio.Task[None]]] = {}
 
     def wake(self) -> None:
-        """There is something new in the log; returns at once."""
-        for at in self._at.values():
-            at.worker.wake()
+        """Signal all destinations that the notice log has new entries. The call does not block."""
+        for destination in self._at.values():
+            destination.worker.wake()
 
     def use(self, config: Config) -> None:
-        """From now on these destinations; those that stayed as they were aren't disturbed."""
+        """Switch to the destinations in `config`, without interrupting those that are unchanged."""
         self._config = config
         if self._group is not None and self._sessions is not None:
             self._change(self._group, self._sessions)
 
     async def run(self) -> None:
-        """Until cancelled; then what isn't sent waits for the next life of the agent."""
+        """Run the destinations' tasks until cancelled. Undelivered notices are sent after the agent
+        restarts.
+        """
         self._sessions = Sessions(self._config)
         try:
             async with asyncio.TaskGroup() as self._group:
@@ -77,29 +85,32 @@ class Notifier:
     def _change(self, group: asyncio.TaskGroup, sessions: Sessions) -> None:
         config = self._config
         wanted = {setup.name: setup for setup in config.notify}
-        of_tags = homes(config)
+        tag_hierarchies = homes(config)
         for name in list(self._at):
             if name not in wanted:
                 self._end(name)
                 self._begin(group, name, partial(self._forget, name))
-            elif self._at[name].made_from != (wanted[name], of_tags):
+            elif self._at[name].made_from != (wanted[name], tag_hierarchies):
                 self._end(name)
         for name, setup in wanted.items():
             if name not in self._at:
                 worker = self._worker(setup, sessions)
                 task = self._begin(group, name, worker.run)
-                self._at[name] = _At((setup, of_tags), worker, task)
+                self._at[name] = _At((setup, tag_hierarchies), worker, task)
 
     def _worker(self, setup: NotifySetup, sessions: Sessions) -> Outbox | Meter:
-        cluster, wants = self._config.cluster, Wants(setup.table, homes(self._config))
+        cluster, notice_filter = self._config.cluster, Wants(setup.table, homes(self._config))
         destination = open_destination(setup, cluster.name, self._me, sessions)
         if isinstance(destination, CloudWatch):
             assert isinstance(setup.parameters, CloudWatchParameters), setup
-            names, interval_ms = [each.name for each in cluster.hierarchies], setup.parameters.interval_ms
+            names, interval_ms = (
+                [hierarchy.name for hierarchy in cluster.hierarchies],
+                setup.parameters.interval_ms,
+            )
             return Meter(
                 setup.name,
                 destination,
-                wants,
+                notice_filter,
                 self._source,
                 figures=self._figures,
                 hierarchies=names,
@@ -109,7 +120,7 @@ class Notifier:
         return Outbox(
             setup.name,
             destination,
-            wants,
+            notice_filter,
             self._source,
             position=position,
             cluster=cluster.name,
@@ -121,29 +132,33 @@ class Notifier:
     def _begin(
         self, group: asyncio.TaskGroup, name: str, work: Callable[[], Awaitable[None]]
     ) -> asyncio.Task[None]:
-        """Begin once all that went before under this name has ended."""
-        before = set(self._ending.get(name, ()))
-        task = group.create_task(_after(before, work), name=f"notify {name}")
-        ending = self._ending.setdefault(name, set())
-        ending.add(task)
-        task.add_done_callback(ending.discard)
+        """Create a task that runs `work` after all earlier tasks for the destination `name` have finished."""
+        predecessors = set(self._ending.get(name, ()))
+        task = group.create_task(_after(predecessors, work), name=f"notify {name}")
+        tasks = self._ending.setdefault(name, set())
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)
         return task
 
     def _end(self, name: str) -> None:
         self._at.pop(name).task.cancel()
 
     async def _forget(self, name: str) -> None:
-        """A destination of that name that comes back is a new one."""
+        """Delete a removed destination's position, so that a later destination with the same name is treated
+        as new.
+        """
         try:
             await Position(self._directory, name).forget()
         except OSError as error:
-            _log.warning("%s: %s", self._directory, error.strerror)
+            _log.warning(
+                "cannot delete a notification position file in %s: %s", self._directory, error.strerror
+            )
 
     async def _tidy(self) -> None:
         try:
             await forget_all_but(self._directory, [setup.name for setup in self._config.notify])
         except OSError as error:
-            _log.warning("%s: %s", self._directory, error.strerror)
+            _log.warning("cannot delete unused position files in %s: %s", self._directory, error.strerror)
 
 
 async def _after(before: set[asyncio.Task[None]], work: Callable[[], Awaitable[None]]) -> None:

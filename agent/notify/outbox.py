@@ -1,10 +1,12 @@
-"""What one destination is still to be told, and telling it.
+"""Delivers the notice log to one notification destination, in order and at least once.
 
-Keeps:
-- one message at a time, in the order of the log; the next one only after the one before was taken;
-- what was taken is written down afterwards, so that a restart goes on there: at least once, never past one;
-- the log's bound is the backlog's: what falls out of it unsent is said in its place;
-- a try that failed is repeated for ever, less and less often, and holds up nobody but this destination.
+Invariants:
+- Messages are sent one at a time in log order. The next is sent only after the previous one has been
+  accepted.
+- The position is saved after each delivery, so a restart may repeat a notice but never skips one.
+- The backlog is bounded by the size of the notice log. Notices that leave the log undelivered are replaced by
+  one message that reports the gap.
+- A failed delivery is retried indefinitely with exponential backoff, and delays no other destination.
 """
 
 from __future__ import annotations
@@ -24,8 +26,8 @@ from agent.notify.cursor import Damaged, Position
 from agent.notify.message import Logged, NoticeMessage, dropped_message, message_of
 
 LONGEST_PAUSE_S = 300.0
-TELL_AFTER_S = 60.0  # of failing: then people are told by the other destinations
-WRITE_EVERY = 500  # ids, where nothing of it was for this destination
+TELL_AFTER_S = 60.0  # After a destination has failed for this long, a notice is emitted for the others.
+WRITE_EVERY = 500  # While all notices are filtered out, the position is saved once per this many IDs.
 
 _log = logging.getLogger(__name__)
 
@@ -33,18 +35,18 @@ Tell = Callable[[Kind, Severity, Words], None]
 
 
 class NoticeSource(Protocol):
-    """This node's log of notices, as far as it is kept."""
+    """Read access to the retained entries of this node's notice log."""
 
     @property
     def last_id(self) -> int:
-        """The next notice gets a higher one; 0 before the first."""
+        """Return an ID that is lower than that of every future notice. It is 0 before the first notice."""
 
     def all(self) -> Iterable[Logged]:
-        """Every notice kept, oldest first."""
+        """Return all retained notices, oldest first."""
 
 
 class Outbox:
-    """One destination's; `run` it."""
+    """The background task that delivers notices to one destination. Start it with `run`."""
 
     def __init__(
         self,
@@ -62,20 +64,21 @@ class Outbox:
         self._language = language
         self._name, self._destination, self._wants, self._source = name, destination, wants, source
         self._position, self._cluster, self._node, self._tell = position, cluster, node, tell
-        self._from = source.last_id  # where a new destination begins, and
-        self._newest = max((each.id for each in source.all()), default=0)  # what an earlier life could tell
+        self._from = source.last_id  # A new destination starts after this ID.
+        # The newest notice that the agent's previous run could have delivered.
+        self._newest = max((entry.id for entry in source.all()), default=0)
         self._wake = asyncio.Event()
-        self._at = self._written = 0  # ids: seen to, and known on disk to be
-        self._unknown_before = 0  # not 0: nobody knows what was sent of what has a lower id
+        self._at = self._written = 0  # the last ID that was processed, and the last that was saved to disk
+        self._unknown_before = 0  # If not 0, it is unknown which notices with lower IDs were delivered.
         self._disk_fails = self._told = False
         self._failing_since: float | None = None
 
     def wake(self) -> None:
-        """There is something new in the log."""
+        """Signal that the notice log has new entries."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Send what there is and what comes, until cancelled."""
+        """Deliver the backlog and then each new notice, until cancelled."""
         await self._until_it_works(self._begin)
         await self._destination.warm_up()
         while True:
@@ -84,31 +87,39 @@ class Outbox:
             await self._wake.wait()
 
     async def _until_it_works(self, work: Callable[[], Awaitable[bool]]) -> None:
-        tries = 0
+        failures = 0
         while not await work():
-            tries += 1
-            await asyncio.sleep(pause_s(tries))
+            failures += 1
+            await asyncio.sleep(pause_s(failures))
 
     async def _begin(self) -> bool:
-        """Find out where an earlier life got to; a destination that is new begins with what comes now."""
+        """Load the saved delivery position. Return False if it cannot be read and the call should be retried.
+
+        A destination without a saved position starts with the next new notice.
+        """
         try:
-            known = await self._position.read()
+            saved = await self._position.read()
         except Damaged as error:
             _log.warning("%s", error)
-            known, self._unknown_before = None, self._from + 1
+            saved, self._unknown_before = None, self._from + 1
         except OSError as error:
-            _log.warning("%s: %s: %s", self._name, self._position.path, error.strerror)
+            _log.warning(
+                "cannot read the position of the destination %s from %s: %s",
+                self._name,
+                self._position.path,
+                error.strerror,
+            )
             return False
-        # Ids jump at a restart. Who had been told everything goes on behind the gap: nothing was in it.
-        self._at = self._from if known is None or known >= self._newest else known
-        if known != self._at:
+        # IDs jump when the agent restarts. A destination that was up to date skips the gap, which is empty.
+        self._at = self._from if saved is None or saved >= self._newest else saved
+        if saved != self._at:
             await self._write()
         else:
-            self._written = known
+            self._written = saved
         return True
 
     async def _send_all(self) -> bool:
-        """Send what there is, and say whether all of it was taken."""
+        """Send all pending notices in order. Return False as soon as a delivery fails, and otherwise True."""
         for sent_id, message in self._due():
             if message is not None:
                 if not await self._try(message):
@@ -120,22 +131,27 @@ class Outbox:
         return True
 
     def _due(self) -> Iterator[tuple[int, NoticeMessage | None]]:
-        """Every id above where we are, with what is sent for it: None for what isn't for this destination."""
-        kept = tuple(self._source.all())
-        first = bisect_right(kept, self._at, key=lambda each: each.id)
+        """Yield (ID, message) for each notice after the current position. The message is None if it is
+        filtered out.
+
+        If notices were dropped from the log or the position was lost, first yield a message that reports
+        this.
+        """
+        entries = tuple(self._source.all())
+        first = bisect_right(entries, self._at, key=lambda item: item.id)
         if self._unknown_before:
             text = say("notices-unknown", before=self._unknown_before)
             yield (
                 self._at,
                 dropped_message(self._node, self._cluster, self._at, text, language=self._language),
             )
-        elif first == 0 and kept and kept[0].id > self._at + 1:
-            last = kept[0].id - 1
+        elif first == 0 and entries and entries[0].id > self._at + 1:
+            last = entries[0].id - 1
             text = say("notices-dropped", count=last - self._at, first=self._at + 1, last=last)
             yield last, dropped_message(self._node, self._cluster, last, text, language=self._language)
-        for logged in kept[first:]:
-            is_wanted = self._wants(logged.notice)
-            yield logged.id, message_of(logged, self._cluster, self._language) if is_wanted else None
+        for entry in entries[first:]:
+            is_wanted = self._wants(entry.notice)
+            yield entry.id, message_of(entry, self._cluster, self._language) if is_wanted else None
 
     async def _try(self, message: NoticeMessage) -> bool:
         try:
@@ -143,9 +159,9 @@ class Outbox:
         except NotSent as error:
             self._failed(str(error))
             return False
-        except Exception as defect:  # noqa: BLE001 (telling people must never end what it tells about)
-            _log.exception("%s: a defect of Kagemusha", self._name)
-            self._failed(f"a defect of the agent: {type(defect).__name__}")
+        except Exception as error:  # noqa: BLE001 (a bug in a notification must never stop the agent)
+            _log.exception("internal error in Kagemusha while sending to the destination %s", self._name)
+            self._failed(f"internal error in the agent: {type(error).__name__}")
             return False
         self._worked()
         return True
@@ -154,43 +170,53 @@ class Outbox:
         now = time.monotonic()
         if self._failing_since is None:
             self._failing_since = now
-            _log.warning("notices wait for %s: %s", self._name, why)
+            _log.warning("cannot deliver notices to the destination %s, will retry: %s", self._name, why)
         elif not self._told and now - self._failing_since >= TELL_AFTER_S:
             self._told = True
             self._tell(Kind.DESTINATION_FAILED, Severity.WARNING, f"{self._name}: {why}")
 
     def _worked(self) -> None:
         if self._failing_since is not None:
-            _log.info("%s takes notices again", self._name)
+            _log.info("the destination %s accepts notices again", self._name)
         if self._told:
             self._tell(Kind.DESTINATION_MENDED, Severity.INFO, say("destination-works", name=self._name))
         self._failing_since, self._told = None, False
 
     async def _write(self) -> None:
-        """Write down where we are; without a disk what was sent since is sent again after a restart."""
+        """Save the delivery position. If that fails, notices sent since the last save are repeated after a
+        restart.
+        """
         try:
             await _to_its_end(self._position.write(self._at))
         except OSError as error:
             if not self._disk_fails:
-                _log.warning("%s: %s", self._position.path, error.strerror)
+                _log.warning(
+                    "cannot save the notification position to %s: %s", self._position.path, error.strerror
+                )
             self._disk_fails = True
         else:
             self._disk_fails, self._written = False, self._at
 
 
 async def _to_its_end(write: Coroutine[None, None, None]) -> None:
-    """Also when cancelled: what isn't written down is sent again. The disk has a limit of its own."""
+    """Await a write of the delivery position, and let it finish even if the caller is cancelled.
+
+    An unsaved position would cause duplicate deliveries. The write has its own timeout, so the wait is
+    bounded.
+    """
     writing = asyncio.ensure_future(write)
     try:
         await asyncio.shield(writing)
     except asyncio.CancelledError:
         await asyncio.wait([writing])
         if not writing.cancelled() and (error := writing.exception()) is not None:
-            _log.warning("a position isn't written: %s", error)
+            _log.warning("cannot save a notification position: %s", error)
         raise
 
 
 def pause_s(tries: int) -> float:
-    """How long to wait after so many failures in a row, never the same for two destinations."""
-    longest = min(2.0 ** min(tries - 1, 20), LONGEST_PAUSE_S)
-    return longest * random.uniform(0.5, 1.0)  # noqa: S311 (no secret)
+    """Return the retry delay in seconds after consecutive `failures`, using exponential backoff with
+    jitter.
+    """
+    max_delay_s = min(2.0 ** min(tries - 1, 20), LONGEST_PAUSE_S)
+    return max_delay_s * random.uniform(0.5, 1.0)  # noqa: S311 (jitter)

@@ -1,4 +1,4 @@
-"""What AWS must allow a node's role so that it can tell people."""
+"""Computes the IAM permissions that a node's role needs for its notification destinations."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from recovery_kits.contract import Permission
 
 
 def notice_permissions(config: Config, _node: NodeId | None) -> Iterator[Permission]:
-    """For every destination; each node tells its own, so all need the same."""
+    """Yield the IAM permissions for all notification destinations.
+
+    Every node sends its own notices, so all nodes need the same permissions.
+    """
     for setup in config.notify:
         yield from _of(setup, config.cluster.name)
 
@@ -25,13 +28,13 @@ def _of(setup: NotifySetup, cluster: str) -> Iterator[Permission]:
         case SnsParameters() as sns:
             yield Permission(why=f"Notify{name}", actions=("sns:Publish",), resources=(sns.topic,))
         case SesParameters() as ses:
-            where = f"arn:{{partition}}:ses:{ses.region or '{region}'}:{{account}}:"
+            arn_prefix = f"arn:{{partition}}:ses:{ses.region or '{region}'}:{{account}}:"
             yield Permission(
                 why=f"Notify{name}",
                 actions=("ses:SendEmail",),
                 resources=(
-                    *(f"{where}identity/{each}" for each in _identities(ses)),
-                    f"{where}configuration-set/*",  # an identity may have one by default
+                    *(f"{arn_prefix}identity/{identity}" for identity in _identities(ses)),
+                    f"{arn_prefix}configuration-set/*",  # An identity may have a default configuration set.
                 ),
                 conditions={"StringEquals": {"ses:FromAddress": ses.sender}},
             )
@@ -42,18 +45,22 @@ def _of(setup: NotifySetup, cluster: str) -> Iterator[Permission]:
                 conditions={"StringEquals": {"cloudwatch:namespace": cloudwatch.namespace}},
             )
             if cloudwatch.alarm_topics:
-                where = f"arn:{{partition}}:cloudwatch:{cloudwatch.region or '{region}'}:{{account}}:alarm:"
+                arn_prefix = (
+                    f"arn:{{partition}}:cloudwatch:{cloudwatch.region or '{region}'}:{{account}}:alarm:"
+                )
                 yield Permission(
                     why=f"Notify{name}Alarms",
                     actions=("cloudwatch:PutMetricAlarm",),
-                    resources=(f"{where}{alarm_prefix(cluster)}*",),
+                    resources=(f"{arn_prefix}{alarm_prefix(cluster)}*",),
                 )
 
 
 def _identities(ses: SesParameters) -> list[str]:
-    """What SES may ask IAM about: each address, also a recipient's, or a verified domain above it."""
-    found = {ses.sender, *ses.to}
+    """Return the SES identities that IAM may check: the sender, the recipients, and all of their parent
+    domains.
+    """
+    identities = {ses.sender, *ses.to}
     for address in (ses.sender, *ses.to):
         labels = address.partition("@")[2].split(".")
-        found |= {".".join(labels[first:]) for first in range(len(labels) - 1)}
-    return sorted(found)
+        identities |= {".".join(labels[first:]) for first in range(len(labels) - 1)}
+    return sorted(identities)

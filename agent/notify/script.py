@@ -1,4 +1,4 @@
-"""Messages to a program of the operator's own."""
+"""A notification destination that runs a program supplied by the operator."""
 
 from __future__ import annotations
 
@@ -7,31 +7,35 @@ from agent.notify.contract import NotSent
 from agent.notify.message import NoticeMessage, one_line
 from agent.system.command import run
 
-TOLD = 200  # characters of what it printed, the last ones
+TOLD = 200  # the number of trailing output characters that are included in an error
 
 
 class Script:
-    """Gives each message to a process of its own."""
+    """A notification destination that runs a program once per message, with the message as JSON on stdin."""
 
     def __init__(self, parameters: ScriptParameters) -> None:
         self._command, self._limit_s = parameters.command, parameters.limit_ms / 1_000
 
     async def warm_up(self) -> None:
-        """Nothing to load."""
+        """Do nothing, because a script has nothing to preload."""
 
     async def send(self, message: NoticeMessage) -> None:
-        """Sent is what the program ended for with 0."""
+        """Run the program for one message. Raise NotSentError unless it exits with status 0 within the
+        timeout.
+        """
         name = self._command[0]
         try:
-            ended = await run(self._command, message.json().decode() + "\n", self._limit_s)
+            result = await run(self._command, message.json().decode() + "\n", self._limit_s)
         except OSError as error:
-            raise NotSent(f"{name} can't be started: {error.strerror or error}") from error
-        if ended.missing:
-            raise NotSent(f"{name} doesn't exist or isn't executable", f"install it, chmod +x {name}")
-        if ended.code is None:
+            raise NotSent(f"cannot start {name}: {error.strerror or error}") from error
+        if result.missing:
             raise NotSent(
-                f"{name} was still running after {self._limit_s:g} s", "give it a longer limit, or fix it"
+                f"{name} does not exist or is not executable", f"install it and run chmod +x {name}"
             )
-        if ended.code != 0:
-            printed = one_line(ended.output.strip()[-TOLD:]) or "(no output)"
-            raise NotSent(f"{name} ended with {ended.code}: {printed}")
+        if result.code is None:
+            raise NotSent(
+                f"{name} timed out after {self._limit_s:g} s", "increase `timeout` or fix the program"
+            )
+        if result.code != 0:
+            output = one_line(result.output.strip()[-TOLD:]) or "(no output)"
+            raise NotSent(f"{name} exited with code {result.code}: {output}")

@@ -1,4 +1,6 @@
-"""A secret in a file of its own: its first line, readable by the agent alone."""
+"""Reads a secret, such as an SMTP password, from the first line of a file that only the agent's user can
+read.
+"""
 
 from __future__ import annotations
 
@@ -9,29 +11,33 @@ from pathlib import Path
 from agent.notify.contract import NotSent
 from agent.system.text import UNREADABLE, first_line
 
-LONGEST = 4_096  # bytes
+LONGEST = 4_096
 _MODES = (0o400, 0o600)
 
 
 def read_secret(path: Path) -> str:
-    """The first line; raises NotSent if it can't be had, or others could read it too. Blocks."""
+    """Return the first line of a secret file. The function performs blocking disk I/O.
+
+    Raise NotSentError if the file is unreadable or invalid, or if other users could read it.
+    """
     try:
-        # O_NONBLOCK: a named pipe in its place must not hang the thread.
+        # O_NONBLOCK keeps the thread from hanging if the path is a named pipe.
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except OSError as error:
         raise NotSent(
-            f"{path} can't be opened: {error.strerror}", "write the secret into it, mode 0400"
+            f"cannot open {path}: {error.strerror}", "write the secret to this file and set its mode to 0400"
         ) from error
     try:
         _check(path, os.fstat(descriptor))
         line = first_line(os.read(descriptor, 4 * LONGEST))
     except OSError as error:
-        raise NotSent(f"{path} can't be read: {error.strerror}") from error
+        raise NotSent(f"cannot read {path}: {error.strerror}") from error
     finally:
         os.close(descriptor)
     if not 1 <= len(line.encode()) <= LONGEST:
         raise NotSent(
-            f"{path} has no first line of 1 to {LONGEST} bytes", "write the secret into it as one line"
+            f"the first line of {path} must be 1 to {LONGEST} bytes long",
+            "write the secret on the first line",
         )
     if UNREADABLE in line:
         raise NotSent(f"{path} is not UTF-8 text", "save it as UTF-8")
@@ -43,7 +49,10 @@ def _check(path: Path, status: os.stat_result) -> None:
         raise NotSent(f"{path} is not a regular file")
     if status.st_uid != os.geteuid():
         raise NotSent(
-            f"{path} belongs to uid {status.st_uid}, and the agent runs as {os.geteuid()}", "use chown"
+            f"{path} is owned by uid {status.st_uid}, but the agent runs as uid {os.geteuid()}",
+            "change the file's owner with chown",
         )
     if (mode := stat.S_IMODE(status.st_mode)) not in _MODES:
-        raise NotSent(f"{path} has mode {mode:04o}", f"chmod 0400 {path}")
+        raise NotSent(
+            f"{path} has mode {mode:04o}, but a secret file must have mode 0400 or 0600", f"chmod 0400 {path}"
+        )

@@ -1,4 +1,4 @@
-"""What would keep notices from their destinations, as far as this machine alone can tell; sends nothing."""
+"""Checks the local files and programs that a notification destination needs, without sending anything."""
 
 from __future__ import annotations
 
@@ -17,12 +17,14 @@ LIMIT_S = 5.0
 
 
 async def findings(setup: NotifySetup) -> list[Finding]:
-    """Secrets that can't be read or that others can, certificates and programs that aren't there."""
+    """Return findings for a destination's unreadable or exposed secrets, unusable CA files and missing
+    programs.
+    """
     disk = Blocking("the disk", limit_s=LIMIT_S, most=1)
     try:
         return await disk.do(lambda: list(_look(setup)))
     except OSError as error:
-        return [Finding(error.strerror or str(error), "check the disk that holds its files")]
+        return [Finding(error.strerror or str(error), "check the disk that holds the destination's files")]
 
 
 def _look(setup: NotifySetup) -> Iterator[Finding]:
@@ -37,7 +39,7 @@ def _look(setup: NotifySetup) -> Iterator[Finding]:
             if not os.access(script.command[0], os.X_OK):
                 program = script.command[0]
                 yield Finding(
-                    f"{program} doesn't exist or isn't executable", f"install it, chmod +x {program}"
+                    f"{program} does not exist or is not executable", f"install it and run chmod +x {program}"
                 )
 
 
@@ -45,8 +47,8 @@ def _secret(path: Path | None) -> Iterator[Finding]:
     if path is not None:
         try:
             read_secret(path)
-        except NotSent as trouble:
-            yield Finding(trouble.why, trouble.step or "write the secret into a file of its own, mode 0400")
+        except NotSent as error:
+            yield Finding(error.why, error.step or "store the secret in a separate file with mode 0400")
 
 
 def _certificates(path: Path | None) -> Iterator[Finding]:
@@ -54,5 +56,8 @@ def _certificates(path: Path | None) -> Iterator[Finding]:
         try:
             tls_context(path)
         except OSError as error:
-            why = error.strerror or str(error)
-            yield Finding(f"{path} holds no certificates that can be used: {why}", "write them there as PEM")
+            reason = error.strerror or str(error)
+            yield Finding(
+                f"cannot load CA certificates from {path}: {reason}",
+                "write the certificates to this file in PEM format",
+            )

@@ -1,4 +1,4 @@
-"""Messages by HTTP POST, signed where a secret is given."""
+"""A notification destination that posts JSON over HTTP, with an HMAC signature if a secret is configured."""
 
 from __future__ import annotations
 
@@ -13,16 +13,19 @@ from agent.notify.message import NoticeMessage
 from agent.notify.secretfile import read_secret
 from agent.system.blocking import Blocking
 
-SIGNATURE = "X-Kagemusha-Signature"  # sha256=HEX: HMAC-SHA256 (RFC 2104) of the body
+SIGNATURE = "X-Kagemusha-Signature"  # The value is `sha256=HEX`, the HMAC-SHA256 (RFC 2104) of the body.
 _STEPS = {
-    401: "check that both sides have the same secret",
-    403: "check that both sides have the same secret",
-    404: "correct its url",
+    401: "check that the agent and the receiver use the same secret",
+    403: "check that the agent and the receiver use the same secret",
+    404: "correct the destination's `url`",
 }
 
 
 class Webhook:
-    """One URL. Redirects aren't followed: the secret is for the one that was written down."""
+    """A notification destination that posts each message to one URL.
+
+    Redirects are not followed, because signed requests are meant only for the configured URL.
+    """
 
     def __init__(self, parameters: WebhookParameters) -> None:
         self._parameters = parameters
@@ -30,43 +33,51 @@ class Webhook:
         self._threads = Blocking("the server", limit_s=self._limit_s, most=1)
 
     async def warm_up(self) -> None:
-        """Nothing to load."""
+        """Do nothing, because a webhook has nothing to preload."""
 
     async def send(self, message: NoticeMessage) -> None:
-        """Sent is what was answered with 2xx."""
+        """Post a message as JSON. Raise NotSentError unless the response has a 2xx status."""
         body = message.json()
         try:
-            status = await talk(self._threads, self._limit_s, lambda line: self._post(line, body))
+            status = await talk(self._threads, self._limit_s, lambda connection: self._post(connection, body))
         except (OSError, http.client.HTTPException) as error:
-            reason = why(error) if isinstance(error, OSError) else f"no HTTP answer ({type(error).__name__})"
-            raise NotSent(f"{self._parameters.place}: {reason}") from None  # the error may quote the URL
+            reason = (
+                why(error)
+                if isinstance(error, OSError)
+                else f"no valid HTTP response ({type(error).__name__})"
+            )
+            # Do not chain the original error, because it may quote the URL, which can contain a secret.
+            raise NotSent(f"{self._parameters.place}: {reason}") from None
         if not 200 <= status < 300:
-            words = HTTPStatus(status).phrase if status in set(HTTPStatus) else "unknown"
-            step = "write the address that it redirects to" if 300 <= status < 400 else _STEPS.get(status, "")
-            raise NotSent(f"{self._parameters.place} answers {status} ({words})", step)
+            phrase = HTTPStatus(status).phrase if status in set(HTTPStatus) else "unknown"
+            hint = (
+                "set `url` to the target of the redirect" if 300 <= status < 400 else _STEPS.get(status, "")
+            )
+            raise NotSent(f"{self._parameters.place} returned HTTP {status} ({phrase})", hint)
 
     def _post(self, line: ServerLine, body: bytes) -> int:
-        """The status that was answered; in a thread."""
-        parts = self._parameters.parts
-        headers = {"Host": parts.netloc, "Content-Type": "application/json", "User-Agent": "kagemusha"}
+        """Post `body` and return the HTTP status code. This method blocks and runs in a worker thread."""
+        url = self._parameters.parts
+        headers = {"Host": url.netloc, "Content-Type": "application/json", "User-Agent": "kagemusha"}
         if self._parameters.secret_file is not None:
             secret = read_secret(self._parameters.secret_file)
             headers[SIGNATURE] = f"sha256={hmac.digest(secret.encode(), body, 'sha256').hex()}"
-        target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
+        target = (url.path or "/") + (f"?{url.query}" if url.query else "")
         connection = _Connection(line, self._parameters)
         try:
             connection.request("POST", target, body, {**headers, "Connection": "close"})
-            with connection.getresponse() as answer:
-                return answer.status  # what it says besides is of no use, and may have no end
+            with connection.getresponse() as response:
+                # The response body is not read, because it is not needed and may be endless.
+                return response.status
         finally:
             connection.close()
 
 
 class _Connection(http.client.HTTPConnection):
     def __init__(self, line: ServerLine, parameters: WebhookParameters) -> None:
-        parts = parameters.parts
-        self._is_tls = parts.scheme == "https"
-        super().__init__(parts.hostname or "", parts.port or (443 if self._is_tls else 80))
+        url = parameters.parts
+        self._is_tls = url.scheme == "https"
+        super().__init__(url.hostname or "", url.port or (443 if self._is_tls else 80))
         self._line, self._ca_file = line, parameters.ca_file
 
     def connect(self) -> None:

@@ -1,1 +1,1 @@
-"""Subprocesses of recovery kits, with their output and control groups."""
+"""Runs the subprocesses of recovery kits, and manages their output and control groups."""

@@ -1,9 +1,10 @@
-"""What a command leaves behind is an application: it lives in a control group apart from the agent's.
+"""Moves the processes that kit commands leave running from the agent's cgroup into a cgroup for applications.
 
-Keeps:
-- only what is in the agent's own group is moved, and neither the agent nor its guardian;
-- the event loop doesn't wait for it, and no action does;
-- where the environment names no group (`KAGE_APPS_CGROUP`, set by kagemusha.service), nothing is moved.
+Invariants:
+- Only processes in the agent's own cgroup are moved, and never the agent or its guardian.
+- Neither the event loop nor any action waits for a move.
+- Nothing is moved unless the environment variable `KAGE_APPS_CGROUP`, which kagemusha.service sets, names the
+  target cgroup.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ _log = logging.getLogger(__name__)
 
 
 class Apart:
-    """Moves applications out of the agent's control group, `own`, into `apps`; folders of cgroup v2."""
+    """Moves application processes from the agent's cgroup, `own`, into `apps`. Both are cgroup v2
+    directories.
+    """
 
     def __init__(self, own: Path, apps: Path) -> None:
         self.apps = apps
@@ -35,26 +38,35 @@ class Apart:
 
     @classmethod
     def from_environment(cls) -> Apart | None:
-        """None where the agent isn't started by its unit, or the host has no cgroup v2."""
+        """Create a mover for the cgroup named by `KAGE_APPS_CGROUP`.
+
+        Return None if the agent was not started by its systemd unit or the host has no cgroup v2.
+        """
         apps, own = os.environ.get(VARIABLE), own_group()
         if not apps or own is None:
             return None
         return cls(own, Path(apps))
 
     def sweep_soon(self) -> None:
-        """A command has ended: move what it left. One sweep at a time; the next command's is soon enough."""
+        """Start a background sweep that moves the processes left running by a command that has just exited.
+
+        Do nothing if a sweep is already running. The sweep after the next command moves any process that it
+        misses.
+        """
         if self._sweep is None or self._sweep.done():
             self._sweep = self._worker.submit(self.sweep)
 
     def sweep(self) -> None:
-        """Move all applications now; what can't be moved stays where it is, which is told once."""
+        """Move all application processes out of the agent's cgroup. Stop at an error, and log only the first
+        one.
+        """
         try:
             for pid in map(int, self._own.read_text().split()):
                 if pid != os.getpid() and not _is_guardian(pid):
                     self._move(pid)
         except OSError as error:
             if not self._told:
-                _log.warning("applications stay in the agent's control group: %s", error)
+                _log.warning("cannot move application processes out of the agent's control group: %s", error)
             self._told = True
 
     def _move(self, pid: int) -> None:
@@ -62,17 +74,19 @@ class Apart:
             with self._apps.open("a") as procs:
                 procs.write(f"{pid}\n")
         except OSError as error:
-            if error.errno != errno.ESRCH:  # else it has ended
+            if error.errno != errno.ESRCH:  # ESRCH means that the process has already exited.
                 raise
 
 
 def own_group() -> Path | None:
-    """The folder of this process's control group; None without cgroup v2."""
+    """Return the cgroup directory of the current process, or None if the host has no cgroup v2."""
     return group_of(os.getpid())
 
 
 def group_of(pid: int) -> Path | None:
-    """The same of another process; None also where it has ended."""
+    """Return the cgroup directory of the process `pid`, or None if it has exited or the host has no cgroup
+    v2.
+    """
     with suppress(OSError):
         for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines():
             if line.startswith("0::/"):
@@ -84,4 +98,4 @@ def _is_guardian(pid: int) -> bool:
     try:
         return os.fsencode(GUARDIAN) in Path(f"/proc/{pid}/cmdline").read_bytes()
     except OSError:
-        return False  # it has ended
+        return False  # The process has exited.

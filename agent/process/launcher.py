@@ -1,12 +1,13 @@
-"""Starts a kit's command.
+"""Spawns the commands of recovery kits without blocking the event loop.
 
-Keeps:
-- the event loop never waits for the disk that holds a program. It executes what the kernel has in memory,
-  such as a check that runs every few seconds. For any other it executes setpriv(1), which is in the page
-  cache, and setpriv executes the program: that takes more than twice the processor time;
-- a command doesn't outlive an agent that was killed: its work would go on behind the next one's back;
-- an application isn't protected from the OOM killer as the agent is, from its first moment on. Nor is any
-  other command once it is started; a process that it has made by then stays protected.
+Invariants:
+- The event loop never waits for the disk that holds a program. A program that is already in the page cache,
+  such as a check that runs every few seconds, is executed directly. Any other program is executed through
+  setpriv(1), which is itself in the page cache. That costs more than twice the CPU time.
+- A command is killed when the agent dies, because it would otherwise keep making changes without the
+  knowledge of the next agent.
+- An application never inherits the agent's protection from the OOM killer. Any other command loses that
+  protection just after it has started, although a child that it has forked by then keeps it.
 """
 
 from __future__ import annotations
@@ -25,36 +26,41 @@ from agent.process.output import Output
 from agent.system.child import Child
 from agent.system.programs import find_program
 
-MOST_DIRECT = 32  # commands at a time without setpriv: each takes two more descriptors
-CANT_EXECUTE = "setpriv: failed to execute "  # how its complaint begins
-_SETPRIV = find_program("setpriv") or "setpriv"  # so that no start looks for it
+MOST_DIRECT = 32  # concurrent commands started without setpriv, each of which needs two more descriptors
+CANT_EXECUTE = "setpriv: failed to execute "  # the prefix of setpriv's error message
+_SETPRIV = find_program("setpriv") or "setpriv"  # Resolved once, to avoid a PATH search for each command.
 _LAUNCHER = (_SETPRIV, "--pdeathsig", "KILL", "--")
 _ENTER = '{ [ -d "$0" ] || mkdir "$0"; echo 0 >"$0/cgroup.procs"; } 2>/dev/null; exec "$@"'
-_UNPROTECTED = "echo 0 >/proc/$$/oom_score_adj; "  # before an application is begun, not a moment later
-_CHOOM = ("choom", "-n", "0", "--")  # the same without a shell
+_UNPROTECTED = "echo 0 >/proc/$$/oom_score_adj; "  # Removes the OOM protection before the application starts.
+_CHOOM = ("choom", "-n", "0", "--")  # Removes the OOM protection without a shell.
 
-# openat2(2): the path crosses no mount point, and the kernel knows all of it without asking a disk.
+# These openat2(2) flags make the open fail if the path crosses a mount point or resolving it needs disk I/O.
 _OPENAT2, _RESOLVE_NO_XDEV, _RESOLVE_CACHED = 437, 0x01, 0x20
 _HOW = (ctypes.c_uint64 * 3)(os.O_CLOEXEC | os.O_NONBLOCK, 0, _RESOLVE_NO_XDEV | _RESOLVE_CACHED)
 _HOW_BYTES = ctypes.c_size_t(ctypes.sizeof(_HOW))
-_HEAD_BYTES = 256  # what the kernel reads to learn how a file is executed
+_HEAD_BYTES = 256  # the number of bytes that the kernel reads to determine the format of an executable
 
 _libc = ctypes.CDLL(None)
 
 
 class Launcher:
-    """Of one agent."""
+    """Spawns kit commands as child processes that die with the agent and do not keep its OOM protection."""
 
     def __init__(self, *, has_groups: bool) -> None:
-        """`has_groups`: applications are started in control groups; else any command may start one."""
+        """Create the launcher.
+
+        `has_groups` says whether applications are started in their own cgroups. If not, every command is
+        treated as if it might start an application.
+        """
         self._has_groups = has_groups
-        self._protected = int(Path("/proc/self/oom_score_adj").read_text()) < 0  # and so its children are
+        # Child processes inherit this protection.
+        self._protected = int(Path("/proc/self/oom_score_adj").read_text()) < 0
         self._direct = 0
 
     def start(
         self, argv: Sequence[str], env: Mapping[str, str], output: Output, *, group: Path | None
     ) -> Child:
-        """Start it, in the control group of that folder if there is one; raises OSError."""
+        """Spawn `argv`, inside the cgroup directory `group` if one is given. Raise OSError on failure."""
         execute = partial(
             Child, env=env, stdin=subprocess.DEVNULL, stdout=output.out.file, stderr=output.err.file
         )
@@ -65,13 +71,16 @@ class Launcher:
             return execute((*_CHOOM, *_LAUNCHER, *argv))
         child = self._directly(execute, argv) or execute((*_LAUNCHER, *argv))
         if self._protected:
-            with suppress(OSError):  # it has ended
-                # choom(1) would cost as much as setpriv.
+            with suppress(OSError):  # The process has already exited.
+                # Write the value directly, because running choom(1) would cost as much as setpriv.
                 Path(f"/proc/{child.pid}/oom_score_adj").write_bytes(b"0")
         return child
 
     def _directly(self, execute: Callable[[Sequence[str]], Child], argv: Sequence[str]) -> Child | None:
-        """None where it takes setpriv, which also says what is wrong with a program."""
+        """Spawn `argv` without setpriv if possible. Return None if the caller must use setpriv instead.
+
+        That includes a program that cannot be executed, so that setpriv reports the reason.
+        """
         if self._direct == MOST_DIRECT or not is_in_memory(argv[0]):
             return None
         pipe, child = os.pipe(), None
@@ -85,8 +94,8 @@ class Launcher:
         finally:
             if child is None:
                 self._let_go(pipe)
-        # The agent alone has both ends, and its death closes them. When the first is closed the kernel
-        # signals the owner of the other: fcntl(2), "Managing signals".
+        # Only the agent holds the ends of the pipe, so both close when it dies. When the first end closes,
+        # the kernel sends SIGKILL to the child, which owns the other. See fcntl(2), "Managing signals".
         for end in pipe:
             fcntl.fcntl(end, fcntl.F_SETOWN, child.pid)
             fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
@@ -101,15 +110,22 @@ class Launcher:
 
 
 def is_in_memory(program: str) -> bool:
-    """Can it be executed without a disk's answer, and its interpreter too? To ask needs none either."""
+    """Return whether a program and its interpreter, if any, are cached so that executing them needs no disk
+    I/O.
+
+    The check itself performs no disk I/O.
+    """
     head = _head(os.fsencode(program))
-    if head.startswith(b"#!") and (words := head[2:].split(maxsplit=1)):
-        head = _head(words[0])
+    if head.startswith(b"#!") and (shebang := head[2:].split(maxsplit=1)):
+        head = _head(shebang[0])
     return head.startswith(b"\x7fELF")
 
 
 def _head(path: bytes) -> bytes:
-    """How a file of the root filesystem begins, if that is in memory. Else, or before Linux 5.12, nothing."""
+    """Return the first bytes of a file on the root filesystem if they are in the page cache.
+
+    Return b"" otherwise, and always on kernels older than Linux 5.12.
+    """
     file = _libc.syscall(_OPENAT2, -1, path, _HOW, _HOW_BYTES) if path.startswith(b"/") else -1
     if file < 0:
         return b""

@@ -1,10 +1,13 @@
-"""What a command prints, kept in two small files instead of pipes.
+"""Captures a command's stdout and stderr in two small files instead of pipes.
 
-A script may start a database and end, and the database keeps the script's stdout. With a pipe, waiting
-for its end would wait for the database, and a restart of the agent would kill the database by SIGPIPE.
-A file has neither fault (spool.py). Invariants:
-- nothing here waits: files are read as far as they go;
-- what is kept in memory and on disk, returned or logged is bounded, whatever a script prints.
+A script may start a database and exit, and the database then inherits the script's stdout. With a pipe,
+waiting for EOF would mean waiting for the database, and an agent restart would kill the database with
+SIGPIPE. Files (see spool.py) have neither problem.
+
+Invariants:
+- Reads never wait for more output. A file is read only up to its current size.
+- The amount of output that is held in memory, stored on disk, returned or logged is bounded, however much a
+  script prints.
 """
 
 from __future__ import annotations
@@ -17,21 +20,23 @@ from agent.process.spool import FILE_BYTES, Spool, shorten
 
 Log = Callable[[str], None]
 
-TAIL_BYTES = 4096  # of the output, for an error
-LINE_BYTES = 4096  # longer lines are cut in the log
-LINES_PER_S = 200  # logged of one command
-_CHUNK = 1 << 16  # bytes read at once
+TAIL_BYTES = 4096  # the amount of trailing output that is included in an error
+LINE_BYTES = 4096  # Longer lines are truncated in the log.
+LINES_PER_S = 200  # the maximum number of lines logged per second for one command
+_CHUNK = 1 << 16  # bytes per read
 
 
 class LineLog:
-    """Hands lines on, `LINES_PER_S` at most, and says how many it kept to itself."""
+    """Logs a command's output lines at a rate of at most `LINES_PER_S`, and counts the lines that it
+    suppresses.
+    """
 
     def __init__(self, log: Log | None) -> None:
         self._log = log
         self._second, self._logged, self._left_out = 0, 0, 0
 
     def __call__(self, line: bytes) -> None:
-        """Log one line, cut to LINE_BYTES; blank ones are dropped."""
+        """Log one line, truncated to `LINE_BYTES`. Blank lines are skipped."""
         if self._log is None or not line.strip():
             return
         if (second := int(time.monotonic())) != self._second:
@@ -40,30 +45,30 @@ class LineLog:
             self._left_out += 1
             return
         self._logged += 1
-        cut = " …" if len(line) > LINE_BYTES else ""
-        self._log(line[:LINE_BYTES].decode(errors="replace").rstrip() + cut)
+        ellipsis = " …" if len(line) > LINE_BYTES else ""
+        self._log(line[:LINE_BYTES].decode(errors="replace").rstrip() + ellipsis)
 
     def end(self) -> None:
-        """Tell how much was left out."""
+        """Log the number of lines that the rate limit has suppressed, if any."""
         if self._log is not None and self._left_out:
-            self._log(f"({self._left_out} more lines were printed than are logged)")
+            self._log(f"({self._left_out} more lines of output were not logged)")
             self._left_out = 0
 
 
 class OutputFile:
-    """One file that a command, and whatever it leaves behind, appends to."""
+    """A file that captures stdout or stderr of a command and of any daemon that the command starts."""
 
     def __init__(self, spool: Spool, name: str, lines: LineLog) -> None:
         self._spool, self._name, self._lines = spool, name, lines
         self.file, self._path = spool.take(name)
         self._offset = 0
-        self._unended = b""  # a line whose end hasn't come
+        self._unended = b""  # the last line, if its newline has not been written yet
         self.tail = b""
 
     def poll(self) -> None:
-        """Log what is new, and shorten the file when it has grown too large."""
-        size = os.fstat(self.file).st_size  # what comes while this is read waits for the next poll
-        if size < self._offset:  # the script itself truncated it, as `> /dev/stderr` does
+        """Log new output, and free the oldest part of the file if it has grown too large."""
+        size = os.fstat(self.file).st_size  # Output that arrives during this poll is read by the next one.
+        if size < self._offset:  # The script has truncated the file, as `> /dev/stderr` does.
             self._offset = 0
         self._offset = max(self._offset, size - FILE_BYTES)
         while self._offset < size and (chunk := self._read(self._offset, min(size, self._offset + _CHUNK))):
@@ -72,18 +77,18 @@ class OutputFile:
         shorten(self.file, size)
 
     def end(self) -> None:
-        """Log what is left, with or without an end of line."""
+        """Log the remaining output, including a final line without a newline."""
         self.poll()
         self._lines(self._unended)
         self._unended = b""
 
     def text(self) -> str:
-        """All that was printed; only its end when that is more than FILE_BYTES."""
+        """Return the captured output, limited to its last `FILE_BYTES` bytes."""
         begin = max(0, self._offset - FILE_BYTES)
         return self._read(begin, self._offset).decode(errors="replace")
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Close the file and return it to the spool."""
         os.close(self.file)
         if self._path is not None:
             self._spool.give_back(self._path, self._name)
@@ -93,14 +98,14 @@ class OutputFile:
 
     def _take(self, chunk: bytes) -> None:
         self.tail = (self.tail + chunk)[-TAIL_BYTES:]
-        *ended, unended = (self._unended + chunk).split(b"\n")
-        for line in ended:
+        *complete_lines, partial_line = (self._unended + chunk).split(b"\n")
+        for line in complete_lines:
             self._lines(line)
-        self._unended = unended[: LINE_BYTES + 1]  # one more, so that the log says that it was cut
+        self._unended = partial_line[: LINE_BYTES + 1]  # The extra byte lets `LineLog` detect truncation.
 
 
 class Output:
-    """Stdout and stderr of one command. Call `close` in any case."""
+    """The captured stdout and stderr of one command. The caller must always call `close`."""
 
     def __init__(self, spool: Spool, name: str, log: Log | None) -> None:
         self._lines = LineLog(log)
@@ -108,22 +113,22 @@ class Output:
         self.err = OutputFile(spool, name, self._lines)
 
     def poll(self) -> None:
-        """Log what is new."""
+        """Log any new output on stdout and stderr."""
         self.out.poll()
         self.err.poll()
 
     def end(self) -> None:
-        """The command has ended: log the rest."""
+        """Log the remaining output after the command has exited."""
         self.out.end()
         self.err.end()
         self._lines.end()
 
     def tail(self) -> str:
-        """The end of what was printed, at most TAIL_BYTES, for an error: stderr last."""
+        """Return the last `TAIL_BYTES` of stdout followed by stderr, for use in an error message."""
         both = b"\n".join(part for part in (self.out.tail.rstrip(), self.err.tail.rstrip()) if part)
         return both[-TAIL_BYTES:].decode(errors="replace")
 
     def close(self) -> None:
-        """Let go of both files."""
+        """Close the stdout and stderr files."""
         self.out.close()
         self.err.close()

@@ -1,10 +1,12 @@
-"""A resource's control group: the processes of the application that its kit has started.
+"""Per-resource control groups (cgroups), which track the application processes that a kit has started.
 
-Keeps:
-- a command is in the group before it runs, so whatever it leaves behind is, however often that forks;
-- nobody outside is signalled: a process is held by its handle when the group is asked whether it is in it;
-- a group that can't be made or entered keeps no application from starting: it then runs beside the others'
-  (app_cgroup.py).
+Invariants:
+- A command joins the cgroup before it executes, so all of its descendants are in the cgroup, however often
+  they fork.
+- No process outside the cgroup is signalled. A pidfd is opened first, and membership is checked again
+  afterwards.
+- A failure to create or join the cgroup does not prevent the application from starting. It then runs in the
+  shared cgroup for applications (see app_cgroup.py).
 """
 
 from __future__ import annotations
@@ -20,30 +22,33 @@ from pathlib import Path
 from agent.process.runner import Runner
 from recovery_kits.contract import KitError
 
-END_WITHIN_S = 2.0  # after SIGTERM, and again after SIGKILL
+END_WITHIN_S = 2.0  # the time to wait after SIGTERM, and again after SIGKILL
 _POLL_S = 0.01
-_EMPTY_LINKS = 2  # of a folder without folders
+_EMPTY_LINKS = 2  # the link count of a directory without subdirectories
 
 
 class ControlGroup:
-    """A folder of cgroup v2."""
+    """Reads the processes and resource usage of a cgroup v2 directory."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
     def processes(self) -> list[int]:
-        """Those in it, and in groups that the application has made below it."""
-        found, folders = list[int](), [str(self._folder)]
-        for folder in folders:  # asked after each check: so without Path, and no listing where none is needed
-            with suppress(OSError):  # the application has taken that group away
-                with open(f"{folder}/cgroup.procs", "rb") as procs:  # noqa: PTH123 (as above)
-                    found += map(int, procs.read().split())
+        """Return the PIDs in this cgroup and in any child cgroups that the application has created."""
+        pids, folders = list[int](), [str(self._folder)]
+        # This runs after every check, so it avoids the overhead of Path and of needless directory listings.
+        for folder in folders:
+            with suppress(OSError):  # The application has removed the cgroup.
+                with open(f"{folder}/cgroup.procs", "rb") as procs:  # noqa: PTH123 (faster than Path)
+                    pids += map(int, procs.read().split())
                 if os.stat(folder).st_nlink > _EMPTY_LINKS:  # noqa: PTH116
-                    folders += [each.path for each in os.scandir(folder) if each.is_dir()]
-        return found
+                    folders += [entry.path for entry in os.scandir(folder) if entry.is_dir()]
+        return pids
 
     def cpu_s(self) -> float | None:
-        """The processor time that all that ran in it has taken; None where nobody can tell."""
+        """Return the total CPU time in seconds that the cgroup's processes have used, or None if it is
+        unavailable.
+        """
         try:
             lines = (self._folder / "cpu.stat").read_text().splitlines()
         except OSError:
@@ -52,18 +57,22 @@ class ControlGroup:
         return None if used is None else int(used) / 1e6
 
     def memory(self) -> tuple[int, int | None]:
-        """The bytes that its processes have for themselves, and the most that they may have, if there is one.
+        """Return the anonymous resident memory of the cgroup's processes and the cgroup's memory limit, in
+        bytes.
 
-        Caches of files, which the kernel takes back, don't count.
+        The limit is None if none is set. The page cache is not counted, because the kernel can reclaim it.
         """
-        most = ""
-        with suppress(OSError):  # the memory controller may be off
-            most = (self._folder / "memory.max").read_text().strip()
-        return sum(map(_own_bytes, self.processes())), int(most) if most.isdigit() else None
+        limit = ""
+        with suppress(OSError):  # The memory controller may be disabled.
+            limit = (self._folder / "memory.max").read_text().strip()
+        return sum(map(_own_bytes, self.processes())), int(limit) if limit.isdigit() else None
 
 
 class ResourceGroup(ControlGroup):
-    """The `Group` of the kit contract: the folder `tag` below the applications' group, of cgroup v2."""
+    """The cgroup of one resource, which implements `recovery_kits.contract.Group`.
+
+    Its directory is `TAG.resource` inside the cgroup for applications.
+    """
 
     def __init__(self, apps: Path, tag: str, run: Runner) -> None:
         super().__init__(apps / f"{tag}.resource")
@@ -75,48 +84,54 @@ class ResourceGroup(ControlGroup):
         env: Mapping[str, str] | None = None,
         log: Callable[[str], None] | None = None,
     ) -> str:
-        """Run a command in it; otherwise as `Runner`."""
+        """Run a command inside this cgroup and return its stdout. `Runner` describes the arguments and
+        errors.
+        """
         return await self._run(*argv, env=env, log=log, group=self._folder)
 
     def is_empty(self) -> bool:
-        """Does nothing run in it?"""
+        """Return whether the cgroup contains no processes."""
         return not self.processes()
 
     async def end(self) -> tuple[str, ...]:
-        """End all that is in it; see the contract."""
-        ended = dict[int, str]()
+        """Terminate all processes in the cgroup with SIGTERM and then SIGKILL, and return their descriptions.
+
+        Raise KitError if a process survives.
+        """
+        signalled = dict[int, str]()
         for number in (signal.SIGTERM, signal.SIGKILL):
-            until = time.monotonic() + END_WITHIN_S
-            ended |= self._signal(number)
+            deadline = time.monotonic() + END_WITHIN_S
+            signalled |= self._signal(number)
             while not self.is_empty():
-                if time.monotonic() >= until:
+                if time.monotonic() >= deadline:
                     break
                 await asyncio.sleep(_POLL_S)
-                if number is signal.SIGKILL:  # also those that were born meanwhile
-                    ended |= self._signal(number)
-        if left := self.processes():
-            raise KitError(self._tag, "remove", f"{', '.join(map(_name, left))} can't be killed")
-        return tuple(ended.values())
+                if number is signal.SIGKILL:  # Also kill processes that were forked meanwhile.
+                    signalled |= self._signal(number)
+        if survivors := self.processes():
+            raise KitError(self._tag, "remove", f"cannot kill {', '.join(map(_name, survivors))}")
+        return tuple(signalled.values())
 
     def _signal(self, number: signal.Signals) -> dict[int, str]:
-        """Signal each process once; who they are."""
+        """Send a signal once to each process in the cgroup, and return their descriptions by PID."""
         with ExitStack() as handles:
-            held = dict[int, int]()
+            pidfds = dict[int, int]()
             for pid in self.processes():
                 with suppress(ProcessLookupError):
-                    held[pid] = os.pidfd_open(pid)
-                    handles.callback(os.close, held[pid])
-            members = [pid for pid in self.processes() if pid in held]  # the number may be another's by now
+                    pidfds[pid] = os.pidfd_open(pid)
+                    handles.callback(os.close, pidfds[pid])
+            # Check membership again, because a PID may have been reused before its pidfd was opened.
+            members = [pid for pid in self.processes() if pid in pidfds]
             names = {pid: _name(pid) for pid in members}
             for pid in members:
                 with suppress(ProcessLookupError):
-                    signal.pidfd_send_signal(held[pid], number)
+                    signal.pidfd_send_signal(pidfds[pid], number)
             return names
 
 
 def _own_bytes(pid: int) -> int:
-    with suppress(OSError):  # it has ended
-        # As bytes: the process's name may have been cut amid a character.
+    with suppress(OSError):  # The process has exited.
+        # Read bytes, because the kernel may have truncated the process name in the middle of a character.
         for line in Path(f"/proc/{pid}/status").read_bytes().splitlines():
             if line.startswith(b"RssAnon:"):
                 return int(line.split()[1]) << 10
@@ -124,7 +139,7 @@ def _own_bytes(pid: int) -> int:
 
 
 def _name(pid: int) -> str:
-    """`nginx (pid 4711)`."""
+    """Return a description of a process, such as `nginx (pid 4711)`."""
     with suppress(OSError):
         return f"{Path(f'/proc/{pid}/comm').read_text().strip()} (pid {pid})"
     return f"pid {pid}"

@@ -1,15 +1,17 @@
-"""Runs a kit's commands.
+"""Runs the commands of recovery kits as subprocesses.
 
 Invariants:
-- a command gets a session and process group of its own; when the caller is cancelled the group, and the
-  descendants that left it, get SIGTERM, `grace_ms` to end, then SIGKILL; the caller goes on when they
-  are gone, or after `abandon_ms` more;
-- a process that sits in an uninterruptible sleep can't be killed: it is left behind, said so, reaped
-  whenever it ends, and the same command isn't started again until then;
-- a command that ends by itself may leave a daemon behind (output.py: it may even keep the output);
-- what it leaves behind isn't in the agent's control group (app_cgroup.py);
-- at most MOST_AT_ONCE run, and others wait: a remove mustn't fail for lack of descriptors;
-- nothing blocks the event loop, nor does its start (launcher.py).
+- Each command has its own session and process group. If the caller is cancelled, the group and any
+  descendants that have left it receive SIGTERM, and SIGKILL after `grace_ms`. The cancellation completes when
+  they have exited, or after a further `abandon_ms`.
+- A process in uninterruptible sleep cannot be killed, so it is abandoned with a warning and reaped when it
+  exits. Until then, the same command is not started again.
+- A command that exits normally may leave a daemon running, which may keep the output files open (see
+  output.py).
+- Processes that a command leaves running are moved out of the agent's cgroup (see app_cgroup.py).
+- At most `MAX_CONCURRENT_COMMANDS` commands run at a time and the others wait, so that a `remove` cannot fail
+  for lack of file descriptors.
+- Nothing blocks the event loop, not even spawning a command (see launcher.py).
 """
 
 from __future__ import annotations
@@ -34,20 +36,19 @@ from agent.process.spool import Spool
 from agent.system.child import ENVIRONMENT, Child, to_its_end
 from recovery_kits.contract import CommandFailed
 
-MOST_AT_ONCE = 256  # each takes three descriptors, of the 1,024 that a service has
-_POLL_S = 0.1  # how often a running command's output is looked at
+MOST_AT_ONCE = 256  # Each command uses three of the 1,024 descriptors that a service has.
+_POLL_S = 0.1  # the interval at which a running command's output is read
 _KILL_POLL_S = 0.01
-_LAST_LINES = 3  # of a command that is ended
+_LAST_LINES = 3  # the number of trailing output lines that are reported for a cancelled command
 
 _journal = logging.getLogger(__name__)
 
 
 class Runner:
-    """The `Run` of the kit contract.
+    """The agent's command runner, which implements `recovery_kits.contract.Run`.
 
-    `directory` holds what commands print, in files (spool.py). `grace_ms` is the time
-    between SIGTERM and SIGKILL, `abandon_ms` the time after SIGKILL until a process that doesn't go is
-    left behind.
+    `directory` holds the files that capture command output (see spool.py). `grace_ms` is the time between
+    SIGTERM and SIGKILL. `abandon_ms` is the time after SIGKILL until a surviving process is abandoned.
     """
 
     def __init__(
@@ -57,7 +58,8 @@ class Runner:
         self._launcher = Launcher(has_groups=apart is not None)
         self._grace_s, self._abandon_s = grace_ms / 1000, abandon_ms / 1000
         self._environment = {**ENVIRONMENT, "HOME": os.environ.get("HOME", "/")}
-        self._scanner = ThreadPoolExecutor(1, "processes")  # its own: others may be full of slow calls
+        # A dedicated thread, because the default executor may be full of slow calls.
+        self._scanner = ThreadPoolExecutor(1, "processes")
         self._abandoned: dict[tuple[str, ...], Child] = {}
         self._slots = asyncio.Semaphore(MOST_AT_ONCE)
 
@@ -68,9 +70,10 @@ class Runner:
         log: Log | None = None,
         group: Path | None = None,
     ) -> str:
-        """Run `argv` to its end; see `recovery_kits.contract.Run`. Returns at most 1 MiB of stdout.
+        """Run `argv` to completion and return at most the last 1 MiB of its stdout.
 
-        `group`: the folder of the control group that it runs in, made if need be (resource_cgroup.py).
+        `group` is the directory of the cgroup to run the command in, which is created if necessary (see
+        resource_cgroup.py). `recovery_kits.contract.Run` describes the other arguments and the errors.
         """
         async with self._slots:
             return await self._run(argv, {**self._environment, **(env or {})}, log=log, group=group)
@@ -81,7 +84,9 @@ class Runner:
         self._spool.tidy_sometimes()
         if (child := self._abandoned.get(argv)) is not None:
             if not child.exited.done():
-                raise CommandFailed(argv, -signal.SIGKILL, f"an earlier one, pid {child.pid}, still hangs")
+                raise CommandFailed(
+                    argv, -signal.SIGKILL, f"an earlier run of this command (pid {child.pid}) is still hung"
+                )
             del self._abandoned[argv]
         output = Output(self._spool, argv[0].rpartition("/")[2], log)
         try:
@@ -97,37 +102,39 @@ class Runner:
                 self._apart.sweep_soon()
 
     async def _follow(self, child: Child, argv: tuple[str, ...], output: Output) -> int:
-        """Log what it prints until it ends; the exit code, negative for a signal."""
+        """Log a command's output until it exits, and return its exit status, which is negative for a signal.
+
+        If the wait is cancelled or fails, kill the command.
+        """
         try:
             while not child.exited.done():
                 await asyncio.wait([child.exited], timeout=_POLL_S)
-                if not child.exited.done():  # else its caller reads the rest
+                if not child.exited.done():  # After the exit, the caller reads the remaining output.
                     output.poll()
-        except BaseException as error:  # cancelled, mostly
+        except BaseException as error:  # Usually a cancellation.
             try:
                 await to_its_end(self._kill(child, argv))
             finally:
                 output.end()
-            if said := _last_lines(output.tail()):
-                error.add_note(
-                    f"{Path(argv[0]).name} said last: {said}"
-                )  # the evidence goes with the process
+            # Attach the last output to the exception, because it may explain why the command hung.
+            if last_lines := _last_lines(output.tail()):
+                error.add_note(f"last output of {Path(argv[0]).name}: {last_lines}")
             raise
         return child.reap()
 
     async def _kill(self, child: Child, argv: tuple[str, ...]) -> None:
-        """End the command and its descendants; abandon what can't be ended."""
-        family = await self._family(child)
-        _signal(child, family, signal.SIGTERM)
-        await _gone(family, self._grace_s)
-        family |= await self._family(child)  # those that were born meanwhile
-        _signal(child, family, signal.SIGKILL)
-        if await _gone(family, self._abandon_s):
+        """Terminate a command and its descendants, and abandon any process that survives SIGKILL."""
+        processes = await self._family(child)
+        _signal(child, processes, signal.SIGTERM)
+        await _gone(processes, self._grace_s)
+        processes |= await self._family(child)  # Include processes that were forked meanwhile.
+        _signal(child, processes, signal.SIGKILL)
+        if await _gone(processes, self._abandon_s):
             await child.exited
             child.reap()
             return
-        stuck = ", ".join(f"{process.pid}" for process in family if _lives(process))
-        _journal.warning("%s: process %s can't be killed; left behind", " ".join(argv), stuck)
+        stuck = ", ".join(f"{process.pid}" for process in processes if _lives(process))
+        _journal.warning("%s: cannot kill process %s; abandoning it", " ".join(argv), stuck)
         child.leave_behind()
         if not child.exited.done():
             self._abandoned[argv] = child
@@ -137,13 +144,15 @@ class Runner:
 
 
 def _last_lines(text: str) -> str:
-    """The end of what a command printed, on one line."""
+    """Return the last few non-blank lines of a command's output, joined into one line."""
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     return "; ".join(lines[-_LAST_LINES:])
 
 
 def _failure(argv: tuple[str, ...], code: int, output: Output) -> Exception:
-    """What a code other than 0 means; the launcher says 127 when there is no such program."""
+    """Return the exception for a non-zero exit status. setpriv exits with 127 if the program does not
+    exist.
+    """
     tail = output.tail()
     if code == 127 and tail.startswith(CANT_EXECUTE):
         return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), argv[0])
@@ -151,19 +160,23 @@ def _failure(argv: tuple[str, ...], code: int, output: Output) -> Exception:
 
 
 def _family_of(leader: int) -> set[psutil.Process]:
-    """The members of a group, and their descendants wherever those went."""
-    family = set()
+    """Return the members of the process group `leader` and their descendants, including those in other
+    groups.
+    """
+    processes = set()
     for pid in psutil.pids():
         with suppress(ProcessLookupError, psutil.NoSuchProcess):
             if os.getpgid(pid) == leader:
                 member = psutil.Process(pid)
-                family |= {member, *member.children(recursive=True)}
-    return family
+                processes |= {member, *member.children(recursive=True)}
+    return processes
 
 
 def _signal(child: Child, family: set[psutil.Process], number: signal.Signals) -> None:
-    """Signal the whole group at once, then whoever left it. Nobody is signalled twice."""
-    with suppress(ProcessLookupError, PermissionError):  # what can't be signalled is seen to live on
+    """Signal the child's process group, and then each of `processes` outside that group. None is signalled
+    twice.
+    """
+    with suppress(ProcessLookupError, PermissionError):  # The caller detects processes that survive.
         os.killpg(child.pid, number)
     for process in family:
         with suppress(ProcessLookupError, psutil.NoSuchProcess, psutil.AccessDenied):
@@ -172,10 +185,10 @@ def _signal(child: Child, family: set[psutil.Process], number: signal.Signals) -
 
 
 async def _gone(family: set[psutil.Process], within_s: float) -> bool:
-    """Whether the whole family ended within that time."""
-    until = time.monotonic() + within_s
+    """Wait up to `timeout_s` for all `processes` to exit, and return whether they did."""
+    deadline = time.monotonic() + within_s
     while any(map(_lives, family)):
-        if time.monotonic() >= until:
+        if time.monotonic() >= deadline:
             return False
         await asyncio.sleep(_KILL_POLL_S)
     return True

@@ -1,14 +1,14 @@
-"""The files that commands print into, in a folder of their own.
+"""Manages the directory of files that capture the output of kit commands.
 
-Keeps:
-- room for what most commands print is had before one begins, in memory where the disk has none: that /run is
-  full makes no script fail, nor does it that somebody cleaned the folder away;
-- a file that somebody still writes to stays, so that `tidy` can find it, in this life of the agent or
-  the next, and shorten it when it has grown; the others are deleted;
-- one that nobody has printed into serves the next command: most checks print nothing, and to make a file
-  costs more than to use it;
-- the last FILE_BYTES of a file are always there: it is shortened at its beginning, so that nothing is lost
-  that a script prints at the same moment, its last words before all.
+Invariants:
+- Enough space for typical output is preallocated before a command starts, and a memory file is used if the
+  filesystem is full. A script therefore does not fail because /run is full or the directory has been deleted.
+- A file that a process still has open for writing is kept, so that `tidy` can limit its size, even after an
+  agent restart. Other files are deleted.
+- A file that is still empty is reused for the next command. Most checks print nothing, and creating a file
+  costs more than reusing one.
+- The last `FILE_BYTES` of a file are always preserved. Space is freed at the start of the file, so output
+  that is written concurrently, such as a script's final error message, is not lost.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-FILE_BYTES = 1 << 20  # of a file that has grown beyond this, so many last ones are kept
-ROOM_BYTES = 1 << 16  # had in advance
-MOST_SPARE = 16  # files without a command
+FILE_BYTES = 1 << 20  # the amount of trailing output that is preserved when a file grows larger
+ROOM_BYTES = 1 << 16  # the space that is preallocated for each file
+MOST_SPARE = 16  # the maximum number of empty files that are kept for reuse
 _TIDY_EVERY_S = 60
 _KEEP_SIZE, _KEEP_SIZE_PUNCH_HOLE = 0x01, 0x01 | 0x02  # linux/falloc.h
 
@@ -33,7 +33,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Spool:
-    """The folder; it belongs on a tmpfs (/run/kagemusha/output)."""
+    """A directory of reusable files for command output. It should be on a tmpfs (/run/kagemusha/output)."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -42,13 +42,15 @@ class Spool:
         self._make_folder()
 
     def take(self, name: str) -> tuple[int, str | None]:
-        """An empty file for the command `name`, open for appending, and its path.
+        """Return the descriptor and path of an empty output file for the command `name`, opened for
+        appending.
 
-        None for a path: it is in memory, for as long as somebody has it open.
+        If no file can be created, return a memory file (memfd) with the path None. That file exists for as
+        long as a process has it open.
         """
         while self._spare:
             path = self._spare.pop()
-            with suppress(OSError):  # it was tidied, or cleaned away
+            with suppress(OSError):  # The spare file has been deleted, by `tidy` or externally.
                 return os.open(path, os.O_RDWR | os.O_APPEND | os.O_CLOEXEC), path
         try:
             return self._make()
@@ -56,21 +58,25 @@ class Spool:
             return os.memfd_create(name[:200]), None
 
     def give_back(self, path: str, name: str) -> None:
-        """The command `name` has ended, and this agent has closed its file."""
-        with suppress(OSError):  # it was cleaned away
-            held = _is_held(path)
-            if held:  # its name shall say by what
+        """Release the output file of the command `name` after the command has exited and the agent has closed
+        the file.
+
+        Keep the file if a daemon still writes to it, reuse it if it is empty, and otherwise delete it.
+        """
+        with suppress(OSError):  # The file has been deleted externally.
+            has_writer = _is_held(path)
+            if has_writer:  # Rename the file to show which command started the writer.
                 Path(path).rename(self._folder / f"{name}-{Path(path).name}")
-            elif held is False and len(self._spare) < MOST_SPARE and _is_as_new(path):
+            elif has_writer is False and len(self._spare) < MOST_SPARE and _is_as_new(path):
                 self._spare.append(path)
             else:
                 Path(path).unlink()
 
     def tidy_sometimes(self) -> None:
-        """`tidy`, when that was some time ago."""
+        """Clean up the spool directory with `tidy`, at most once per `_TIDY_INTERVAL_S`."""
         if time.monotonic() - self._tidied_at > _TIDY_EVERY_S:
             self._tidied_at = time.monotonic()
-            with suppress(OSError):  # a full /run
+            with suppress(OSError):  # For example, /run is full.
                 self._make_folder()
                 tidy(self._folder)
 
@@ -78,7 +84,9 @@ class Spool:
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     def _make(self) -> tuple[int, str]:
-        """A new file with its room; raises OSError."""
+        """Create an output file with preallocated space, and return its descriptor and path. Raise OSError on
+        failure.
+        """
         try:
             file, path = tempfile.mkstemp(dir=self._folder)
         except FileNotFoundError:
@@ -87,7 +95,7 @@ class Spool:
         fcntl.fcntl(file, fcntl.F_SETFL, os.O_APPEND)
         if _libc.fallocate(file, _KEEP_SIZE, ctypes.c_long(0), ctypes.c_long(ROOM_BYTES)) != 0:
             error = ctypes.get_errno()
-            if error in {errno.ENOSPC, errno.EDQUOT}:  # else a filesystem that knows no such thing
+            if error in {errno.ENOSPC, errno.EDQUOT}:  # Other errors mean that fallocate is unsupported.
                 os.close(file)
                 Path(path).unlink()
                 raise OSError(error, os.strerror(error), path)
@@ -95,9 +103,10 @@ class Spool:
 
 
 def tidy(folder: Path) -> None:
-    """Delete files that nobody writes to any more; shorten those that have grown."""
+    """Delete the output files that no process has open for writing, and limit the size of the others."""
     for path in folder.iterdir():
-        if not _is_held(f"{path}"):  # nor where nobody can tell: a writer loses only its output by that
+        # Also delete the file if that is unknown. A writer then loses only its output.
+        if not _is_held(f"{path}"):
             path.unlink(missing_ok=True)
             continue
         file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
@@ -108,21 +117,27 @@ def tidy(folder: Path) -> None:
 
 
 def shorten(file: int, size: int) -> None:
-    """Give back the room of all but the last FILE_BYTES of `size`; the offsets of what stays don't change."""
+    """Free all but the last `FILE_BYTES` of a file of `size` bytes by punching a hole, which preserves
+    offsets.
+    """
     if size > FILE_BYTES:
         unwanted = ctypes.c_long(size - FILE_BYTES)
         if _libc.fallocate(file, _KEEP_SIZE_PUNCH_HOLE, ctypes.c_long(0), unwanted) != 0:
-            os.truncate(file, 0)  # a filesystem without holes: a full one would be worse than lost output
+            # The filesystem cannot punch holes. Losing output is better than filling the filesystem.
+            os.truncate(file, 0)
 
 
 def _is_held(path: str) -> bool | None:
-    """Has anybody the file open for writing? None where the filesystem doesn't tell; raises OSError.
+    """Return whether any process has the file open for writing, or None if the filesystem does not support
+    leases.
 
-    A read lease is granted only on a file that nobody has: fcntl(2), F_SETLEASE.
+    The kernel grants a read lease only on a file without writers (see F_SETLEASE in fcntl(2)). Raise OSError
+    if the file cannot be opened.
     """
     reader = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        fcntl.fcntl(reader, fcntl.F_SETSIG, signal.SIGURG)  # breaking a lease sends SIGIO, which kills
+        # By default a lease break sends SIGIO, which would kill the agent.
+        fcntl.fcntl(reader, fcntl.F_SETSIG, signal.SIGURG)
         fcntl.fcntl(reader, fcntl.F_SETLEASE, fcntl.F_RDLCK)
     except BlockingIOError:
         return True
@@ -135,6 +150,6 @@ def _is_held(path: str) -> bool | None:
 
 
 def _is_as_new(path: str) -> bool:
-    """Is it empty, with its room?"""
-    found = os.stat(path)  # noqa: PTH116 (after each check: a Path costs more than this)
-    return found.st_size == 0 and found.st_blocks > 0
+    """Return whether a file is empty and still has its preallocated space."""
+    status = os.stat(path)  # noqa: PTH116 (runs after every check, and Path is slower)
+    return status.st_size == 0 and status.st_blocks > 0

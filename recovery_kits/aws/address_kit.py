@@ -1,12 +1,13 @@
-"""The kits of an address that AWS leads to one ENI, and to another by one call.
+"""The base class for kits that move an IP address between ENIs with a single EC2 call.
 
-Keeps:
-- a change goes out by this node's authority: without it nothing is sent;
-- a change that nobody answered is settled by reading back, not by its error; one that AWS accepted counts,
-  though it may show later;
-- the address is taken from wherever it is: that is what a failover asks for. EC2 has no compare-and-set, so a
-  former owner's change may land after this node's: `reassert` writes again without looking first;
-- `remove` calls nothing: the address belongs to whoever takes it next, and AWS may be out of reach.
+Invariants:
+- A change is sent only while this node has authority over the hierarchy.
+- If a change gets no response, its result is determined by reading the state back. A change that AWS has
+  accepted counts as applied, even if it becomes visible only later.
+- The address is taken from whichever ENI has it, as a failover requires. EC2 has no compare-and-swap, so a
+  former owner's change may be applied after this node's. `reassert` therefore repeats the change without
+  checking first.
+- `remove` makes no AWS call, because the next owner takes over the address and AWS may be unreachable.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from recovery_kits.contract import Check, Finding, Kit, Tools
 
 
 class Led(Protocol):
-    """Parameters that say to which ENI."""
+    """Kit parameters that select the target ENI, either by network device name or by ENI ID."""
 
     @property
     def device(self) -> str: ...
@@ -35,13 +36,13 @@ P = TypeVar("P", bound=Led)
 
 
 class MovedAddressKit(Kit[P]):
-    """Leads one address to the ENI of the active node."""
+    """The base class for a kit that assigns one IP address to the ENI of the active node."""
 
     brings, looks_at = (), ("network devices",)
     aws_services = ("ec2",)
     reasserts = True
-    default_check_interval_ms = 30_000  # at most two Describe calls a minute
-    names: ClassVar[str]  # the parameters that AWS is asked about, for people
+    default_check_interval_ms = 30_000  # at most two Describe calls per minute
+    names: ClassVar[str]  # the configuration keys to suggest correcting if AWS rejects a validation request
 
     def __init__(self, parameters: P, tools: Tools) -> None:
         super().__init__(parameters, tools)
@@ -49,21 +50,30 @@ class MovedAddressKit(Kit[P]):
 
     @abstractmethod
     async def _lead_to(self, interface: str) -> object:
-        """Ask AWS to, from wherever it is; raises AwsError."""
+        """Assign the address to the ENI `interface`, taking it from any other ENI. Raise AwsError on
+        failure.
+        """
 
     @abstractmethod
     async def _why_not(self, interface: str) -> str | None:
-        """What is wrong unless it leads there; raises AwsError."""
+        """Return None if the address is assigned to the ENI `interface`, and otherwise describe the mismatch.
+
+        Raise AwsError if the state cannot be read.
+        """
 
     @abstractmethod
     async def _findings(self, eni: Mapping[str, Any]) -> Sequence[Finding]:
-        """What would keep it from being led to the ENI, as EC2 describes that; raises AwsError."""
+        """Return the problems that would prevent assigning the address to an ENI. Raise AwsError on failure.
+
+        `eni` is the ENI's entry in a DescribeNetworkInterfaces response.
+        """
 
     async def restore(self) -> None:
-        """Lead it to this node's ENI, and read back that it is there.
+        """Assign the address to this node's ENI, and verify the assignment by reading it back.
 
-        Raises KitError where AWS refuses it or there is no such address or device; Unanswered where nobody
-        could tell, and where this node may not act any more; NotShownYet where AWS accepted it.
+        Raise KitError if AWS rejects the change or if the address or device does not exist. Raise Unanswered
+        if the result is unknown or this node's authority has expired. Raise NotShownYet if AWS accepted the
+        change but does not show it yet.
         """
         try:
             interface = await self._interface()
@@ -74,34 +84,37 @@ class MovedAddressKit(Kit[P]):
         )
 
     async def remove(self) -> None:
-        """Nothing: the address is left to the next owner."""
+        """Do nothing, because the next owner reassigns the address."""
 
     async def recover(self) -> None:
-        """Take it back."""
+        """Reassign the address to this node's ENI."""
         await self.restore()
 
     async def quick_check(self) -> Check:
-        """One Describe call; UNKNOWN unless AWS answered it."""
+        """Check with one Describe call that the address is assigned to this node's ENI.
+
+        The health is UNKNOWN if AWS does not respond.
+        """
         try:
-            why = await self._why_not(await self._interface())
+            mismatch = await self._why_not(await self._interface())
         except AwsError as error:
             return errors.check(error)
-        return self._settling.check(why)
+        return self._settling.check(mismatch)
 
     async def validate(self) -> list[Finding]:
-        """Whether the ENI is there, is this node's and could have the address."""
+        """Check that the ENI exists, is attached to this instance and can be assigned the address."""
         try:
             interface = await self._interface()
             try:
-                answer = await self.tools.aws.ec2(
+                response = await self.tools.aws.ec2(
                     "describe_network_interfaces", NetworkInterfaceIds=[interface]
                 )
             except AwsError as error:
                 if error.kind is not AwsFault.NOT_FOUND:
                     raise
-                problem = f"{interface} doesn't exist in this region"
+                problem = f"{interface} does not exist in this region"
                 return [Finding(problem, "correct `interface`, or use `device`")]
-            eni = answer["NetworkInterfaces"][0]
+            eni = response["NetworkInterfaces"][0]
             return [*await place_findings(self.tools.aws, eni), *await self._findings(eni)]
         except AwsError as error:
             return [errors.finding(error, self.names)]

@@ -1,12 +1,14 @@
-"""A change in AWS counts once AWS has accepted it, or shows it; what it shows may be old for minutes.
+"""Applies and verifies AWS changes under eventual consistency, where reads can be stale for minutes.
 
-Keeps:
-- a change whose answer was lost may have been applied: what is seen to be as wanted is success, and a failure
-  is only what AWS refused and doesn't show either;
-- what was accepted is done, whether or not it shows yet: the resource is in service, watched and reported;
-- for as long as AWS may answer from before the change, a look that finds something else proves nothing, also
-  after one that found it.
-Source: "Eventual consistency in the Amazon EC2 API", EC2 developer guide.
+Invariants:
+- A change whose response was lost may still have been applied. If a read shows the desired state, the action
+  succeeds. It fails only if AWS rejected the change and the desired state is not visible either.
+- An accepted change counts as applied even if it is not visible yet. The resource is then in service and
+  monitored, and an alarm is raised.
+- For `CONSISTENCY_WINDOW_S` after a change, a read that shows another state is inconclusive, even if an
+  earlier read showed the desired state.
+
+Source: "Eventual consistency in the Amazon EC2 API" in the EC2 developer guide.
 """
 
 from __future__ import annotations
@@ -21,12 +23,12 @@ from agent.aws import AwsError, AwsFault
 from recovery_kits.aws.retry import patiently
 from recovery_kits.contract import Check, Kit, KitError, NotShownYet, Unanswered, WorksInPart
 
-WAITS_S = (0.0, 0.3, 0.6)  # before each look after a change: mostly it shows at once
-SHOWS_WITHIN_S = 300.0  # so long the guide has callers look again
+WAITS_S = (0.0, 0.3, 0.6)  # The delay before each read after a change. Most changes are visible at once.
+SHOWS_WITHIN_S = 300.0  # The EC2 developer guide advises retrying reads for this long.
 
 
 class Settling:
-    """What the kit of one resource has changed, and how its looks at AWS are to be taken since."""
+    """Tracks a resource's latest AWS change, so that a stale read is not mistaken for a failure."""
 
     def __init__(self, kit: Kit[Any]) -> None:
         self._kit = kit
@@ -34,64 +36,78 @@ class Settling:
 
     @property
     def under_way(self) -> bool:
-        """Whether AWS may still answer from before the last change."""
+        """Return whether AWS may still return the state from before the latest change."""
         return time.monotonic() < self._until_s
 
     def changed(self) -> None:
-        """AWS has accepted a change, or shows it."""
+        """Record that AWS has accepted a change or shows it, which starts a new consistency window."""
         self._until_s = time.monotonic() + SHOWS_WITHIN_S
 
     def check(self, why_not: str | None, *, everywhere: bool = False) -> Check:
-        """What a look at AWS means that found this wrong; None: nothing."""
+        """Convert the result of reading the AWS state into a `Check`. `mismatch` is None if the state is as
+        desired.
+
+        A mismatch is inconclusive during the consistency window, unless `everywhere` says that it affects
+        every node. Otherwise it is a failure.
+        """
         if why_not is None:
             return Check.ok()
         if self.under_way and not everywhere:
-            return Check.not_shown(f"AWS accepted the change, but doesn't show it: {why_not}")
+            return Check.not_shown(f"AWS accepted the change but does not show it: {why_not}")
         return Check.failed(why_not, everywhere=everywhere)
 
     async def settle(
         self,
         action: str,
         change: Callable[[], Awaitable[object]],
-        why_not: Callable[[], Awaitable[str | None]],  # asks AWS what is wrong; None: all is as wanted
+        why_not: Callable[[], Awaitable[str | None]],  # Returns None if the state is as desired.
     ) -> None:
-        """Make the change and see it.
+        """Apply `change` with retries, and verify it with `find_mismatch`, which reads the state from AWS.
 
-        Raises KitError where AWS refused it; Unanswered where nobody could tell and where this node may not
-        act any more; NotShownYet where it was accepted and can't be seen.
+        If the call fails but the desired state is visible, the change counts as applied. Raise KitError if
+        AWS rejected the change. Raise Unanswered if the result is unknown or this node's authority has
+        expired. Raise NotShownYet if AWS accepted the change but does not show it yet.
         """
         kit, failure = self._kit, await _error_of(change)
         if failure is None:
             await self.see(action, why_not)
             return
-        seen = failure.kind is not AwsFault.NO_AUTHORITY and not await _look(
+        visible = failure.kind is not AwsFault.NO_AUTHORITY and not await _look(
             why_not, WAITS_S if failure.maybe_applied else WAITS_S[:1]
         )
-        if not seen:
+        if not visible:
             raise (kit.unanswered if failure.unanswered else kit.error)(action, str(failure)) from failure
         self.changed()
 
     async def see(self, action: str, why_not: Callable[[], Awaitable[str | None]]) -> None:
-        """Look for what AWS has just accepted; raises NotShownYet."""
+        """Record a change that AWS has just accepted and poll briefly for it. Raise NotShownYet if it is not
+        visible.
+        """
         self.changed()
-        if why := await _look(why_not, WAITS_S):
-            raise not_shown(self._kit, action, why)
+        if mismatch := await _look(why_not, WAITS_S):
+            raise not_shown(self._kit, action, mismatch)
 
 
 def not_shown(kit: Kit[Any], action: str, why: str) -> NotShownYet:
-    """What the action raises where AWS accepted everything and a look finds this wrong."""
-    return NotShownYet(kit.tools.tag, action, f"AWS accepted the change, but doesn't show it yet: {why}")
+    """Return the error that an action raises if AWS accepted all changes but a read still shows
+    `mismatch`.
+    """
+    return NotShownYet(kit.tools.tag, action, f"AWS accepted the change but does not show it yet: {why}")
 
 
 def worst(kit: Kit[Any], action: str, failures: Sequence[KitError]) -> KitError:
-    """Several steps' failures as one: it failed if a step did, else nobody knows if nobody knows of one."""
+    """Combine the errors of an action's steps into one error of the most severe type.
+
+    A definite failure (KitError) outranks an unknown result (Unanswered), which outranks a partial success
+    (WorksInPart).
+    """
     if len(failures) == 1:
         return failures[0]
-    reasons = "; ".join(each.reason for each in failures)
-    if all(isinstance(each, WorksInPart) for each in failures):
+    reasons = "; ".join(failure.reason for failure in failures)
+    if all(isinstance(failure, WorksInPart) for failure in failures):
         return WorksInPart(kit.tools.tag, action, reasons)
-    unsure = all(isinstance(each, WorksInPart | Unanswered) for each in failures)
-    return (kit.unanswered if unsure else kit.error)(action, reasons)
+    inconclusive = all(isinstance(failure, WorksInPart | Unanswered) for failure in failures)
+    return (kit.unanswered if inconclusive else kit.error)(action, reasons)
 
 
 async def _error_of(change: Callable[[], Awaitable[object]]) -> AwsError | None:
@@ -103,13 +119,13 @@ async def _error_of(change: Callable[[], Awaitable[object]]) -> AwsError | None:
 
 
 async def _look(why_not: Callable[[], Awaitable[str | None]], waits_s: Sequence[float]) -> str | None:
-    why: str | None = None
+    mismatch: str | None = None
     for wait_s in waits_s:
         await asyncio.sleep(wait_s)
         try:
-            why = await patiently(why_not)
+            mismatch = await patiently(why_not)
         except AwsError as error:
-            return f"it can't be read back: {error}"
-        if why is None:
+            return f"cannot read the state back from AWS: {error}"
+        if mismatch is None:
             break
-    return why
+    return mismatch

@@ -1,4 +1,6 @@
-"""The ENI that a kit works on: the one behind a device of this machine, or one that is named instead."""
+"""Finds and validates the ENI that a kit uses, which is given either by its ID or by a local network
+device.
+"""
 
 from __future__ import annotations
 
@@ -12,38 +14,48 @@ from agent.aws import AwsError
 from recovery_kits.contract import Aws, Finding
 
 InterfaceId = Annotated[str, Meta(pattern=r"^eni-[0-9a-f]{8,17}\Z", examples=["eni-0123456789abcdef0"])]
-OfDevice = Annotated[str, Meta(description="The device whose ENI it leads to.", min_length=1)]
-Itself = Annotated[InterfaceId | None, Meta(description="The ENI itself, in the place of the device's.")]
+OfDevice = Annotated[
+    str, Meta(description="The network device whose ENI receives the traffic.", min_length=1)
+]
+Itself = Annotated[
+    InterfaceId | None, Meta(description="The ID of the ENI to use instead of the ENI of `device`.")
+]
 
 
 async def find_interface(aws: Aws, interface: str | None, device: str) -> str:
-    """`interface`, or else the id of the ENI behind `device`.
+    """Return `interface` if it is set, and otherwise the ID of the ENI that backs `device`.
 
-    Raises AwsError; NOT_FOUND where the device is no ENI of this machine, also when IMDS is read anew.
+    Raise AwsError on failure. Its kind is NOT_FOUND if the device is not an ENI of this instance, even after
+    the instance metadata has been reread.
     """
     if interface:
         return interface
     identity = await aws.identity()
     with contextlib.suppress(AwsError):
         return identity.interface(device)
-    return (await aws.refresh_identity()).interface(device)  # it may have come since the identity was read
+    # The ENI may have been attached after the identity was cached.
+    return (await aws.refresh_identity()).interface(device)
 
 
 async def place_findings(aws: Aws, eni: Mapping[str, Any]) -> list[Finding]:
-    """Whether the ENI, as EC2 describes it, is at this machine.
+    """Return a finding if the ENI, given as EC2 describes it, is not attached to this instance.
 
-    Named once for all nodes it would lead to the same machine after each failover, and no action would fail.
+    If one ENI is configured for all nodes, traffic goes to the same instance after every failover, although
+    no action fails.
     """
     attachment = eni.get("Attachment", {})
-    holder = attachment.get("InstanceId")
-    if attachment and holder is None:
-        return []  # in a shared VPC only the owner of the instance is told
+    attached_to = attachment.get("InstanceId")
+    if attachment and attached_to is None:
+        return []  # In a shared VPC, only the account that owns the instance sees its ID.
     try:
-        own = (await aws.identity()).instance_id
-    except AwsError as error:  # what else there is to find is found all the same
-        remedy = error.step or "try again when IMDS answers"
+        instance_id = (await aws.identity()).instance_id
+    except AwsError as error:  # Return a finding instead of raising, so that the other checks still run.
+        remedy = error.step or "retry when IMDS responds"
         return [Finding(str(error), remedy, certain=not error.unanswered)]
-    if holder == own:
+    if attached_to == instance_id:
         return []
-    problem = f"{eni['NetworkInterfaceId']} is at {holder or 'no instance'}, but this node is {own}"
-    return [Finding(problem, "set one for each node as `node.NAME.interface`, or use `device`")]
+    problem = (
+        f"{eni['NetworkInterfaceId']} is attached to {attached_to or 'no instance'}, "
+        f"but this node is {instance_id}"
+    )
+    return [Finding(problem, "set a separate ENI for each node with `node.NAME.interface`, or use `device`")]

@@ -1,4 +1,4 @@
-"""What an error of AWS means to a kit: the same to each of them."""
+"""Converts an `AwsError` into a kit's error, check result or finding, in the same way for all AWS kits."""
 
 from __future__ import annotations
 
@@ -11,26 +11,36 @@ from recovery_kits.contract import Check, Finding, Kit, KitError
 
 
 def failure(kit: Kit[Any], action: str, error: AwsError) -> KitError:
-    """What the action raises: Unanswered where nobody can tell."""
+    """Return the error for an action to raise: Unanswered if the AWS error is inconclusive, and otherwise
+    KitError.
+    """
     return (kit.unanswered if error.unanswered else kit.error)(action, str(error))
 
 
 def check(error: AwsError) -> Check:
-    """What `quick_check` returns: only that a thing isn't there is certain; a refusal to tell is not."""
+    """Return the `quick_check` result for an AWS error: FAILED if the object does not exist, and otherwise
+    UNKNOWN.
+
+    Other errors, such as a denied Describe call, say nothing about the resource's health.
+    """
     return (Check.failed if error.kind is AwsFault.NOT_FOUND else Check.unknown)(str(error))
 
 
 def worst(checks: Iterable[Check]) -> Check:
-    """Several things' checks as one: FAILED if one is, else UNKNOWN if one is."""
-    wrong = [each for each in checks if each.health is not Health.OK]
-    counts = [each for each in wrong if each.health is Health.FAILED] or wrong
-    if not counts:
+    """Combine several check results into one: FAILED if any is FAILED, otherwise UNKNOWN if any is, otherwise
+    OK.
+    """
+    unhealthy = [result for result in checks if result.health is not Health.OK]
+    decisive = [result for result in unhealthy if result.health is Health.FAILED] or unhealthy
+    if not decisive:
         return Check.ok()
-    again = any(each.say_again for each in counts)
-    return Check(counts[0].health, "; ".join(each.why for each in counts), say_again=again)
+    reassert = any(result.say_again for result in decisive)
+    return Check(decisive[0].health, "; ".join(result.why for result in decisive), say_again=reassert)
 
 
 def finding(error: AwsError, keys: str) -> Finding:
-    """What `validate` finds; `keys` name what AWS was asked about."""
-    otherwise = "try again when AWS answers" if error.unanswered else f"correct {keys}"
-    return Finding(str(error), error.step or otherwise, certain=not error.unanswered)
+    """Return the `validate` finding for an AWS error. `keys` names the configuration keys that the request
+    used.
+    """
+    default_remedy = "retry when AWS responds" if error.unanswered else f"correct {keys}"
+    return Finding(str(error), error.step or default_remedy, certain=not error.unanswered)

@@ -1,4 +1,4 @@
-"""Calling AWS again while nobody answers, for as long as a kit's action may wait."""
+"""Retries AWS calls after transient errors, with exponential backoff and full jitter."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ from typing import TypeVar
 from agent.aws import AwsError
 
 T = TypeVar("T")
-TRIES = 3  # of a call that is throttled or gets no answer; after that nobody could tell
-BACKOFF_S = 0.2  # doubles from try to try; the pause is random below it
+TRIES = 3  # If all attempts fail with transient errors, the result is unknown.
+BACKOFF_S = 0.2  # the upper bound of the first random delay, which doubles with each attempt
 
 
 async def patiently(call: Callable[[], Awaitable[T]]) -> T:
-    """Call up to TRIES times while nobody answers, with random pauses between; raises the last AwsError."""
+    """Await `call`, making up to `MAX_ATTEMPTS` attempts while it fails with a transient AwsError.
+
+    Raise the last AwsError if no attempt succeeds.
+    """
     for attempt in range(TRIES - 1):
         try:
             return await call()
@@ -27,5 +30,5 @@ async def patiently(call: Callable[[], Awaitable[T]]) -> T:
 
 
 async def pause(attempt: int) -> None:
-    """Wait for a random while after a failed try, the first of which is number 0."""
+    """Sleep for a random backoff delay after the failed attempt number `attempt`, counted from 0."""
     await asyncio.sleep(random.uniform(0, BACKOFF_S * 2**attempt))  # noqa: S311 (jitter)

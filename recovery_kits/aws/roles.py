@@ -1,4 +1,4 @@
-"""The IAM role that a kit of AWS calls as, where what it changes is another account's."""
+"""The parameter type for an IAM role that an AWS kit assumes to change objects in another account."""
 
 from __future__ import annotations
 

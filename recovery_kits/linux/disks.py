@@ -1,7 +1,10 @@
-"""Which disk stands behind a name that the kernel gives anew at each boot, such as /dev/nvme1n1.
+"""Detects when an unstable device name, such as /dev/nvme1n1, refers to a different disk after a reboot.
 
-EBS volumes may change such names with each other. Keeps: a disk is refused only where the one that was in use
-before is here under another name; nothing is asked of a disk, only what the kernel knows of it.
+The kernel assigns these names at each boot, so EBS volumes can swap them.
+
+Invariants:
+- A device is rejected only if the previously used disk is present under another name.
+- Only the kernel's information in sysfs is read. No I/O is sent to the disk that is being identified.
 """
 
 from __future__ import annotations
@@ -13,65 +16,78 @@ from pathlib import Path
 from agent.system.atomic_file import replace_file
 from agent.system.blocking import Blocking
 
-LIMIT_S = 0.5  # for the state directory's disk: what isn't remembered in time refuses nothing
+LIMIT_S = 0.5  # For I/O in the state directory. If a read times out, the device is not rejected.
 _UNSTEADY = re.compile(r"/dev/(nvme\d+n\d+|(sd|xvd|vd)[a-z]+)(p?\d+)?")
 
 
 def is_unsteady(device: str) -> bool:
-    """Whether the name may be another disk's after the next boot."""
+    """Return whether a device name, such as /dev/nvme1n1, may refer to a different disk after a reboot."""
     return _UNSTEADY.fullmatch(device) is not None
 
 
 def note(device: str, *, tags: bool = True) -> str:
-    """What people are told of such a name. `tags`: UUID=… and the like will do as well."""
-    better = f"{'its UUID=…, or ' if tags else ''}its link in /dev/disk/by-id"
-    return f"{device} may be another disk after the next boot: write {better}."
+    """Return the warning for an unstable device name. If `tags` is true, also suggest UUID=… as a
+    replacement.
+    """
+    alternative = f"{'its UUID=… or ' if tags else ''}its link in /dev/disk/by-id"
+    return f"{device} may refer to a different disk after a reboot. Use {alternative} instead."
 
 
 def identity(name: str, sys: Path = Path("/sys")) -> str:
-    """The kernel's lasting name of a device such as "nvme1n1p1", with the partition; "" if it has none."""
+    """Return a persistent ID for a block device such as "nvme1n1p1", or "" if it has none.
+
+    The ID is the disk's WWID or serial number, followed by the partition number for a partition.
+    """
     try:
         folder = (sys / "class/block" / name).resolve(strict=True)
     except OSError:
         return ""
-    part = _text(folder / "partition")
-    disk = folder.parent if part else folder
-    names = (_text(disk / each) for each in ("wwid", "device/wwid", "device/serial"))
-    lasting = next(filter(None, names), "")
-    return f"{lasting} {part}".strip() if lasting else ""
+    partition = _text(folder / "partition")
+    disk = folder.parent if partition else folder
+    candidates = (_text(disk / attribute) for attribute in ("wwid", "device/wwid", "device/serial"))
+    disk_id = next(filter(None, candidates), "")
+    return f"{disk_id} {partition}".strip() if disk_id else ""
 
 
 class Remembered:
-    """The disk that a resource used last, also before the machine's last boot."""
+    """A persistent record of the disk that a resource last used, for detecting swapped device names."""
 
     def __init__(self, path: Path, log: Callable[[str], None], sys: Path = Path("/sys")) -> None:
         self._path, self._log, self._sys = path, log, sys
-        self._disk = Blocking(f"the disk of {path}", limit_s=LIMIT_S)
+        self._disk = Blocking(f"the disk that holds {path}", limit_s=LIMIT_S)
 
     async def why_not(self, device: str, *, tags: bool = True) -> str:
-        """Why the device isn't the one that was used, or ""; `tags` as for `note`."""
+        """Return an error message if the recorded disk now has another name than `device`, and otherwise "".
+
+        If `tags` is true, the message also suggests UUID=… as a stable name.
+        """
         if not is_unsteady(device):
             return ""
         try:
-            before = (await self._disk.do(self._path.read_text)).strip()
+            recorded = (await self._disk.do(self._path.read_text)).strip()
         except (OSError, UnicodeDecodeError):
             return ""
-        if not before or identity(_name(device), self._sys) == before:
+        if not recorded or identity(_name(device), self._sys) == recorded:
             return ""
-        there = [each.name for each in (self._sys / "class/block").iterdir()]
-        now = next((name for name in there if identity(name, self._sys) == before), None)
-        if now is None:
+        devices = [entry.name for entry in (self._sys / "class/block").iterdir()]
+        current_name = next((name for name in devices if identity(name, self._sys) == recorded), None)
+        if current_name is None:
             return ""
-        return f"{device} is another disk than before, which is /dev/{now} now: {note(device, tags=tags)}"
+        return (
+            f"{device} is not the disk that was used before, which is now /dev/{current_name}. "
+            f"{note(device, tags=tags)}"
+        )
 
     async def keep(self, device: str) -> None:
-        """Remember it as the right one."""
-        if not (is_unsteady(device) and (now := identity(_name(device), self._sys))):
+        """Record the disk that `device` refers to as the resource's disk, if the name is unstable. Log any
+        failure.
+        """
+        if not (is_unsteady(device) and (disk_id := identity(_name(device), self._sys))):
             return
         try:
-            await self._disk.do(lambda: self._write(now))
+            await self._disk.do(lambda: self._write(disk_id))
         except OSError as error:
-            self._log(f"the identity of the disk {device} can't be saved for the next start: {error}")
+            self._log(f"cannot save the identity of the disk {device} for the next start: {error}")
 
     def _write(self, now: str) -> None:
         if not self._path.exists() or self._path.read_text().strip() != now:

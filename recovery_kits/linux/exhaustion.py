@@ -1,4 +1,4 @@
-"""What this machine lacked when the agent wanted to act: never the application's fault."""
+"""Detects errors caused by resource exhaustion on the host, which must not count as application failures."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ from pathlib import Path
 _LACKING = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN, errno.ENOSPC, errno.EDQUOT, errno.ENOBUFS}
 )
-_NO_THREAD = "can't start new thread"  # Python's RuntimeError, which has no number
+_NO_THREAD = "can't start new thread"  # the message of Python's RuntimeError, which has no errno
 
 
 def is_shortage(error: BaseException | None) -> bool:
-    """Whether descriptors, memory, processes, threads or room on a disk of the agent's own were missing."""
+    """Return whether an error or its cause is a lack of file descriptors, memory, processes, threads or disk
+    space.
+    """
     while error is not None:
         if isinstance(error, OSError):
             return error.errno in _LACKING
@@ -24,11 +26,12 @@ def is_shortage(error: BaseException | None) -> bool:
 
 
 def entries(folder: Path, pattern: str) -> list[Path]:
-    """What fits in a folder, in order; nothing if there is no folder.
+    """Return the sorted entries of `folder` whose names match `pattern`, or [] if the directory does not
+    exist.
 
-    Raises OSError where it can't be looked into, for which Path.glob finds nothing.
+    Unlike `Path.glob`, which would return nothing, raise OSError if the directory cannot be read.
     """
     try:
-        return sorted(each for each in folder.iterdir() if fnmatch(each.name, pattern))
+        return sorted(entry for entry in folder.iterdir() if fnmatch(entry.name, pattern))
     except FileNotFoundError:
         return []

@@ -1,7 +1,7 @@
-"""The kernel's netlink: one request and its answers, and groups of events.
+"""A minimal netlink client for requests to the kernel and subscriptions to multicast groups.
 
-Everything here blocks until the kernel has done what was asked: call it in a thread.
-Source: include/uapi/linux/netlink.h; Documentation/userspace-api/netlink/intro.rst.
+Requests block until the kernel has processed them, so make them in a worker thread. Source:
+include/uapi/linux/netlink.h and Documentation/userspace-api/netlink/intro.rst.
 """
 
 from __future__ import annotations
@@ -13,24 +13,27 @@ import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-ACKNOWLEDGE, DUMP, CREATE, EXCLUSIVE = 4, 0x300, 0x400, 0x200  # flags of requests
+ACKNOWLEDGE, DUMP, CREATE, EXCLUSIVE = 4, 0x300, 0x400, 0x200  # request flags (NLM_F_*)
 _REQUEST, _INTERRUPTED = 1, 0x10
-_ERROR, _DONE = 2, 3  # message types; the first is also the acknowledgement, with errno 0
+_ERROR, _DONE = 2, 3  # Message types. NLMSG_ERROR with errno 0 is an acknowledgement.
 _SOL_NETLINK, _ADD_MEMBERSHIP = 270, 1
 _NESTED, _KIND = 0x8000, 0x3FFF
 MESSAGE_BYTES = 65_536
-_TRIES = 5  # to list what changes meanwhile, as on hosts that start and end containers all the time
-_ANSWER_S = 10.0  # the answer is there when the request has been taken; a lost one must not hang
+_TRIES = 5  # A dump fails if its data changes meanwhile, which is common on hosts that run many containers.
+_ANSWER_S = 10.0  # The response is normally immediate. The timeout prevents a hang if it is lost.
 
 _HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence, port
-_ATTRIBUTE = struct.Struct("=HH")  # length with this header, kind
+_ATTRIBUTE = struct.Struct("=HH")  # length including this header, type
 _ERRNO = struct.Struct("=i")
 _U32, _U64 = struct.Struct("=I"), struct.Struct("=Q")
 
 
 @dataclass(frozen=True)
 class Raw:
-    """A message as the kernel sent it; `port`: of the socket that asked for what it tells, 0: none did."""
+    """An unparsed netlink message from the kernel.
+
+    `port` is the port ID of the socket whose request caused the message, or 0 if no request did.
+    """
 
     type: int
     content: bytes
@@ -38,11 +41,13 @@ class Raw:
 
 
 def request(protocol: int, kind: int, flags: int, body: bytes) -> list[Raw]:
-    """Have the kernel do something; its answers. Raises OSError with the kernel's errno."""
+    """Send a netlink request and return the response messages. Raise OSError with the kernel's errno on
+    failure.
+    """
     for _ in range(_TRIES - 1):
         try:
             return _request(protocol, kind, flags, body)
-        except BlockingIOError:  # EAGAIN: nothing was done
+        except BlockingIOError:  # EAGAIN: the request had no effect, so it is safe to retry.
             continue
     return _request(protocol, kind, flags, body)
 
@@ -51,22 +56,22 @@ def _request(protocol: int, kind: int, flags: int, body: bytes) -> list[Raw]:
     with open_socket(protocol) as sock:
         sock.settimeout(_ANSWER_S)
         sock.send(_HEADER.pack(_HEADER.size + len(body), kind, _REQUEST | flags, 1, 0) + body)
-        answers = list[Raw]()
+        responses = list[Raw]()
         while True:
-            for flags_there, each in _messages(sock.recv(MESSAGE_BYTES)):
-                if flags_there & _INTERRUPTED:  # things changed while they were listed
-                    raise OSError(errno.EAGAIN, "the kernel's list was changed meanwhile")
-                if each.type not in {_ERROR, _DONE}:
-                    answers.append(each)
+            for response_flags, response in _messages(sock.recv(MESSAGE_BYTES)):
+                if response_flags & _INTERRUPTED:  # NLM_F_DUMP_INTR: the dump is inconsistent.
+                    raise OSError(errno.EAGAIN, "the kernel's data changed during the netlink dump")
+                if response.type not in {_ERROR, _DONE}:
+                    responses.append(response)
                     continue
-                (code,) = _ERRNO.unpack_from(each.content)
+                (code,) = _ERRNO.unpack_from(response.content)
                 if code:
                     raise OSError(-code, os.strerror(-code))
-                return answers
+                return responses
 
 
 def open_socket(protocol: int, groups: Iterable[int] = ()) -> socket.socket:
-    """A socket that gets these groups' events from now on; `messages` takes them apart."""
+    """Open a netlink socket that is subscribed to the multicast `groups`. Parse its data with `messages`."""
     sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol)
     try:
         sock.bind((0, 0))
@@ -79,60 +84,64 @@ def open_socket(protocol: int, groups: Iterable[int] = ()) -> socket.socket:
 
 
 def messages(data: bytes) -> list[Raw]:
-    """What one `recv` brought, without errors and ends."""
-    return [each for _, each in _messages(data) if each.type not in {_ERROR, _DONE}]
+    """Parse the data from one `recv` into netlink messages, omitting NLMSG_ERROR and NLMSG_DONE."""
+    return [raw for _, raw in _messages(data) if raw.type not in {_ERROR, _DONE}]
 
 
 def attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """The attributes in a message or in a nested one: their kinds and contents."""
+    """Yield the type and payload of each netlink attribute in a message body or a nested attribute."""
     offset = 0
     while offset + _ATTRIBUTE.size <= len(data):
         length, kind = _ATTRIBUTE.unpack_from(data, offset)
         if not _ATTRIBUTE.size <= length <= len(data) - offset:
-            raise OSError(errno.EBADMSG, f"an attribute of {length} bytes in a message of {len(data)}")
+            raise OSError(
+                errno.EBADMSG, f"invalid netlink attribute length {length} in a message of {len(data)} bytes"
+            )
         yield kind & _KIND, data[offset + _ATTRIBUTE.size : offset + length]
         offset += _aligned(length)
 
 
 def attribute(kind: int, content: bytes) -> bytes:
-    """One attribute, padded."""
+    """Encode a netlink attribute, padded to a multiple of four bytes."""
     length = _ATTRIBUTE.size + len(content)
     return _ATTRIBUTE.pack(length, kind) + content + bytes(_aligned(length) - length)
 
 
 def nested(kind: int, content: bytes) -> bytes:
-    """An attribute that holds others."""
+    """Encode a nested netlink attribute whose payload, `content`, consists of encoded attributes."""
     return attribute(kind | _NESTED, content)
 
 
 def u32(kind: int, number: int) -> bytes:
-    """An attribute with 32 bits."""
+    """Encode a netlink attribute that holds an unsigned 32-bit integer."""
     return attribute(kind, _U32.pack(number))
 
 
 def u64(kind: int, number: int) -> bytes:
-    """An attribute with 64 bits."""
+    """Encode a netlink attribute that holds an unsigned 64-bit integer."""
     return attribute(kind, _U64.pack(number))
 
 
 def as_u32(content: bytes) -> int:
-    """The number in an attribute with 32 bits."""
+    """Decode the payload of a netlink attribute as an unsigned 32-bit integer."""
     number: int = _U32.unpack(content)[0]
     return number
 
 
 def text(content: bytes) -> str:
-    """The text in an attribute, without the zero at its end."""
+    """Decode the payload of a netlink attribute as a string, without the terminating NUL."""
     return content.rstrip(b"\0").decode()
 
 
 def _messages(data: bytes) -> Iterator[tuple[int, Raw]]:
-    """The flags and the messages in what was received."""
+    """Yield the header flags and the message for each netlink message in the received data."""
     offset = 0
     while offset + _HEADER.size <= len(data):
         length, kind, flags, _, port = _HEADER.unpack_from(data, offset)
         if not _HEADER.size <= length <= len(data) - offset:
-            raise OSError(errno.EBADMSG, f"a message of {length} bytes in {len(data)} received ones")
+            raise OSError(
+                errno.EBADMSG, f"invalid netlink message length {length} in {len(data)} received bytes"
+            )
         yield flags, Raw(kind, data[offset + _HEADER.size : offset + length], port)
         offset += _aligned(length)
 

@@ -1,14 +1,17 @@
-"""A kit's own processes on this machine, known by their command lines, and their certain end.
+"""Finds a kit's processes by name and command line, and terminates them reliably.
+
+All functions block, so call them in a worker thread. They take milliseconds, except that `kill_all` can block
+until its timeout.
 
 Invariants:
-- a process is what /proc says it is now, never what a file remembers: no recycled pid is believed;
-- anybody may give a process any name and any words: one of a user who has no part in it is none of ours;
-- the command line is asked for of those alone that have the name: for any process's the kernel may have to
-  wait for its memory's lock, which one that hangs on a disk may hold;
-- only what was looked at is signalled: a pidfd is taken first, the look comes after;
-- ended means that no thread of it is left, and so no socket.
-
-All of it blocks, for milliseconds and `end` for its limit: call it in a thread.
+- Processes are identified from the current contents of /proc, never from a PID file, so a reused PID is not
+  mistaken for the original process.
+- Only processes of the expected users match, because any user can choose any process name and arguments.
+- The command line is read only for processes with a matching name. Reading it takes the process's memory
+  lock, which a process that is stuck in disk I/O may hold.
+- Only a verified process is signalled: a pidfd is opened first, and the process's identity is checked
+  afterwards.
+- A process counts as terminated only when all of its threads have exited, so that its sockets are closed.
 """
 
 from __future__ import annotations
@@ -23,44 +26,52 @@ from dataclasses import dataclass
 from pathlib import Path
 
 _PROC = Path("/proc")
-FLAGS = ("-I", "-S")  # of the interpreter, for a program of a kit: nothing of its user's, no packages
+FLAGS = ("-I", "-S")  # Python flags for a kit's helper programs: isolated mode, and no site packages.
 
 
 @dataclass(frozen=True)
 class Process:
-    """One process, as it is now."""
+    """A snapshot of a running process."""
 
     pid: int
-    argv: tuple[str, ...]  # as it is now: a server may write there what it does
-    since: int = 0  # when it began, in the kernel's ticks: another one of the same pid began later
+    argv: tuple[str, ...]  # the current command line, which a server may overwrite with its status
+    since: int = 0  # the start time in clock ticks, which distinguishes processes with the same PID
 
 
 Fits = Callable[[Process], bool]
 
 
 def running(name: str, fits: Fits, users: Collection[int] = ()) -> list[Process]:
-    """Those of a name (/proc/PID/comm, at most 15 characters) that fit, of this user and of these."""
-    return [each for _, each in running_as((name,), fits, users)]
+    """Return the processes that are named `name`, satisfy `matches`, and belong to the current user or to
+    `users`.
+
+    `name` is compared with /proc/PID/comm, which has at most 15 characters.
+    """
+    return [process for _, process in running_as((name,), fits, users)]
 
 
 def running_as(names: Collection[str], fits: Fits, users: Collection[int] = ()) -> list[tuple[str, Process]]:
-    """The same for several names at the cost of one; each with the name that it has."""
+    """Return (name, process) for each process that has one of `names`, scanning /proc only once.
+
+    A process must also satisfy `matches`, and belong to the current user or to `users`.
+    """
     pids = [int(entry.name) for entry in _PROC.iterdir() if entry.name.isdecimal()]
-    ours = {os.getuid(), *users}
+    allowed_uids = {os.getuid(), *users}
     return [
-        (name, found)
+        (name, process)
         for pid in pids
         if (name := _name(pid)) in names
-        and (found := _look(pid, name)) is not None
-        and fits(found)
-        and user_of(_PROC / str(pid)) in ours
+        and (process := _look(pid, name)) is not None
+        and fits(process)
+        and user_of(_PROC / str(pid)) in allowed_uids
     ]
 
 
 def user_of(process: Path) -> int | None:
-    """Who started the process of this folder of /proc; None: it has gone.
+    """Return the real UID of the process with the given /proc directory, or None if it has exited.
 
-    Its program may have another's rights, and the folder's owner is root where it may not be dumped.
+    The UID is read from the `status` file. The directory's owner is unsuitable, because it is the effective
+    UID of a setuid program, and root for a process that is not dumpable.
     """
     try:
         lines = (process / "status").read_text(errors="replace").splitlines()
@@ -70,19 +81,20 @@ def user_of(process: Path) -> int | None:
 
 
 def end(name: str, fits: Fits, limit_s: float, users: Collection[int] = ()) -> None:
-    """Kill all that `running` finds, and return when they are gone.
+    """Send SIGKILL to every process that `running` finds for these arguments, and wait until all have exited.
 
-    Raises OSError: TimeoutError when one isn't gone after `limit_s`, PermissionError when it is
-    another user's.
+    Raise TimeoutError if a process still exists after `timeout_s`, and PermissionError if one cannot be
+    signalled because it belongs to another user. Both are subclasses of OSError.
     """
-    until = time.monotonic() + limit_s
-    while found := running(name, fits, users):  # again: one may have been started meanwhile
-        for each in found:
-            _end(each, name, until)
+    deadline = time.monotonic() + limit_s
+    # Scan again, because a new process may have started meanwhile.
+    while found := running(name, fits, users):
+        for process in found:
+            _end(process, name, deadline)
 
 
 def send(process: Process, name: str, number: signal.Signals) -> None:
-    """Signal one that `running` has found, unless it has ended. Raises PermissionError."""
+    """Send a signal to a process that `running` returned, unless it has exited. May raise PermissionError."""
     with _held(process, name) as pidfd:
         if pidfd is not None:
             _send(pidfd, number)
@@ -90,15 +102,15 @@ def send(process: Process, name: str, number: signal.Signals) -> None:
 
 @contextmanager
 def _held(process: Process, name: str) -> Iterator[int | None]:
-    """A handle on that very process; None when the pid is somebody else's by now, or nobody's."""
+    """Yield a pidfd for `process`, or None if the process has exited or its PID has been reused."""
     try:
         pidfd = os.pidfd_open(process.pid)
     except ProcessLookupError:
         yield None
         return
     try:
-        now = _look(process.pid, name)
-        yield None if now is None or now.since != process.since else pidfd
+        current = _look(process.pid, name)
+        yield None if current is None or current.since != process.since else pidfd
     finally:
         os.close(pidfd)
 
@@ -116,11 +128,11 @@ def _end(process: Process, name: str, until: float) -> None:
         poll = select.poll()
         poll.register(pidfd, select.POLLIN)
         if not poll.poll(max(until - time.monotonic(), 0.0) * 1_000):
-            raise TimeoutError(f"process {process.pid} was killed, but still exists")
+            raise TimeoutError(f"process {process.pid} still exists after SIGKILL")
 
 
 def _name(pid: int) -> str:
-    """Empty when it has just ended."""
+    """Return the name of a process from /proc/PID/comm, or "" if the process has exited."""
     try:
         return os.fsdecode((_PROC / str(pid) / "comm").read_bytes().strip())
     except OSError:
@@ -128,13 +140,13 @@ def _name(pid: int) -> str:
 
 
 def _look(pid: int, name: str) -> Process | None:
-    """The process, or None when it has another name or has just ended."""
+    """Return a snapshot of the process `pid`, or None if it is not named `name` or has exited."""
     if _name(pid) != name:
         return None
     folder = _PROC / str(pid)
     try:
         argv = os.fsdecode((folder / "cmdline").read_bytes()).split("\0")[:-1]
-        since = int((folder / "stat").read_text().rpartition(")")[2].split()[19])
+        start_ticks = int((folder / "stat").read_text().rpartition(")")[2].split()[19])
     except OSError:
         return None
-    return Process(pid, tuple(argv), since)
+    return Process(pid, tuple(argv), start_ticks)

@@ -1,4 +1,6 @@
-"""What would keep a script from running, or let somebody else put words into the agent's mouth."""
+"""Checks that a script can be executed, and that no other user can modify it to gain the agent's
+privileges.
+"""
 
 from __future__ import annotations
 
@@ -11,21 +13,27 @@ from recovery_kits.contract import Finding
 
 
 def script_findings(script: Path, key: str = "") -> list[Finding]:
-    """What is wrong with a script, and the parameter that names it; touches the disk: not for the loop."""
+    """Return the problems with the existence, ownership, permissions and interpreter of a script.
+
+    `key` is the configuration key that names the script, for use in the suggested fixes. The function
+    performs blocking disk I/O, so do not call it on the event loop.
+    """
     try:
         status = script.stat()
-    except OSError as problem:
-        named = f"`{key}`" if key else "the path"
+    except OSError as error:
+        setting = f"`{key}`" if key else "the path"
         remedy = (
-            f"correct {named}, or put it on every node's own disk: the service's disk is mounted on "
-            "one node only"
+            f"correct {setting}, or install the script on every node's local disk, because the service's "
+            "disk is mounted on only one node"
         )
-        return [Finding(f"{script}: {problem.strerror}", remedy)]
+        return [Finding(f"{script}: {error.strerror}", remedy)]
     if not stat.S_ISREG(status.st_mode):
         return [
             Finding(
                 f"{script} is not a file",
-                f"name the script itself in `{key}`" if key else "name the script itself",
+                f"set `{key}` to the path of the script file"
+                if key
+                else "specify the path of the script file",
             )
         ]
     findings = _writers(script)
@@ -35,36 +43,48 @@ def script_findings(script: Path, key: str = "") -> list[Finding]:
 
 
 def interpreter_findings(script: Path) -> list[Finding]:
-    """What is wrong with the line that says what runs the script."""
+    """Return the problems with a script's shebang (#!) line. An ELF binary needs no such line."""
     try:
         with script.open("rb") as file:
-            first = file.readline(256)
-    except OSError as problem:
-        return [Finding(f"{script} can't be read: {problem.strerror}", f"chmod u+r {script}")]
-    if first.startswith(b"\x7fELF"):
+            first_line = file.readline(256)
+    except OSError as error:
+        return [Finding(f"cannot read {script}: {error.strerror}", f"chmod u+r {script}")]
+    if first_line.startswith(b"\x7fELF"):
         return []
-    if first.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        remedy = "save it as UTF-8 without a byte order mark (BOM), with the line ends of Unix"
+    if first_line.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        remedy = "save it as UTF-8 without a byte order mark (BOM) and with Unix line endings"
         return [Finding(f"{script} begins with a byte order mark, which hides its #! line", remedy)]
-    if not first.startswith(b"#!"):
-        return [Finding(f"{script} doesn't name its interpreter", "begin it with a line such as #!/bin/sh")]
-    if first.endswith(b"\r\n"):
-        return [Finding(f"{script} has DOS line ends", f"sed -i 's/\\r$//' {script}")]
-    words = first[2:].split()
-    if not words or not Path(os.fsdecode(words[0])).exists():
-        named = os.fsdecode(b" ".join(words))
-        return [Finding(f"{script} is run by {named!r}, which doesn't exist", "correct its first line")]
+    if not first_line.startswith(b"#!"):
+        return [
+            Finding(
+                f"{script} has no #! line that names its interpreter", "add a first line such as #!/bin/sh"
+            )
+        ]
+    if first_line.endswith(b"\r\n"):
+        return [Finding(f"{script} has DOS line endings", f"sed -i 's/\\r$//' {script}")]
+    arguments = first_line[2:].split()
+    if not arguments or not Path(os.fsdecode(arguments[0])).exists():
+        interpreter = os.fsdecode(b" ".join(arguments))
+        return [
+            Finding(
+                f"the interpreter {interpreter!r} of {script} does not exist", "correct the script's #! line"
+            )
+        ]
     return []
 
 
 def _writers(script: Path) -> list[Finding]:
-    """Whoever can write to the script, or replace it, acts with the agent's rights."""
+    """Return a finding for the script and for each parent directory that another user can modify.
+
+    A user who can edit or replace the script can run code with the agent's privileges.
+    """
     findings = []
     for path in (script.resolve(), *script.resolve().parents):
         status = path.stat()
         if status.st_uid not in {0, os.geteuid()}:
-            findings.append(Finding(f"{path} belongs to user {status.st_uid}", f"chown root {path}"))
-        sticky = stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX  # /tmp: not others' files
+            findings.append(Finding(f"{path} is owned by uid {status.st_uid}", f"chown root {path}"))
+        # In a sticky directory such as /tmp, users cannot replace each other's files.
+        sticky = stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX
         if status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not sticky:
-            findings.append(Finding(f"{path} can be written to by others", f"chmod go-w {path}"))
+            findings.append(Finding(f"{path} is writable by other users", f"chmod go-w {path}"))
     return findings

@@ -1,1 +1,1 @@
-"""The parts of the kit interface. Kits import them through `recovery_kits.contract`."""
+"""The types and helpers of the kit interface. Kits import them through `recovery_kits.contract`."""

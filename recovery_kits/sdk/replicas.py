@@ -1,4 +1,7 @@
-"""What a kit of replicated data may say and ask about copies; other kits need none of it."""
+"""The interface through which a kit with replicated data reads and updates the set of in-sync replicas.
+
+Only kits that set `Kit.replicated` need it.
+"""
 
 from __future__ import annotations
 
@@ -8,29 +11,43 @@ from typing import Protocol
 from agent.core.enums import Holds
 
 
-class NotAgreed(Exception):
-    """No majority could be told which copies of the data are whole: this node isn't the owner."""
+class NotAgreed(Exception):  # noqa: N818
+    """Raised when a majority cannot confirm a new set of in-sync replicas because this node is not the
+    owner.
+    """
 
 
 class Replicas(Protocol):
-    """Whose copies of the hierarchy's data hold every acknowledged write, as voters were told."""
+    """Access to a hierarchy's in-sync set: the nodes whose replicas contain every acknowledged write.
+
+    The cluster's voters store the set. A kit receives this interface as `tools.replicas`.
+    """
 
     def in_sync(self) -> tuple[str, ...]:
-        """The nodes, as far as this one knows; (): no copy counts yet."""
+        """Return the nodes with in-sync replicas, as currently known to this node, or () if there is none
+        yet.
+        """
 
     async def agree(self, nodes: Collection[str]) -> None:
-        """Say that exactly these nodes' copies of this resource are whole.
+        """Declare that exactly `nodes` have in-sync replicas of this resource, and wait for a majority to
+        confirm it.
 
-        Returns once nobody who may own the hierarchy later will use any other: only then a write may be
-        acknowledged without the others. A node that is new among them is listed soon after. Waits as long as
-        a majority doesn't answer; raises NotAgreed when this node may not act for the hierarchy any more.
-        An owner may have gone on without its own copy: a kit never starts from one that `in_sync` leaves out.
+        When the call returns, no future owner of the hierarchy will use a replica on any other node. Only
+        then may the kit acknowledge a write that the excluded nodes have not received. A newly added node
+        appears in `in_sync` shortly afterwards.
+
+        The call waits for as long as no majority responds. It raises NotAgreed if this node loses its
+        authority over the hierarchy.
+
+        An owner may have continued without its own replica, so a kit must never start from a replica that
+        `in_sync` does not list.
         """
 
     def found(self, holds: Holds, as_of_s: int = 0) -> None:
-        """Say what this node's disk holds, whenever that changes: operators' verbs are judged by it.
+        """Report the state of this node's replica to the agent. Call this method whenever the state changes.
 
-        `as_of_s`, in seconds since 1970: until when a whole copy that doesn't count got every write.
+        The agent uses the report to validate operator commands. For a complete but stale replica, `as_of_s`
+        is the time, in seconds since the epoch, up to which it received every write.
         """
 
 
@@ -39,10 +56,11 @@ class _NotReplicated:
         return ()
 
     async def agree(self, nodes: Collection[str]) -> None:
-        raise NotAgreed(f"no other node can confirm the copies of {', '.join(nodes)}")
+        raise NotAgreed(f"no other node can confirm that the replicas on {', '.join(nodes)} are in sync")
 
     def found(self, holds: Holds, as_of_s: int = 0) -> None:
         pass
 
 
-NOT_REPLICATED: Replicas = _NotReplicated()  # for kits that aren't, and where no agent runs
+# The default for kits without replicated data, and for use outside an agent. Its `agree` always raises.
+NOT_REPLICATED: Replicas = _NotReplicated()

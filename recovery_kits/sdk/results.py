@@ -1,4 +1,4 @@
-"""What a kit answers: a resource's health, what would go wrong, and how an action has failed."""
+"""The results that a kit reports to the agent: health checks, validation findings and action errors."""
 
 from __future__ import annotations
 
@@ -8,15 +8,19 @@ from typing import Literal, get_args
 
 from agent.core.enums import Health
 
-Part = Literal["files", "disks", "network devices"]  # of a node, which a resource may bring
+# A category of host objects that a resource can provide or need. See `Kit.brings` and `Kit.looks_at`.
+Part = Literal["files", "disks", "network devices"]
 EVERY_PART: tuple[Part, ...] = get_args(Part)
 
 
 class KitError(Exception):
-    """An action failed. Reads `ip-vip: restore: no such device eth9`.
+    """Raised by a kit when an action has failed. `Kit.error` creates one.
 
-    `missing`: what it would start or stop isn't on this node (a script, a unit): nothing was begun.
-    `everywhere`: it would fail on every node, such as for a route table that somebody deleted: nothing moves.
+    The string form is `TAG: ACTION: REASON`, for example `ip-vip: restore: no such device eth9`.
+
+    Set `missing` if the script, unit or other object to start or stop does not exist on this node, so that
+    the action changed nothing. Set `everywhere` if the action would fail on every node, for example because a
+    route table has been deleted. The agent then raises an alarm and does not fail over.
     """
 
     def __init__(
@@ -27,67 +31,98 @@ class KitError(Exception):
         self.missing, self.everywhere = missing, everywhere
 
 
-class Unanswered(KitError):
-    """Nobody could tell whether it worked: the outcome is UNKNOWN, not FAILED."""
+class Unanswered(KitError):  # noqa: N818
+    """Raised by a kit when the result of an action is unknown, for example because an API did not respond.
+
+    The outcome is UNKNOWN instead of FAILED, so the agent retries `restore` or `recover` and does not fail
+    over.
+    """
 
 
-class WorksInPart(KitError):
-    """It is in service, though not all of it: what rests on it may start, and people are told what lacks.
+class WorksInPart(KitError):  # noqa: N818
+    """Raised by a kit when an action has partly succeeded, so that the resource is in service but degraded.
 
-    Such as one of two route tables that somebody deleted: clients of the other are served.
+    The agent starts the dependent resources and raises an alarm with the reason. For example, if one of two
+    route tables has been deleted, the clients that use the other are still served.
     """
 
 
 class NotShownYet(WorksInPart):
-    """A service accepted the change and shows something older: it is in service, watched and reported."""
+    """Raised by a kit when an eventually consistent API has accepted a change but still returns the old
+    state.
+
+    The agent treats the resource as in service, keeps monitoring it and raises an alarm.
+    """
 
 
-class CommandFailed(Exception):
-    """A command ended with a code other than 0. `output` is the tail of what it printed."""
+class CommandFailed(Exception):  # noqa: N818
+    """Raised when a command exits with a non-zero status.
+
+    `code` is the exit status, which is negative for a signal. `output` is the end of the command's stdout and
+    stderr.
+    """
 
     def __init__(self, argv: Sequence[str], code: int, output: str) -> None:
         as_another_user = argv[0] == "setpriv" and "--" in argv[:-1]
         program = argv[argv.index("--") + 1] if as_another_user else argv[0]
-        super().__init__(f"{program} exited with {code}: {output.strip() or '(no output)'}")
+        super().__init__(f"{program} exited with code {code}: {output.strip() or '(no output)'}")
         self.argv, self.code, self.output = tuple(argv), code, output
 
 
 @dataclass(frozen=True)
 class Check:
-    """The answer of `quick_check`: a health and, unless OK, why."""
+    """The result of `Kit.quick_check`: the resource's health and, unless that is OK, the reason (`why`)."""
 
     health: Health
     why: str = ""
-    everywhere: bool = False  # it is the same on every node: an alarm, and nothing moves
-    say_again: bool = False  # `reassert` it, where the kit does: what shows may be old, or a new change
+    # The failure affects every node, so the agent raises an alarm and does not fail over.
+    everywhere: bool = False
+    # Requests a call of `Kit.reassert`, if the kit `reasserts`. The observed state may be a stale read, or
+    # another client may have overwritten the change.
+    say_again: bool = False
 
     @classmethod
     def ok(cls) -> Check:
-        """It works."""
+        """Return the result for a resource that is in service on this node and healthy."""
         return cls(Health.OK)
 
     @classmethod
     def failed(cls, why: str, *, everywhere: bool = False) -> Check:
-        """It certainly doesn't work, or isn't in service here."""
+        """Return the result for a resource that has definitely failed or is not in service on this node.
+
+        The agent tries local recovery and then a failover. Set `everywhere` if the failure affects every
+        node, in which case the agent only raises an alarm.
+        """
         return cls(Health.FAILED, why, everywhere)
 
     @classmethod
     def unknown(cls, why: str) -> Check:
-        """Nobody could tell."""
+        """Return the result for a resource whose health cannot be determined.
+
+        The agent raises an alarm and does not fail over.
+        """
         return cls(Health.UNKNOWN, why)
 
     @classmethod
     def not_shown(cls, why: str) -> Check:
-        """What a service accepted a while ago doesn't show, or not any more; it is said again."""
+        """Return the result for a change that an eventually consistent API accepted recently but does not
+        show.
+
+        The health is UNKNOWN, and the agent calls `Kit.reassert` to apply the change again if the kit
+        `reasserts`.
+        """
         return cls(Health.UNKNOWN, why, say_again=True)
 
 
 @dataclass(frozen=True)
 class Finding:
-    """Something `validate` found that would make an action fail, or is a `note`, and what fixes it."""
+    """A problem detected by `Kit.validate` that would make an action fail, with a suggested fix
+    (`remedy`).
+    """
 
     problem: str
     remedy: str
-    certain: bool = True  # False: nobody could tell, such as while AWS doesn't answer
-    note: bool = False  # True: worth knowing, but no action fails for it
-    of: Part | None = None  # what is wrong or missing is one of these; None: any that the kit `looks_at`
+    certain: bool = True  # False if the check was inconclusive, for example because AWS did not respond.
+    note: bool = False  # True for an informational finding that does not make any action fail.
+    # The category of the faulty or missing object. None means any category in the kit's `looks_at`.
+    of: Part | None = None

@@ -1,4 +1,6 @@
-"""What a kit may use: commands, control groups, AWS, and what it is told of the cluster."""
+"""The facilities that the agent provides to a kit: commands, control groups, AWS access and cluster
+information.
+"""
 
 from __future__ import annotations
 
@@ -11,64 +13,77 @@ from agent.core.ids import FOREVER
 from agent.core.model import Limits
 from recovery_kits.sdk.replicas import NOT_REPLICATED, Replicas
 
+# The load balancer events that `Tools.tell_pool` emits: a backend ("member") or a whole pool has gone down or
+# come back, or a request class has started or stopped missing its response time target.
 PoolEvent = Literal["member-down", "member-up", "pool-down", "pool-up", "class-late", "class-in-time"]
 
 
 class Run(Protocol):
-    """Runs a command to its end in a process group of its own.
+    """An async callable that runs a command to completion in its own process group. Kits use it as
+    `tools.run`.
 
-    The group is killed as a whole when the caller is cancelled. Returns stdout; raises
-    `CommandFailed` when the code is not 0, `FileNotFoundError` when there is no such program.
-    `log` gets each line of stdout and stderr as it is printed, a daemon that the command leaves
-    behind goes on running and may keep the output open.
+    If the caller is cancelled, the whole process group is killed. If the command exits normally, any daemon
+    that it has started keeps running, and may keep stdout and stderr open without delaying the call.
     """
 
     async def __call__(
         self,
         *argv: str,
-        env: Mapping[str, str] | None = None,  # added to a minimal environment
+        env: Mapping[str, str] | None = None,  # variables to add to a minimal environment
         log: Callable[[str], None] | None = None,
     ) -> str:
-        """Run `argv`, which is never given to a shell."""
+        """Run `argv` without a shell and return its stdout.
+
+        `log` receives each line of stdout and stderr as it is printed. Raise `CommandFailed` if the exit
+        status is not 0, and `FileNotFoundError` if the program does not exist.
+        """
 
 
 class Group(Protocol):
-    """The control group of a resource: the processes of the application that its kit has started here.
+    """A resource's control group (cgroup), which contains the application processes that its kit has started.
 
-    A kit starts the application by `tools.start`, and stops it by `tools.run`. After a good stop it ends what
-    that has left behind, such as a server's workers that go on serving:
+    A kit starts the application with `tools.start` and stops it with `tools.run`. After a successful stop, it
+    should terminate any leftover processes, such as workers that are still serving requests:
 
         if self.tools.group is not None:
             for process in await self.tools.group.end():
-                self.tools.log(f"was left running, and is ended: {process}")
+                self.tools.log(f"terminated leftover process: {process}")
 
-    Only what was started by `tools.start` is in it, and not what an agent without such groups has started.
+    The group contains only processes that were started through `tools.start`, and their descendants. It does
+    not contain processes that were started by an agent without control group support.
     """
 
     @property
     def run(self) -> Run:
-        """As `Tools.run`, in the group."""
+        """Return a command runner like `Tools.run` that starts its commands inside this control group."""
 
     def is_empty(self) -> bool:
-        """Does nothing run in it?"""
+        """Return whether the control group contains no processes."""
 
     def processes(self) -> Collection[int]:
-        """Their numbers."""
+        """Return the PIDs of the processes in the control group."""
 
     async def end(self) -> tuple[str, ...]:
-        """End all that is in it: SIGTERM, after 2 s SIGKILL. Returns what that was: "nginx (pid 4711)".
+        """Terminate all processes in the control group with SIGTERM, followed by SIGKILL after 2 s.
 
-        Raises KitError for what can't be killed.
+        Return a description of each terminated process, such as "nginx (pid 4711)". Raise KitError if a
+        process cannot be killed.
         """
 
 
 class Authority(Protocol):
-    """This node's right to act for one hierarchy, which runs out."""
+    """This node's time-limited permission to act as the owner of one hierarchy.
+
+    Pass `tools.authority` to mutating AWS calls, so that they are not sent once another node may have taken
+    over.
+    """
 
     def ms_left(self) -> int:
-        """For how many milliseconds it may still act; 0 or less: not any more.
+        """Return the milliseconds for which this node may still act as the owner. 0 or less means that it may
+        not.
 
-        Asked in threads of the AWS session, beside a running event loop, and answered at once.
+        The AWS session calls this method from worker threads while the event loop runs, so it must be
+        thread-safe and must not block.
         """
 
 
@@ -77,11 +92,12 @@ class _Always:
         return FOREVER
 
 
-ALWAYS: Authority = _Always()  # for what is no hierarchy's: fencing; and for tests
+# An authority that never expires, for calls that belong to no hierarchy (such as fencing) and for tests.
+ALWAYS: Authority = _Always()
 
 
 class Ec2(Protocol):
-    """EC2 as kits use it: bounded in time, errors told apart (see agent.aws)."""
+    """An async callable for EC2 API operations, with a timeout and classified errors (see `agent.aws`)."""
 
     async def __call__(
         self,
@@ -91,41 +107,51 @@ class Ec2(Protocol):
         role: str | None = None,
         **parameters: Any,
     ) -> dict[str, Any]:
-        """Call e.g. "replace_route"; raises agent.aws.AwsError.
+        """Call an EC2 operation by its botocore name, such as "replace_route", and return the response.
 
-        `role` is the ARN of a role to call as, in another account perhaps; None: the node's own.
+        `parameters` are the operation's API parameters. `role` is the ARN of an IAM role to assume for the
+        call, possibly in another account, or None to use the node's own credentials. Raise
+        `agent.aws.AwsError` on failure.
 
-        EC2 has no compare-and-set. So whatever isn't `describe_…` or `get_…` needs `authority` (TypeError
-        without), and that is asked at the last moment before the request goes out: when it is over,
-        nothing is sent, and the AwsError is NO_AUTHORITY.
+        EC2 has no compare-and-swap, so it cannot reject a late request from a former owner. Every operation
+        that is not read-only (`describe_…`, `get_…`, `list_…` or `search_…`) therefore requires `authority`,
+        and raises TypeError without it. The authority is checked immediately before the request is sent. If
+        it has expired, nothing is sent and the AwsError has the kind NO_AUTHORITY.
         """
 
 
 class Identity(Protocol):
-    """Who this machine is to AWS; read from IMDSv2 once and cached."""
+    """The identity of this EC2 instance, read from IMDSv2 and cached."""
 
     @property
     def instance_id(self) -> str:
-        """Such as "i-0abc…"."""
+        """Return the instance ID, such as "i-0abc…"."""
 
     @property
     def region(self) -> str:
-        """Such as "ap-northeast-1"."""
+        """Return the instance's region, such as "ap-northeast-1"."""
 
     @property
     def availability_zone(self) -> str:
-        """Such as "ap-northeast-1a"."""
+        """Return the instance's Availability Zone, such as "ap-northeast-1a"."""
 
     def interface(self, device: str) -> str:
-        """The ENI id behind a device name such as "eth0"; raises agent.aws.AwsError if unknown."""
+        """Return the ID of the ENI that backs a network device such as "eth0".
+
+        Raise `agent.aws.AwsError` if the device does not exist or is not a known ENI.
+        """
 
 
 class Aws(Protocol):
-    """One bounded AWS session for all kits of an agent."""
+    """The AWS session that all kits of an agent share as `tools.aws`. It limits the duration and concurrency
+    of calls.
+    """
 
     @property
     def ec2(self) -> Ec2:
-        """EC2, in this machine's region."""
+        """Return the callable for EC2 operations in the session's region, which is this instance's by
+        default.
+        """
 
     async def call(
         self,
@@ -136,57 +162,75 @@ class Aws(Protocol):
         role: str | None = None,
         **parameters: Any,
     ) -> dict[str, Any]:
-        """Another service's operation, e.g. "route53", "list_resource_record_sets"; otherwise as `Ec2`.
+        """Call an operation of an AWS service, such as `call("route53", "list_resource_record_sets", …)`.
 
-        `authority` is needed for what changes something in "ec2", "route53" or "elbv2".
+        The other arguments, the result and the errors are those described for `Ec2`. Mutating operations of
+        "ec2", "route53" and "elbv2" require `authority`.
         """
 
     async def identity(self) -> Identity:
-        """This machine's identity; raises agent.aws.AwsError when IMDS can't be reached."""
+        """Return the cached identity of this instance. Raise `agent.aws.AwsError` if it cannot be read from
+        IMDS.
+        """
 
     async def refresh_identity(self) -> Identity:
-        """The same, read anew: a network interface may have come or gone."""
+        """Reread the instance identity from IMDS, for example after a network interface was attached or
+        detached.
+        """
 
 
 @dataclass(frozen=True)
 class Site:
-    """Where a resource lives: the cluster around it, and folders of its own."""
+    """Information about a resource's environment: the cluster, its nodes, and directories for the kit's
+    files.
+    """
 
-    cluster: str = ""
-    nodes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # those that may run it -> addresses,
-    # the comm path of highest priority first
-    dead_after_ms: int = 2_000  # how long silence may last before a node is lost
-    state_dir: Path = Path("/var/lib/kagemusha")  # what must survive a restart of the machine
-    runtime_dir: Path = Path("/run/kagemusha")  # what must not
+    cluster: str = ""  # the cluster's name
+    # The addresses of each node that can run the resource, one per comm path, with the preferred path first.
+    nodes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    dead_after_ms: int = 2_000  # the time without heartbeats after which a node is declared lost
+    state_dir: Path = Path("/var/lib/kagemusha")  # for files that must survive a reboot
+    runtime_dir: Path = Path("/run/kagemusha")  # for files that must not survive a reboot
     comm_paths: tuple[str, ...] = ()  # the names of the comm paths, in the order of each node's addresses
 
 
 @dataclass(frozen=True)
 class Tools:
-    """What a kit may use; passed in, so that tests can pass in others."""
+    """The facilities that the agent passes to a kit as `self.tools`. Tests can substitute fakes for them."""
 
-    tag: str
-    node: str
-    run: Run
+    tag: str  # the resource's name
+    node: str  # the local node's name
+    run: Run  # Runs a command. Use `start` instead for a command that starts the application.
     aws: Aws
-    authority: Authority = ALWAYS  # over the resource's hierarchy; for `aws.ec2` and the like
-    replicas: Replicas = NOT_REPLICATED  # where the kit is `replicated`
+    # This node's permission to act as the owner of the resource's hierarchy. Pass it to mutating AWS calls.
+    authority: Authority = ALWAYS
+    replicas: Replicas = NOT_REPLICATED  # the in-sync set, for kits that set `Kit.replicated`
     site: Site = field(default_factory=Site)
-    limits: Limits = field(default_factory=Limits)  # of its actions; only where the kit is `by_limits`
-    # For a purpose of the kit's: 32 bytes each, the same on all nodes, which nothing but the cluster's key
-    # leads to. The first is in use; a second is there while the key is rotated. (): no agent runs here.
+    # The timeouts of the resource's actions. They are the configured values only if the kit sets
+    # `Kit.by_limits`, and the defaults otherwise.
+    limits: Limits = field(default_factory=Limits)
+    # Returns 32-byte keys, derived from the cluster key, for a purpose that the kit names. They are identical
+    # on all nodes. The first key is active, and a second one is present during a key rotation. The result is
+    # empty outside an agent.
     secrets: Callable[[str], tuple[bytes, ...]] = field(default=lambda _purpose: ())
-    log: Callable[[str], None] = field(default=lambda _line: None)  # one line to the journal
-    # An event for people, `resource-recovered`: what the kit has put right by itself, and what was wrong.
+    log: Callable[[str], None] = field(default=lambda _line: None)  # Writes one line to the agent's log.
+    # Emits a `resource-recovered` notice to operators. Use it to report a fault that the kit has repaired by
+    # itself, and say what was wrong.
     tell: Callable[[str], None] = field(default=lambda _text: None)
-    # The action goes on well, and how far it is: the limit of `restore` and `recover` counts from now, up to
-    # `limits.restore_most` in all. `kage status` shows the text. Only for what can be seen to go on.
+    # Reports the progress of a running `restore` or `recover`, and restarts the action's timeout, up to a
+    # total of `limits.restore_most_ms`. `kage status` shows the text. Call it only for observed progress.
     progress: Callable[[str], None] = field(default=lambda _text: None)
-    # An event of that name for people, about servers that a load balancer in service here has behind it.
+    # Emits a notice of the given kind about the backends of a load balancer that is in service on this node.
     tell_pool: Callable[[PoolEvent, str], None] = field(default=lambda _event, _text: None)
-    group: Group | None = None  # None: nobody can tell; no cgroup v2, or the agent isn't under its unit
+    # The resource's control group. It is None if the host has no cgroup v2 or the agent was not started by
+    # its systemd unit, in which case the application's processes are not tracked.
+    group: Group | None = None
 
     @property
     def start(self) -> Run:
-        """As `run`, for a command that starts the application: what it leaves running is in `group`."""
+        """Return a command runner like `run` for commands that start the application.
+
+        Processes that such a command leaves running belong to the resource's control group, `group`, if there
+        is one.
+        """
         return self.run if self.group is None else self.group.run
