@@ -1,6 +1,7 @@
-"""The `mirror` kit: a block device that is kept the same on several nodes, by md and nbd.
+"""The `mirror` recovery kit: a block device that is replicated between nodes with md RAID 1 and NBD.
 
-The kit is loaded when it is asked for: the relay's program, which has the standard library alone, is below.
+`MirrorKit` is imported lazily, because the relay program is part of this package and has access only to the
+standard library.
 """
 
 from __future__ import annotations
@@ -16,6 +17,6 @@ __all__ = ["MirrorKit"]
 def __getattr__(name: str) -> Any:
     if name != "MirrorKit":
         raise AttributeError(name)
-    from recovery_kits.mirror.kit import MirrorKit  # noqa: PLC0415 (see above)
+    from recovery_kits.mirror.kit import MirrorKit  # noqa: PLC0415 (see the module docstring)
 
     return MirrorKit

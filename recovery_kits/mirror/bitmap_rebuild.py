@@ -1,11 +1,13 @@
-"""The `rebuild-bitmap` command: replace a running mirror's bitmap by one with another chunk size.
+"""The `kage mirror rebuild-bitmap` subcommand, which changes the bitmap chunk size of a running mirror.
 
 Invariants:
-- The command starts only while every copy is in sync, because a new bitmap does not record what an absent
-  leg lacks. A leg that leaves during the command gets a full copy (see md/rejoin.py).
-- The command writes no data. After a crash each leg has the old bitmap, the new one, or none; `Source`
-  gives a running array without a bitmap a new one.
-- An earlier release cannot do that, so the command is refused while a target may run one.
+- The rebuild starts only while every replica is in sync, because a new write-intent bitmap does not record
+  which chunks an absent leg needs. A leg that leaves during the rebuild gets a full resync (see
+  md/rejoin.py).
+- The rebuild writes no user data. After a crash, each leg has the old bitmap, the new bitmap or none.
+  `Source` creates a bitmap for a running array that has none.
+- An earlier release cannot recover from a missing bitmap, so the rebuild is rejected while a target may be
+  running an earlier release.
 """
 
 from __future__ import annotations
@@ -21,35 +23,39 @@ from recovery_kits.mirror.source import Source
 
 
 def replacement_blocker(tag: str, source: Source) -> str:
-    """Return why a crash during the replacement of the bitmap would be unsafe, with the next step, or ""."""
-    for node, keeper in source.keepers.items():
-        if not keeper.link.has_current_server:
+    """Return a message if a target may run an earlier release, which makes replacing the bitmap unsafe.
+
+    Such a target could not take over after a crash during the replacement. Return "" if there is no such
+    target.
+    """
+    for node, controller in source.keepers.items():
+        if not controller.link.has_current_server:
             return (
-                f"the connection to {node} was made with an earlier release, which cannot take over if this "
-                f"node fails while the bitmap is replaced; upgrade {node}, run kage mirror pause {tag} "
+                f"the connection to {node} was made with an earlier release, which cannot take over if the "
+                f"source fails while the bitmap is replaced; upgrade {node}, run kage mirror pause {tag} "
                 f"{node}, wait ten seconds, run kage mirror resume {tag} {node}, and repeat the command"
             )
     return ""
 
 
 class BitmapRebuild:
-    """One run of the command, on the node where the mirror is in service."""
+    """One run of `kage mirror rebuild-bitmap` on the source node."""
 
     def __init__(self, tag: str, array: Array, source: Source) -> None:
         self._tag, self._array, self._source = tag, array, source
 
     def require_ready(self) -> None:
-        """Raise KitError unless every copy is in sync and served by this release."""
-        if lacking := [keeper.node for keeper in self._source.keepers.values() if not keeper.whole]:
+        """Raise KitError unless every replica is in sync and no target runs an older disk server."""
+        if stale := [controller.node for controller in self._source.keepers.values() if not controller.whole]:
             raise self._refusal(
-                f"the copy of {' and '.join(lacking)} is not in sync, and a new bitmap would lose the record "
-                "of what it lacks; repeat the command when every copy is in sync"
+                f"the replica on {' and '.join(stale)} is not in sync, and a new bitmap would lose the "
+                "record of the writes that it missed; repeat the command when every replica is in sync"
             )
         if blocker := replacement_blocker(self._tag, self._source):
             raise self._refusal(blocker)
 
     async def run(self, _report_progress: Tell) -> str:
-        """Rebuild the bitmap and return the result. Raises KitError, OSError and CommandFailed."""
+        """Rebuild the bitmap and return the result message. Raises KitError, OSError and CommandFailed."""
         async with self._source.bitmap_lock:
             if (state := await self._array.state()) is None:
                 raise OSError(errno.ENODEV, f"{self._array.device} was stopped before its bitmap was rebuilt")
@@ -65,7 +71,7 @@ class BitmapRebuild:
                 raise self._refusal(f"md is busy ({state.sync_action}); repeat the command when it is idle")
             self.require_ready()
             await self._array.renew_bitmap(wanted)
-        return f"the bitmap's chunks changed from {state.chunk_bytes // KIB} KiB to {wanted // KIB} KiB"
+        return f"the bitmap chunk size changed from {state.chunk_bytes // KIB} KiB to {wanted // KIB} KiB"
 
     def _refusal(self, reason: str) -> KitError:
         return KitError(self._tag, "rebuild-bitmap", reason)

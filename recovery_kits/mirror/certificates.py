@@ -1,8 +1,11 @@
-"""Who may speak to whom over TLS: every node of the cluster, and nobody else.
+"""Derive the certificates for mutual TLS between cluster nodes from the cluster key.
 
-Keeps: a certificate follows from a secret that all nodes derive from the cluster's key, so there is nothing
-to hand out, to renew or to lose; only who has the secret has its private key, and no other certificate is
-trusted. While the key is rotated both are trusted, and the one in use is shown.
+Invariants:
+- A certificate is a deterministic function of a secret that every node derives from the cluster key, so
+  certificates never need to be distributed, renewed or backed up.
+- Only a holder of the secret has the private key, and no other certificate is trusted.
+- During a rotation of the cluster key, the certificates of both keys are trusted, and a node presents the
+  certificate of the key that is in use.
 """
 
 from __future__ import annotations
@@ -17,13 +20,17 @@ from cryptography.x509.oid import NameOID
 
 from recovery_kits.mirror.relay.handshake import RelayCredentials
 
-# It ends with the key it follows from, not by a date: clocks play no part.
+# A certificate is valid for as long as its cluster key is, so validation does not depend on any clock.
 _FROM, _UNTIL = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 _NAME_DIGITS, _SERIAL_BYTES = 16, 16
 
 
 def credentials(secrets: Sequence[bytes]) -> RelayCredentials:
-    """For 32 bytes each, the ones in use first; the same secrets give the same credentials."""
+    """Derive TLS credentials deterministically from `secrets`, each of which is 32 bytes long.
+
+    The first secret provides the certificate and private key to present. The certificates of all secrets are
+    trusted.
+    """
     keys = [Ed25519PrivateKey.from_private_bytes(secret) for secret in secrets]
     certificates = [_certificate(key) for key in keys]
     private = keys[0].private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
@@ -31,11 +38,14 @@ def credentials(secrets: Sequence[bytes]) -> RelayCredentials:
 
 
 def _certificate(key: Ed25519PrivateKey) -> str:
-    """Signed by itself; Ed25519 signs without chance (RFC 8032), so all nodes make the same one."""
+    """Return a self-signed certificate for `key` in PEM format.
+
+    Ed25519 signatures are deterministic (RFC 8032), so all nodes produce the same certificate.
+    """
     public = key.public_key()
     raw = public.public_bytes(Encoding.Raw, PublicFormat.Raw)
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"kagemusha {raw.hex()[:_NAME_DIGITS]}")])
-    made = x509.CertificateBuilder(
+    builder = x509.CertificateBuilder(
         issuer_name=name,
         subject_name=name,
         public_key=public,
@@ -43,4 +53,4 @@ def _certificate(key: Ed25519PrivateKey) -> str:
         not_valid_before=_FROM,
         not_valid_after=_UNTIL,
     ).add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-    return made.sign(key, None).public_bytes(Encoding.PEM).decode()
+    return builder.sign(key, None).public_bytes(Encoding.PEM).decode()

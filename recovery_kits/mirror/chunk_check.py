@@ -1,4 +1,4 @@
-"""Check that an explicit `bitmap_chunk_kib` can work on this node's disk."""
+"""Check that a configured `bitmap_chunk_kib` is large enough for the size of the local disk."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from recovery_kits.mirror.md.sysfs import device_size_bytes
 async def chunk_findings(
     disk: str, chunk_kib: int | None, found: FoundDisk | None = None, *, mirror_exists: bool = False
 ) -> list[Finding]:
-    """Report a chunk size with which no mirror can be created on `disk`. Raises OSError.
+    """Return a finding if `chunk_kib` is too small to create a mirror on `disk`. Raises OSError.
 
-    `found` is the disk's content. An existing leg keeps its own bitmap, so it has no finding. A blank disk of
-    an existing mirror gets the source's bitmap, so the finding is only a note.
+    `found` is the disk's content. An existing leg keeps its own bitmap, so it produces no finding. A blank
+    disk of an existing mirror gets the source's bitmap, so with `mirror_exists` the finding is only a note.
     """
     if chunk_kib is None or (found is not None and found.holds is DiskContent.LEG):
         return []
@@ -35,5 +35,5 @@ async def chunk_findings(
         "the bitmap would not fit in the space that mdadm reserves"
     )
     default = default_chunk_bytes(size) // KIB
-    remedy = f"remove the parameter to get {default}, or set at least {smallest // KIB}"
+    remedy = f"remove the parameter to use the default of {default}, or set it to at least {smallest // KIB}"
     return [Finding(problem, remedy, note=mirror_exists)]

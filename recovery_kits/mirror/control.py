@@ -1,9 +1,13 @@
-"""What an operator may ask of a mirror on one node.
+"""Node-local handlers of the `kage mirror` subcommands, such as `create`, `wipe`, `pause` and `verify`.
 
-Keeps: what lasts longer than an operator waits is a job, and the answer says that it has begun; so is what a
-slow disk takes to tell what it holds. Whether a copy may be destroyed isn't judged here: the core has done
-that before it asks (`agent.core.policy.replica_rules`); what it couldn't know of is left alone. A disk that
-has taken the right one's name is never written to, whatever an operator says.
+Invariants:
+- A long operation runs as a background job, and the response only reports that the job has started. If the
+  disk is slow, its initial inspection also becomes part of the job.
+- This module does not decide whether a replica may be destroyed. The core decides that before it calls the
+  kit (`agent.core.policy.replica_rules`). If the core did not know the disk's content at that time, a disk
+  that is not blank is left unchanged.
+- A different disk that has taken over the configured disk's kernel name is never written to, regardless of
+  the operator's options.
 """
 
 from __future__ import annotations
@@ -40,13 +44,17 @@ from recovery_kits.mirror.target import Target
 from recovery_kits.mirror.validation import assembly_findings
 
 _LOOK_S = 1.0
-_SOON_S = 2.0  # for a disk to tell what it holds, while an operator waits for the answer
+_SOON_S = 2.0  # how long a subcommand waits for its disk checks before it responds
 Arguments = Mapping[str, str]
 T = TypeVar("T")
 
 
 class Controls:
-    """The verbs. `source` is the mirror where it is in service here, else None."""
+    """Executes the `kage mirror` subcommands for one mirror on this node.
+
+    The attribute `source` is the running `Source` while the mirror is in service on this node, and otherwise
+    None.
+    """
 
     def __init__(
         self,
@@ -86,17 +94,22 @@ class Controls:
         }
 
     async def do(self, verb: str, arguments: Arguments) -> str:
-        """Do it and say what was done; raises KitError, and what the parts raise."""
+        """Execute a subcommand and return the response text for the operator.
+
+        Raise KitError if the subcommand is rejected. Errors of the disk, mdadm and NBD propagate unchanged.
+        """
         if verb not in self._verbs:
-            raise self._refusal(verb, f"a mirror knows {', '.join(self._verbs)}")
+            raise self._refusal(verb, f"unknown subcommand; a mirror supports {', '.join(self._verbs)}")
         return await self._verbs[verb](arguments)
 
     async def _create(self, arguments: Arguments) -> str:
         filesystem, overwrite = arguments.get("mkfs"), arguments.get("overwrite") == "yes"
         if filesystem is not None and filesystem not in FILESYSTEMS:
-            raise self._refusal("create", f"mkfs makes {' or '.join(FILESYSTEMS)}, not {filesystem}")
+            raise self._refusal("create", f"--mkfs supports {' or '.join(FILESYSTEMS)}, not {filesystem}")
         if not self._place.peers:
-            raise self._refusal("create", "a mirror needs another node: name two in `nodes`")
+            raise self._refusal(
+                "create", "a mirror needs at least two nodes: list them in the hierarchy's `nodes`"
+            )
 
         async def look() -> FoundDisk:
             disk = await self._require_idle("create")
@@ -111,22 +124,22 @@ class Controls:
                 await self._mapping.apply(None)
                 if disk.holds is not DiskContent.BLANK or disk.layout is not None:
                     await creation.erase(self._place.disk, self._tools.run)
-                made = await creation.create(
+                result = await creation.create(
                     self._array,
                     self._place,
                     chunk_kib=self._parameters.bitmap_chunk_kib,
                     filesystem=filesystem,
                     run=self._tools.run,
                 )
-                await self._look()  # so that what was made is known before this is done
+                await self._look()  # Report the new replica to the agent before the job finishes.
                 self._target.notify_disk_changed()
-                return made
+                return result
 
-        return await self._change("create", look, work, f"{self._place.disk} is being made the first copy")
+        return await self._change("create", look, work, f"creating the first replica on {self._place.disk}")
 
     async def _convert(self, arguments: Arguments) -> str:
         path, request = self._place.disk, Request.parse(arguments)
-        converted = f"{path} is converted, and is the first copy of {self._place.device}"
+        converted = f"{path} is converted, and is the first replica of {self._place.device}"
 
         async def check() -> Plan | None:
             disk = await self._require_idle("convert")
@@ -165,13 +178,14 @@ class Controls:
 
         async def work(_layout: Layout | None) -> str:
             async with self._exclusive_disk("unconvert"):
-                # Check again: a source could write to the disk until the server stopped.
+                # Check again, because a source could write to the disk until the disk server stopped.
                 if (layout := await self._conversion.plan_reversal(await self._look())) is not None:
                     await self._conversion.revert(layout)
                 await self._look()
                 self._target.notify_disk_changed()
             return (
-                f"{path} holds a plain filesystem; remove {self._place.tag} from the configuration to use it"
+                f"{path} holds a plain filesystem again; remove {self._place.tag} from the configuration "
+                "before you use it"
             )
 
         if arguments.get("dry_run") == "yes":
@@ -183,7 +197,7 @@ class Controls:
             disk = await self._require_idle("wipe")
             confirmed = disk.holds in {DiskContent.UNRECOGNISED, DiskContent.BLANK}
             if arguments.get("only_unrecognised") == "yes" and not confirmed:
-                found = disk.why or f"{self._place.disk} holds a copy of this mirror"
+                found = disk.why or f"{self._place.disk} holds a replica of this mirror"
                 raise self._refusal("wipe", f"only unrecognised content may be erased, but {found}")
             return disk
 
@@ -193,9 +207,9 @@ class Controls:
                 await creation.erase(self._place.disk, self._tools.run)
                 await self._look()
                 self._target.notify_disk_changed()
-            return f"{self._place.disk} is blank"
+            return f"{self._place.disk} was erased and is now blank"
 
-        return await self._change("wipe", look, work, f"{self._place.disk} is being made blank")
+        return await self._change("wipe", look, work, f"{self._place.disk} is being erased")
 
     async def _change(
         self,
@@ -204,25 +218,29 @@ class Controls:
         work: Callable[[T], Awaitable[str]],
         text: str,
     ) -> str:
-        """Do it with the disk that `look` allows. What a slow one has against it is the job's failure."""
+        """Run `check`, and start a background job that passes its result to `work`. Return the response text.
+
+        If `check` fails within `_CHECK_WAIT_S`, its error is raised and no job starts. If it fails later
+        because the disk is slow, the job fails with that error.
+        """
         self._require_no_job(verb)
-        looking = asyncio.create_task(look(), name=f"mirror {verb}: look")
+        checking = asyncio.create_task(look(), name=f"mirror {verb}: check")
 
         async def all_of_it(_tell: Tell) -> str:
-            return await work(await looking)
+            return await work(await checking)
 
         try:
-            await asyncio.wait({looking}, timeout=_SOON_S)
-            if looking.done():
-                looking.result()
+            await asyncio.wait({checking}, timeout=_SOON_S)
+            if checking.done():
+                checking.result()
             return self._begin(verb, all_of_it, text)
         except BaseException:
-            looking.cancel()
+            checking.cancel()
             raise
 
     @asynccontextmanager
     async def _exclusive_disk(self, verb: str) -> AsyncIterator[None]:
-        """Lock the disk and stop its server. Refuse if the mirror has started since the checks."""
+        """Lock the local disk and stop its disk server. Raise KitError if the array is running."""
         async with self._target.busy:
             await self._require_no_array(verb)
             await self._target.end()
@@ -230,37 +248,47 @@ class Controls:
 
     async def _require_no_array(self, verb: str) -> None:
         if await self._array.state() is not None:
-            raise self._refusal(verb, "the mirror is in service here: take it out of service first")
+            raise self._refusal(
+                verb, f"the mirror is in service on {self._place.node}: take it out of service first"
+            )
 
     async def _require_idle(self, verb: str) -> FoundDisk:
-        if self._mapping.is_staged:  # by an agent that stopped during a conversion
+        """Check that the local disk is unused and is the expected disk, and return its content.
+
+        Also reject a disk that is not blank if its content was still unknown when the core approved the
+        command.
+        """
+        # An agent that exited during a conversion left the staging device behind.
+        if self._mapping.is_staged:
             async with self._target.busy:
                 if self._mapping.is_staged:
                     await self._mapping.apply(None)
         await self._require_no_array(verb)
         require_unused(self._place)
-        if why := await self._right_disk.why_not(self._place.disk, tags=False):
-            raise self._refusal(verb, why)
-        judged = self._own.holds is not enums.Holds.UNKNOWN
+        if reason := await self._right_disk.why_not(self._place.disk, tags=False):
+            raise self._refusal(verb, reason)
+        was_known = self._own.holds is not enums.Holds.UNKNOWN
         found = await self._look()
-        if not judged and found.holds is not DiskContent.BLANK:
+        if not was_known and found.holds is not DiskContent.BLANK:
             raise self._refusal(
-                verb, f"the agent has only just read {self._place.disk}: run the command again"
+                verb,
+                f"the content of {self._place.disk} was not yet known when the command was validated: "
+                "run the command again",
             )
         return found
 
     async def _pause(self, arguments: Arguments) -> str:
-        source, keeper = self._keeper("pause", arguments)
-        await self._memory.pause(keeper.node, paused=True)
+        source, controller = self._keeper("pause", arguments)
+        await self._memory.pause(controller.node, paused=True)
         source.obey()
-        return f"copying to {keeper.node} is paused; its copy isn't in sync until you resume it"
+        return f"replication to {controller.node} is paused; its replica is out of sync until you resume it"
 
     async def _resume(self, arguments: Arguments) -> str:
-        source, keeper = self._keeper("resume", arguments)
-        await self._memory.pause(keeper.node, paused=False)
+        source, controller = self._keeper("resume", arguments)
+        await self._memory.pause(controller.node, paused=False)
         source.obey()
-        keeper.try_now()
-        return f"{keeper.node} gets what it lacks"
+        controller.try_now()
+        return f"replication to {controller.node} is resumed; a resync copies the writes that it missed"
 
     async def _resync(self, arguments: Arguments) -> str:
         return self._afresh("resync", arguments, full=False)
@@ -269,24 +297,30 @@ class Controls:
         return self._afresh("full-resync", arguments, full=True)
 
     def _afresh(self, verb: str, arguments: Arguments, *, full: bool) -> str:
-        source, keeper = self._keeper(verb, arguments)
-        if keeper.paused:
-            raise self._refusal(verb, f"{keeper.node} is paused: resume it first")
-        keeper.copy_afresh(full=full)
+        """Detach and reattach a target, which triggers a bitmap-based resync, or a full one with `full`."""
+        source, controller = self._keeper(verb, arguments)
+        if controller.paused:
+            raise self._refusal(verb, f"replication to {controller.node} is paused: resume it first")
+        controller.copy_afresh(full=full)
         if full:
-            source.differ = ""  # as far as is known: with three nodes `verify` tells
-        what = "everything is" if full else "what may differ is"
-        return f"{keeper.node} is detached, and {what} copied to it again; then it is in sync"
+            # Assume that this fixes the mismatch. With three nodes, only another `verify` can confirm that.
+            source.differ = ""
+        scope = "a full resync" if full else "a resync of the chunks that may differ"
+        return f"{controller.node} is being reattached, and will be in sync again after {scope}"
 
     async def _verify(self, _arguments: Arguments) -> str:
         source = self._require_source("verify")
-        if copying := [each.node for each in source.keepers.values() if each.member is Member.COPYING]:
-            raise self._refusal("verify", f"{copying[0]} is being copied to: ask again when that is done")
-        lacking = [keeper.node for keeper in source.keepers.values() if not keeper.whole]
-        if len(lacking) == len(source.keepers):
-            raise self._refusal("verify", f"the copy of {lacking[0]} isn't complete: nothing can be compared")
+        if copying := [leg.node for leg in source.keepers.values() if leg.member is Member.COPYING]:
+            raise self._refusal(
+                "verify", f"a resync to {copying[0]} is running: repeat the command when it has finished"
+            )
+        stale = [controller.node for controller in source.keepers.values() if not controller.whole]
+        if len(stale) == len(source.keepers):
+            raise self._refusal(
+                "verify", f"the replica on {stale[0]} is not in sync, so there is nothing to compare"
+            )
 
-        compared = [node for node in source.keepers if node not in lacking]
+        compared = [node for node in source.keepers if node not in stale]
         before = await self._array.state()
 
         async def work(tell: Tell) -> str:
@@ -296,36 +330,42 @@ class Controls:
                     tell(100 * state.sync_done_bytes / state.sync_total_bytes)
                 await asyncio.sleep(_LOOK_S)
             if state is None or state.last_sync_action != "check" or state.sync_action == FROZEN:
-                raise self._refusal("verify", "it was interrupted; ask again")
-            if (
-                before is None or state.degraded > before.degraded
-            ):  # md counts what it can't read as different
+                raise self._refusal("verify", "the comparison was interrupted; repeat the command")
+            # md counts unreadable blocks as mismatches, so the result is invalid if a leg failed.
+            if before is None or state.degraded > before.degraded:
                 raise self._refusal(
-                    "verify", "a copy didn't answer meanwhile; ask again when all are complete"
+                    "verify",
+                    "a replica stopped responding during the comparison; repeat the command when all "
+                    "replicas are in sync",
                 )
             source.differ = self._what_differs(state.mismatch_bytes, compared)
             if source.differ:
                 raise self._refusal("verify", source.differ)
-            return "the copies are the same"
+            return "the replicas are identical"
 
-        return self._begin("verify", work, "the copies are being compared")
+        return self._begin("verify", work, "the replicas are being compared")
 
     def _what_differs(self, about_bytes: int, others: Sequence[str]) -> str:
-        """Md can't tell which copy is right: whoever knows the data can, and it is read from this node's."""
+        """Return the message for a mismatch that `verify` found, or "" if the replicas are identical.
+
+        The message offers two fixes, because md cannot determine which replica is correct. The operator must
+        check the application's data, which is read from the source's replica.
+        """
         if not about_bytes:
             return ""
-        tag, here = self._tools.tag, self._tools.node
-        fill = ", ".join(f"kage mirror full-resync {tag} {node}" for node in others)
-        use = f"kage in-service {tag} --node {others[0]}"
+        tag, source_node = self._tools.tag, self._tools.node
+        resync = ", ".join(f"kage mirror full-resync {tag} {node}" for node in others)
+        switchover = f"kage in-service {tag} --node {others[0]}"
         return (
-            f"about {about_bytes} bytes differ. The service reads the copy of {here}. If its data is "
-            f"correct: {fill}. If it is damaged, don't overwrite the other, but use it: {use}"
+            f"about {about_bytes} bytes differ between the replicas. The service reads the replica on "
+            f"{source_node}. If that data is correct, run {resync}. If it is damaged, do not overwrite the "
+            f"other replica, but switch over to it: {switchover}"
         )
 
     async def _grow(self, _arguments: Arguments) -> str:
         source = self._require_source("grow")
         growth = Growth(self._tools.tag, self._array, source, self._tools.run)
-        self._require_no_job("grow")  # first, because a running growth takes copies out of sync
+        self._require_no_job("grow")  # Check this first, because a running `grow` takes replicas out of sync.
         growth.require_whole()
 
         async def measure() -> Sizes:
@@ -335,9 +375,9 @@ class Controls:
         async def work(tell: Tell) -> str:
             return await growth.grow(await measuring, tell)
 
-        # The job starts in any case, so that status shows the result of every run.
+        # Start the job even if there is nothing to grow, so that the status shows the result of every run.
         measuring = asyncio.create_task(measure(), name="mirror grow: measure")
-        started = self._begin("grow", work, "the mirror and its filesystem grow as far as the disks do")
+        started = self._begin("grow", work, "growing the mirror and its filesystem to the size of the disks")
         await asyncio.wait({measuring}, timeout=_SOON_S)
         if measuring.done() and measuring.exception() is None and measuring.result().is_complete:
             return measuring.result().whole_disk_message
@@ -349,19 +389,25 @@ class Controls:
         return self._begin("rebuild-bitmap", rebuild.run, "the bitmap is being rebuilt")
 
     async def _throttle(self, arguments: Arguments) -> str:
-        source, said = self._require_source("throttle"), arguments.get("bytes_per_s", "")
-        if not said.isdecimal():
-            raise self._refusal("throttle", f"bytes_per_s is a whole number, 0 for no limit, not {said!r}")
-        await self._memory.limit(int(said))
+        source, rate = self._require_source("throttle"), arguments.get("bytes_per_s", "")
+        if not rate.isdecimal():
+            raise self._refusal(
+                "throttle", f"bytes_per_s must be a whole number, or 0 for no limit, not {rate!r}"
+            )
+        await self._memory.limit(int(rate))
         await source.throttle()
-        return f"a resync copies at most {said} bytes a second" if int(said) else "a resync has no limit"
+        return f"resync is limited to {rate} bytes per second" if int(rate) else "resync has no rate limit"
 
     async def _encrypt(self, _arguments: Arguments) -> str:
-        """Asked of the targets first: the source follows them, and then holds to it."""
+        """Require TLS for replication on this node from now on.
+
+        The subcommand runs on the targets first. The source then reconnects with TLS, and finally requires it
+        too.
+        """
         if self._place.tls is False:
             raise self._refusal("encrypt", "the configuration has `tls = false`: remove that line first")
         await (self._target.encrypt() if self.source is None else self._encryption.demand())
-        return f"{self._place.node} copies by TLS alone"
+        return f"{self._place.node} now requires TLS for replication"
 
     def _begin(self, verb: str, work: Callable[[Tell], Awaitable[str]], text: str) -> str:
         self._require_no_job(verb)
@@ -370,18 +416,24 @@ class Controls:
 
     def _require_no_job(self, verb: str) -> None:
         if self.jobs.running:
-            raise self._refusal(verb, f"{self.jobs.running} is still under way")
+            raise self._refusal(verb, f"the {self.jobs.running} job is still running; wait until it ends")
 
     def _keeper(self, verb: str, arguments: Arguments) -> tuple[Source, LegController]:
+        """Return the source and the leg controller of the target in the `node` argument, or raise
+        KitError.
+        """
         source, node = self._require_source(verb), arguments.get("node", "")
         if node not in source.keepers:
-            what = f"{node} is the source: " if node == self._tools.node else ""
-            raise self._refusal(verb, f"{what}name the node that is copied to, {' or '.join(source.keepers)}")
+            prefix = f"{node} is the source: " if node == self._tools.node else ""
+            raise self._refusal(verb, f"{prefix}specify a target node, {' or '.join(source.keepers)}")
         return source, source.keepers[node]
 
     def _require_source(self, verb: str) -> Source:
         if self.source is None:
-            raise self._refusal(verb, "the mirror isn't in service here: run this on the node where it is")
+            raise self._refusal(
+                verb,
+                f"the mirror is not in service on {self._place.node}: run the command on the source node",
+            )
         return self.source
 
     def _refusal(self, verb: str, reason: str) -> KitError:

@@ -1,6 +1,8 @@
-"""Makes a disk the first copy of a mirror, or blank: what destroys what was on it.
+"""Destructive disk operations: create the first replica of a mirror, or erase a disk.
 
-Keeps: a disk that somebody uses is never touched, and one that isn't blank only if an operator says so.
+Invariants:
+- A disk that is in use is never modified.
+- A disk that is not blank is modified only if the operator explicitly requests it.
 """
 
 from __future__ import annotations
@@ -17,41 +19,48 @@ FILESYSTEMS = tuple(_MKFS)
 
 
 class Occupied(Exception):
-    """The disk must not be touched, and why."""
+    """The disk must not be modified, for example because it is in use or holds data. The message says why."""
 
 
 def require_unused(place: MirrorSpec) -> None:
-    """Raise Occupied if anything here uses the disk."""
-    if using := users(place.disk_name):
-        raise Occupied(f"{place.disk} is in use: {', '.join(using)}; unmount or release it first")
+    """Raise DiskOccupiedError if the local disk is mounted, used as swap or held by another device."""
+    if uses := users(place.disk_name):
+        raise Occupied(f"{place.disk} is in use: {', '.join(uses)}; unmount or release it first")
 
 
 def require_blank(place: MirrorSpec, disk: FoundDisk, *, overwrite: bool) -> None:
-    """Raise Occupied for a disk that holds anything, unless that is of no use any more."""
+    """Raise DiskOccupiedError unless the disk is blank or `overwrite` allows its content to be destroyed.
+
+    An unreadable or converted disk is rejected even with `overwrite`.
+    """
     if disk.holds is DiskContent.UNREADABLE:
         raise Occupied(disk.why)
     if disk.is_converted:
-        which = f"{place.tag} {place.node}"
+        operands = f"{place.tag} {place.node}"
         raise Occupied(
-            f"{place.disk} holds a converted filesystem, which create never overwrites; if the conversion "
-            f"was interrupted, repeat kage mirror convert {which}; to discard its files: kage mirror wipe "
-            f"{which} (for the last complete copy, first: kage mirror unconvert {which})"
+            f"{place.disk} holds a converted filesystem, which create never overwrites. If the conversion "
+            f"was interrupted, repeat kage mirror convert {operands}. To discard the files, run "
+            f"kage mirror wipe {operands} (if this is the last complete replica, first run "
+            f"kage mirror unconvert {operands})"
         )
     if disk.holds is DiskContent.BLANK or overwrite:
         return
     if disk.filesystem is not None:
-        raise Occupied(f"{disk.why}; {place.convert_advice}; if it is of no use, add --overwrite")
+        raise Occupied(f"{disk.why}; {place.convert_advice}; to discard the data instead, add --overwrite")
     if disk.why:
-        raise Occupied(f"{disk.why}; if it is of no use, add --overwrite")
-    # An agent that ended during mkfs leaves a copy that can't be told from one with data.
+        raise Occupied(f"{disk.why}; to discard the data, add --overwrite")
+    # If the agent exited during mkfs, the replica is indistinguishable from one that holds real data.
     raise Occupied(
-        f"{place.disk} holds a copy of this mirror; if its creation was interrupted, or it is of no use, "
-        f"add --overwrite; if it has your data: kage mirror force {place.tag} {place.node}"
+        f"{place.disk} already holds a replica of this mirror. If its creation was interrupted or its data "
+        f"is not needed, add --overwrite. To use its data, run kage mirror force {place.tag} {place.node}"
     )
 
 
 async def erase(disk: str, run: Run) -> None:
-    """Have nobody find anything on it: wipefs clears magic numbers only, dd the superblock as well."""
+    """Make `disk` blank by removing all signatures and zeroing its first MiB.
+
+    wipefs clears only the magic numbers, so dd is needed to clear the rest of the md superblock.
+    """
     await run("wipefs", "--all", "--", disk)
     await run("dd", "if=/dev/zero", f"of={disk}", "bs=1M", "count=1", "oflag=direct", "conv=fsync")
 
@@ -59,9 +68,10 @@ async def erase(disk: str, run: Run) -> None:
 async def create(
     array: Array, place: MirrorSpec, *, chunk_kib: int | None, filesystem: str | None, run: Run
 ) -> str:
-    """Make the array on a blank disk, with a filesystem if asked; it doesn't run afterwards.
+    """Create the array on a blank disk, optionally with a filesystem, and return the result message.
 
-    If mkfs fails the disk is blank again: an array without its filesystem would pass for a complete copy.
+    The array is left stopped. If mkfs fails, the disk is erased again, because an array without its
+    filesystem would look like a complete replica.
     """
     chunk_bytes = None if chunk_kib is None else chunk_kib * 1024
     await array.create(raid_disks=1 + len(place.peers), chunk_bytes=chunk_bytes)
@@ -74,13 +84,16 @@ async def create(
         raise
     finally:
         await array.stop()
-    inside = f" with {filesystem}" if filesystem else ""
-    return f"{place.disk} is the first copy of {place.device}{inside}"
+    suffix = f" with an empty {filesystem} filesystem" if filesystem else ""
+    return f"{place.disk} is now the first replica of {place.device}{suffix}"
 
 
 async def _mkfs(filesystem: str, device: str, run: Run) -> None:
     try:
         await run(*_MKFS[filesystem], device)
     except FileNotFoundError as error:
-        missing = f"{_MKFS[filesystem][0]} isn't installed: install {_PACKAGES[filesystem]}, and repeat this"
+        missing = (
+            f"{_MKFS[filesystem][0]} is not installed: install the package {_PACKAGES[filesystem]} and "
+            "repeat the command"
+        )
         raise FileNotFoundError(missing) from error

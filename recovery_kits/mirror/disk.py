@@ -1,11 +1,12 @@
-"""Classification of this node's disk: a leg of this mirror, blank, or something that must not be overwritten.
+"""Classification of the local disk as a leg of this mirror, blank, or content that must not be overwritten.
 
 Invariants:
-- A disk that is neither blank nor a leg of this mirror is not served and not written to. Only an operator's
-  command (`wipe`, or `create` with overwrite) makes it blank.
+- A disk that is neither blank nor a leg of this mirror is never served to a source or written to. Only an
+  operator's command (`wipe`, or `create --overwrite`) erases it.
 - A disk is blank if its first MiB is zero and wipefs(8) finds no signature. The rest cannot be required to be
-  zero, because `wipe` and Terraform's first boot zero only the first MiB.
-- A disk with a conversion label is classified by the header that the label points to, without a mapping.
+  zero, because `wipe` and Terraform's first-boot script zero only the first MiB.
+- A disk with a conversion label (see convert/layout.py) is classified by the md header that the label points
+  to, which needs no device-mapper device.
 """
 
 from __future__ import annotations
@@ -27,37 +28,38 @@ from recovery_kits.mirror.md.leg import Leg, Read, read_leg
 from recovery_kits.mirror.md.superblock import Instead, NoLeg
 
 BLANK_BYTES = 1 << 20
-_BITMAP_START = b"bitm\x04\0\0\0"  # the magic and version of md's bitmap; the array's UUID follows
+# the magic number and version of md's bitmap, which the array's UUID follows
+_BITMAP_START = b"bitm\x04\0\0\0"
 
 
 class DiskContent(Enum):
-    """The kind of content on a disk."""
+    """The kind of content that an inspection found on a mirror's local disk."""
 
-    LEG = "leg"  # of this mirror
+    LEG = "leg"  # a leg of this mirror
     BLANK = "blank"
-    FOREIGN = "foreign"  # a known signature, or the wrong disk
+    FOREIGN = "foreign"  # data with a known signature, or a different disk than before
     UNRECOGNISED = "unrecognised"  # no signature: a new encrypted volume, or raw or encrypted data
     UNREADABLE = "unreadable"
 
 
 @dataclass(frozen=True)
 class FoundDisk:
-    """The result of inspecting a disk."""
+    """The result of inspecting a mirror's local disk."""
 
     holds: DiskContent
-    why: str = ""  # the reason why it is neither a leg nor blank
+    why: str = ""  # the reason why the disk is neither a leg nor blank
     leg: Leg | None = None
-    layout: Layout | None = None  # of a converted disk that this mirror may use
-    filesystem: Filesystem | None = None  # the disk's only content, of a type that can be converted
+    layout: Layout | None = None  # set if the disk was converted and this mirror may use it
+    filesystem: Filesystem | None = None  # set if the disk holds only a filesystem of a convertible type
 
     @property
     def is_converted(self) -> bool:
-        """Whether the disk is a leg that was converted from a filesystem."""
+        """Return whether the disk is a leg that `kage mirror convert` created from an existing filesystem."""
         return self.holds is DiskContent.LEG and self.layout is not None
 
 
 async def inspect_disk(device: str, array_uuid: UUID, read: Read, run: Run) -> FoundDisk:
-    """Classify the content of `device`, which `read` reads. Changes nothing."""
+    """Classify the content of `device`, using `read` to read from it. The disk is not modified."""
     try:
         if (layout := parse_label(await read(0, BLOCK))) is not None:
             read = layout.header_reader(read)
@@ -68,8 +70,8 @@ async def inspect_disk(device: str, array_uuid: UUID, read: Read, run: Run) -> F
                     found, device, array_uuid, read=read, layout=layout
                 )
             return await _inspect_without_leg(found, device, array_uuid, read=read, run=run)
-    except OSError as error:  # no such device, no such program, an error of the disk, or no answer from it
-        return FoundDisk(DiskContent.UNREADABLE, f"{device} can't be read: {error}")
+    except OSError as error:  # The device or wipefs is missing, or the disk failed or timed out.
+        return FoundDisk(DiskContent.UNREADABLE, f"{device} cannot be read: {error}")
     except CommandFailed as error:
         return FoundDisk(DiskContent.UNREADABLE, str(error))
     if found.superblock.array_uuid == array_uuid:
@@ -85,21 +87,22 @@ async def _inspect_without_leg(
     if found.what is Instead.DAMAGED:
         return FoundDisk(DiskContent.FOREIGN, f"{device}: {found.why}")
     if kinds := await _signatures(device, run):
-        why, filesystem = f"{device} holds {', '.join(kinds)}", None
+        reason, filesystem = f"{device} holds {', '.join(kinds)}", None
         if len(kinds) == 1 and kinds[0] in CONVERTIBLE:
             try:
                 filesystem = parse_filesystem(await read(0, BLOCK))
             except UnsupportedFilesystemError as error:
-                why += f" ({error})"
-        return FoundDisk(DiskContent.FOREIGN, why, filesystem=filesystem)
+                reason += f" ({error})"
+        return FoundDisk(DiskContent.FOREIGN, reason, filesystem=filesystem)
     if found.what is Instead.BLANK:
         head = await read(0, BLANK_BYTES)
-        # The source zeroes a leg's superblock before a full copy. If it stops there, the bitmap remains.
+        # The source zeroes a leg's superblock before a full resync. If it crashes at that point, the old
+        # bitmap remains, and the disk still counts as blank.
         if head.count(0) == len(head) or _BITMAP_START + array_uuid.bytes in head:
             return FoundDisk(DiskContent.BLANK)
     return FoundDisk(
         DiskContent.UNRECOGNISED,
-        f"{device} has unrecognised content: a new encrypted volume looks like this, but so does raw or "
+        f"{device} has unrecognised content, which may be a new encrypted volume, but may also be raw or "
         "encrypted data",
     )
 
@@ -107,15 +110,19 @@ async def _inspect_without_leg(
 async def _inspect_converted_without_leg(
     found: NoLeg, device: str, array_uuid: UUID, *, read: Read, layout: Layout
 ) -> FoundDisk:
-    """Accept a missing superblock only if the source zeroed it before a full copy."""
+    """Classify a converted disk that has no valid md superblock.
+
+    The disk counts as blank only if the source zeroed the superblock before a full resync, which leaves this
+    array's bitmap in place. Otherwise it is foreign.
+    """
     if found.what is Instead.BLANK and _BITMAP_START + array_uuid.bytes in await read(0, BLANK_BYTES):
         return FoundDisk(DiskContent.BLANK, layout=layout)
-    why = f"{device} holds a converted filesystem, but the mirror's header is damaged: {found.why}"
-    return FoundDisk(DiskContent.FOREIGN, why)
+    reason = f"{device} holds a converted filesystem, but the mirror's header is damaged: {found.why}"
+    return FoundDisk(DiskContent.FOREIGN, reason)
 
 
 async def _signatures(device: str, run: Run) -> tuple[str, ...]:
-    """Return the types of filesystem, partition table and so on that wipefs(8) finds."""
-    printed = await run("wipefs", "--no-act", "--json", "--", device)
-    found = json.loads(printed)["signatures"] if printed.strip() else []
+    """Return the types of filesystems, partition tables and other signatures that wipefs(8) finds."""
+    output = await run("wipefs", "--no-act", "--json", "--", device)
+    found = json.loads(output)["signatures"] if output.strip() else []
     return tuple(sorted({str(signature["type"]) for signature in found}))

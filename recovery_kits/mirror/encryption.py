@@ -1,10 +1,14 @@
-"""Whether this node copies a mirror by TLS alone.
+"""Decide whether this node requires TLS for a mirror's replication traffic.
 
-Keeps: once it does, it says nothing in the clear any more, whatever somebody on the way answers. A note says
-so. Whoever makes a mirror leaves one, and so does the server of a blank disk when a source has spoken TLS to
-it (door.py). Else the first release made the mirror: it goes on in the clear until `kage mirror encrypt`.
-A configuration that has `tls` decides it instead, either way. `tls = true` leaves a note, too: the mirror
-stays encrypted when that line is taken away.
+If the configuration sets `tls`, that value decides. Otherwise TLS is required if a marker file exists in the
+state directory. The marker is written when a mirror is created or converted, and by the disk server of a
+blank disk when a source first connects with TLS (see server/connection.py). A mirror without a marker was
+created by the first release, and stays unencrypted until `kage mirror encrypt`.
+
+Invariants:
+- Once TLS is required, this node never falls back to cleartext, regardless of the responses of a peer or a
+  man in the middle.
+- `tls = true` also writes the marker, so the mirror stays encrypted if that line is later removed.
 """
 
 from __future__ import annotations
@@ -18,26 +22,27 @@ from recovery_kits.mirror.certificates import credentials
 from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.relay.handshake import RelayCredentials
 
-_LIMIT_S = 5.0  # for the disk that the note is on
+_LIMIT_S = 5.0  # for I/O on the marker file
 
 
 class Encryption:
-    """Of one mirror."""
+    """The TLS policy and credentials of one mirror on this node."""
 
     def __init__(self, note: Path, secrets: Callable[[], tuple[bytes, ...]], configured: bool | None) -> None:
         self.note, self.configured, self._secrets = note, configured, secrets
-        self._blocking = Blocking(f"the note {note}", limit_s=_LIMIT_S)
-        self._noted: bool | None = None  # None: the disk hasn't told yet
+        self._blocking = Blocking(f"the TLS marker file {note}", limit_s=_LIMIT_S)
+        self._noted: bool | None = None  # None until the first successful check
 
     @property
     def only(self) -> bool:
-        """Whether nothing is copied without TLS."""
+        """Return whether replication requires TLS, according to the configuration or else the marker file."""
         return bool(self._noted) if self.configured is None else self.configured
 
     async def look(self) -> None:
-        """See whether there is a note by now; where the disk doesn't tell, what was known holds.
+        """Check whether the TLS marker file exists, and create it if the configuration has `tls = true`.
 
-        Raises OSError when nothing was: it may be there.
+        After an I/O error, the previous result stays valid. Raise OSError only if there is no previous result
+        and `tls` is not configured, because it is then unknown whether TLS is required.
         """
         try:
             self._noted = await self._blocking.do(self._exists)
@@ -48,7 +53,7 @@ class Encryption:
                 raise
 
     async def demand(self) -> None:
-        """From now on there is one; raises OSError."""
+        """Create the marker file, which makes TLS mandatory for this mirror from now on. Raises OSError."""
         await self._blocking.do(lambda: replace_file(self.note, b""))
         self._noted = True
 
@@ -60,9 +65,12 @@ class Encryption:
         return True
 
     def credentials(self) -> RelayCredentials | None:
-        """Of the cluster's key as it is now, None: no TLS; raises NbdError where there is no key."""
+        """Return the TLS credentials for the current cluster key, or None with `tls = false`.
+
+        Raise NbdError if this node has no cluster key.
+        """
         if self.configured is False:
             return None
         if not (secrets := self._secrets()):
-            raise NbdError(self.note.stem, "there is no cluster key here, and so no TLS")
+            raise NbdError(self.note.stem, "cannot use TLS because this node has no cluster key")
         return credentials(secrets)

@@ -1,4 +1,4 @@
-"""Who uses a block device, as the kernel tells it: nothing here touches a disk."""
+"""Find the mounts, swap areas and stacked devices that use a block device. Reads only sysfs and procfs."""
 
 from __future__ import annotations
 
@@ -10,26 +10,27 @@ _BLOCK = Path("/sys/class/block")
 
 
 def users(device: str) -> list[str]:
-    """What keeps a device such as "md127" or "vda1" busy, in words; its partitions count, too.
+    """Return a description of each use of `device`, a kernel name such as "md127", and of its partitions.
 
-    Mounts are those that this process sees.
+    Only mounts in this process's mount namespace are found. Callers match the start of a description, which
+    is "mounted" for a mount and the holder's kernel name for a stacked device.
     """
     directory = _BLOCK / device
     number = _text(directory / "dev")
     found = [f"mounted on {mount.mount_point}" for mount in read_mounts() if mount.device_number == number]
     if f"/dev/{device}" in _swaps():
-        found.append("swap is on it")
-    found += [f"{_said(holder)} is made of it" for holder in _names(directory / "holders")]
-    for part in _names(directory):
-        if (directory / part / "partition").exists():
-            found += [f"its partition {part}: {use}" for use in users(part)]
+        found.append("used as swap")
+    found += [f"{_said(holder)} is stacked on it" for holder in _names(directory / "holders")]
+    for partition in _names(directory):
+        if (directory / partition / "partition").exists():
+            found += [f"partition {partition}: {use}" for use in users(partition)]
     return found
 
 
 def mapped_device(name: str, *, on: str | None = None) -> str | None:
-    """Return the kernel's name, such as "dm-3", of the device-mapper device called `name`, or None.
+    """Return the kernel name, such as "dm-3", of the device-mapper device called `name`, or None.
 
-    With `on`, the mapping must be made of the device with that kernel name.
+    If `on` is given, the device must be stacked on the block device with that kernel name.
     """
     devices = _names(_BLOCK if on is None else _BLOCK / on / "holders")
     mapped = (device for device in devices if device.startswith("dm-"))
@@ -37,7 +38,7 @@ def mapped_device(name: str, *, on: str | None = None) -> str | None:
 
 
 def _said(holder: str) -> str:
-    """`dm-0 (vg-data)`, `md127`."""
+    """Return a holder's kernel name with its device-mapper name, if any: "dm-0 (vg-data)" or "md127"."""
     name = _text(_BLOCK / holder / "dm" / "name")
     return f"{holder} ({name})" if name else holder
 
@@ -48,7 +49,7 @@ def _swaps() -> set[str]:
 
 def _names(directory: Path) -> list[str]:
     try:
-        return sorted(each.name for each in directory.iterdir())
+        return sorted(entry.name for entry in directory.iterdir())
     except FileNotFoundError:
         return []
 
@@ -56,5 +57,5 @@ def _names(directory: Path) -> list[str]:
 def _text(path: Path) -> str:
     try:
         return path.read_text().strip()
-    except OSError:  # gone meanwhile, or it never had that
+    except OSError:  # The device has disappeared, or does not have this attribute.
         return ""

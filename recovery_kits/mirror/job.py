@@ -1,6 +1,8 @@
-"""What a kit does for an operator beside its duties, longer than an operator waits for the answer.
+"""Background jobs for the `kage mirror` subcommands that take too long for the operator to wait.
 
-Invariant: one at a time; how it ended is kept until the next one begins.
+Invariants:
+- At most one job per mirror runs at a time.
+- The result of a job remains available until the next job starts.
 """
 
 from __future__ import annotations
@@ -15,21 +17,21 @@ from recovery_kits.mirror.creation import Occupied
 from recovery_kits.mirror.nbd.protocol import NbdError
 
 Tell = Callable[[float], None]
-"""Takes how much is done, in percent."""
+"""A callback through which a job reports its progress in percent."""
 
 
 @dataclass
 class Job:
-    """One thing asked for."""
+    """The status of one background `kage mirror` subcommand, as serialized in the kit's details."""
 
-    verb: str
+    verb: str  # the subcommand, such as "create"
     state: str = "running"  # "running" | "done" | "failed"
     percent: float | None = None
-    text: str = ""  # what came of it
+    text: str = ""  # the result or error message
 
 
 class Jobs:
-    """The newest job of one mirror."""
+    """Runs the background jobs of one mirror, one at a time, and retains the status of the latest job."""
 
     def __init__(self, log: Callable[[str], None]) -> None:
         self._log = log
@@ -38,17 +40,20 @@ class Jobs:
 
     @property
     def running(self) -> str:
-        """The verb of the job that is under way, or ""."""
+        """Return the subcommand of the running job, or "" if no job is running."""
         return self._job.verb if self._job is not None and self._job.state == "running" else ""
 
     def begin(self, verb: str, work: Callable[[Tell], Awaitable[str]]) -> None:
-        """Start it; nothing else may be under way. What `work` returns or raises is its text."""
+        """Start `work` as a background job. No other job may be running.
+
+        The string that `work` returns, or the message of its error, becomes the job's result text.
+        """
         assert not self.running
         self._job = Job(verb)
         self._task = asyncio.create_task(self._follow(self._job, work), name=f"mirror {verb}")
 
     def details(self) -> dict[str, Any] | None:
-        """`job` in the kit's details."""
+        """Return the latest job's status for the kit's details, or None if no job has run."""
         return None if self._job is None else asdict(self._job)
 
     async def _follow(self, job: Job, work: Callable[[Tell], Awaitable[str]]) -> None:
@@ -57,9 +62,10 @@ class Jobs:
 
         try:
             job.text, job.state = await work(tell), "done"
-        except (KitError, CommandFailed, NbdError, Occupied, OSError) as trouble:
-            said = trouble.reason if isinstance(trouble, KitError) else str(trouble)
-            job.text, job.state = said.partition("\n")[0], "failed"  # a program can say much when it fails
+        except (KitError, CommandFailed, NbdError, Occupied, OSError) as error:
+            reason = error.reason if isinstance(error, KitError) else str(error)
+            # Keep only the first line, because a failed program can produce a lot of output.
+            job.text, job.state = reason.partition("\n")[0], "failed"
         except BaseException:
             job.state = "failed"
             raise

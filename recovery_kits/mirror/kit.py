@@ -1,10 +1,13 @@
-"""A block device that is kept the same on several nodes, in service on one.
+"""The recovery kit for a mirror: a block device with a replica on every node, in service on one of them.
+
+The node where the mirror is in service is the source, and the other nodes are targets.
 
 Invariants:
-- nothing is written here before it is agreed that the other nodes' copies don't count, and from then on one
-  counts again only when it is whole: what a client was told is on the disk of every node that counts;
-- a copy that nothing else keeps up is promoted only if it is whole as far as it says of itself;
-- where the mirror is out of service no array runs, and only this node's server writes to its disk.
+- A new source writes nothing until a majority has agreed that its replica is the only one in sync. Another
+  replica rejoins the in-sync set only when its resync is complete. In sync mode, every acknowledged write is
+  therefore on the disk of every node in the in-sync set.
+- A replica is promoted to source only if its own md superblock shows that it is complete.
+- On a node where the mirror is out of service, no array runs, and only the disk server writes to the disk.
 """
 
 from __future__ import annotations
@@ -52,17 +55,17 @@ from recovery_kits.mirror.source import HUNG_MS, Source
 from recovery_kits.mirror.spec import MirrorSpec
 from recovery_kits.mirror.target import Target, Unfit
 
-_MODULES = (("md-mod",), ("raid1",), ("nbd", "nbds_max=0"))  # its devices are made as they are needed
-_ANSWER_S = 5.0  # for a disk, and sysfs
-_STOP_S = 3.0  # for other nodes' disks to take what md writes last
+_MODULES = (("md-mod",), ("raid1",), ("nbd", "nbds_max=0"))  # NBD devices are created on demand.
+_ANSWER_S = 5.0  # for disk reads and sysfs writes
+_STOP_S = 3.0  # the time for targets to complete md's final writes when the array stops
 
 
 class MirrorKit(Kit[MirrorParameters]):
-    """A mirror, e.g. /dev/md/dir1, with a copy on each node's disk."""
+    """The recovery kit that provides a replicated block device, such as /dev/md/dir1, on the active node."""
 
     kind = "mirror"
     brings, looks_at = ("disks",), ("files", "disks")
-    summary = "a block device with a copy on every node, kept the same while it is in service on one"
+    summary = "a block device that is replicated from the active node to the disks of the other nodes"
     Parameters = MirrorParameters
     replicated = True
     default_check_interval_ms = 2_000
@@ -70,13 +73,13 @@ class MirrorKit(Kit[MirrorParameters]):
     def __init__(self, parameters: MirrorParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
         self._place = MirrorSpec.of(parameters, tools)
-        place = self._place
+        spec = self._place
         self._disk = Remembered(tools.site.state_dir / "disks" / tools.tag, tools.log)
-        # Apart: what hangs on the disk must not keep the array from being changed.
+        # Disk reads have their own worker threads, so that a hung read cannot block changes to the array.
         self._reading = Blocking(f"the disk of {tools.tag}", limit_s=_ANSWER_S)
-        changing = Blocking(f"mirror {tools.tag}", limit_s=_ANSWER_S)
-        self._array = Array(place.device, place.uuid, place.leg, run=tools.run, blocking=changing)
-        self._mapping = LegMapping(place, self._array, tools.run)
+        array_blocking = Blocking(f"mirror {tools.tag}", limit_s=_ANSWER_S)
+        self._array = Array(spec.device, spec.uuid, spec.leg, run=tools.run, blocking=array_blocking)
+        self._mapping = LegMapping(spec, self._array, tools.run)
         self._memory = OperatorSettings(tools.site.state_dir / "mirror" / f"{tools.tag}.json")
         self._own = OwnCopy(tools.site.state_dir / "mirror" / f"{tools.tag}.copy.json", self._read, tools)
         self._encryption = encryption = Encryption(
@@ -84,21 +87,19 @@ class MirrorKit(Kit[MirrorParameters]):
             lambda: tools.secrets(f"mirror {tools.tag}"),
             parameters.tls,
         )
-        self._target = Target(
-            place, self._array, tools, look=self._look, own=self._own, encryption=encryption
-        )
-        bound = (parameters.lag_most_bytes, parameters.lag_within_ms)
+        self._target = Target(spec, self._array, tools, look=self._look, own=self._own, encryption=encryption)
+        lag_limits = (parameters.lag_most_bytes, parameters.lag_within_ms)
         self._relays = Relays(
-            place.runtime, tools.run, encryption.credentials, bound, only_tls=lambda: encryption.only
+            spec.runtime, tools.run, encryption.credentials, lag_limits, only_tls=lambda: encryption.only
         )
-        note = tools.site.state_dir / "mirror" / f"{tools.tag}.owed.json"
-        self._unsent = Unsent(note, place.runtime / ".relay", tools.log)
-        self._kept_by = ""  # who had it in use when it was to be stopped last
+        unsent_file = tools.site.state_dir / "mirror" / f"{tools.tag}.owed.json"
+        self._unsent = Unsent(unsent_file, spec.runtime / ".relay", tools.log)
+        self._kept_by = ""  # the error message if the last stop failed because the device was in use
         self._inspection: asyncio.Task[None] | None = None
         self._found: FoundDisk | None = None  # the result of the last inspection
         self._controls = Controls(
             parameters,
-            place,
+            spec,
             self._array,
             tools=tools,
             target=self._target,
@@ -111,35 +112,40 @@ class MirrorKit(Kit[MirrorParameters]):
 
     @classmethod
     def notes(cls, parameters: MirrorParameters) -> tuple[str, ...]:
-        """A disk's name may be another's one day."""
+        """Return a warning if `disk` is a kernel name that may refer to another disk after a reboot."""
         disk = str(parameters.disk)
         return (note(disk, tags=False),) if is_unsteady(disk) else ()
 
     @classmethod
     def touches(cls, parameters: MirrorParameters) -> tuple[Thing, ...]:
-        """This node's disk and port, and the device that applications see."""
+        """Return the node-local objects that the mirror manages: its disk, its TCP port and its md device."""
         things = [f"port {parameters.port}"]
         if parameters.name is not None:
             things.append(f"mirror /dev/md/{parameters.name}")
         return device_on_node(str(parameters.disk)), *(Thing(name, local=True) for name in things)
 
     async def touches_here(self) -> tuple[Thing, ...]:
-        """The disk itself, whichever link leads to it."""
+        """Return the mirror's disk with symbolic links resolved, so that its aliases compare equal."""
         return (device_itself(str(self.parameters.disk)),)
 
     @classmethod
     def may_lose(cls, parameters: MirrorParameters) -> str:
-        """In mode async what was on its way."""
+        """Describe the acknowledged writes that a takeover can lose in async mode. Return "" in sync mode."""
         if parameters.mode == "sync":
             return ""
-        most, within_s = parameters.lag_most_bytes, parameters.lag_within_ms / 1_000
-        return f"what was answered last is lost: at most {most} bytes, written within {within_s:g} s"
+        max_bytes, max_s = parameters.lag_most_bytes, parameters.lag_within_ms / 1_000
+        # This text is part of the resolved configuration, which is compared with that of earlier releases.
+        return f"what was answered last is lost: at most {max_bytes} bytes, written within {max_s:g} s"
 
     async def restore(self) -> None:
-        """Start the mirror from this node's copy alone; the others are attached by `attend`."""
+        """Promote this node to source by starting the array with the local replica only.
+
+        `attend` attaches the targets afterwards. An array that is already running read-write is left
+        unchanged.
+        """
         with self._errors("restore"):
-            async with self._target.busy:  # a job that holds it may run a temporary array
-                if self._mapping.is_staged:  # that array has the mirror's UUID, but zeros as its data
+            async with self._target.busy:  # A job that holds the lock may be running a temporary array.
+                if self._mapping.is_staged:  # A staging array has the mirror's UUID, but contains only zeros.
                     await self._mapping.apply(None)
                 state = await self._array.state()
                 if state is not None and state.is_started and not state.is_read_only:
@@ -150,51 +156,61 @@ class MirrorKit(Kit[MirrorParameters]):
                 await self._promote()
 
     async def remove(self) -> None:
-        """Stop the mirror. Other nodes' disks that don't answer are let go of: nobody writes any more."""
+        """Stop the array, and in async mode wait until the queued writes have reached the targets.
+
+        Targets that do not respond in time are disconnected, which is safe because no application writes any
+        more.
+        """
         with self._errors("remove"):
             await self._stop(_STOP_S)
             await self._drain()
 
     async def force_remove(self) -> None:
-        """The same, without waiting for the other nodes' disks."""
+        """Stop the array and disconnect the targets immediately, without waiting for their disks."""
         with self._errors("force-remove"):
             await self._stop(0)
 
     async def quick_check(self) -> Check:
-        """It runs, and this node's disk takes part and answers; nothing is read but what the kernel says."""
+        """Check that the array runs read-write and that the local disk is a working, responsive member.
+
+        The check reads only sysfs. The result is UNKNOWN if a disk is slow or `verify` has found differences.
+        """
         try:
             state = await self._array.state()
-        except OSError as trouble:
-            return Check.unknown(f"the kernel doesn't answer: {trouble}")
+        except OSError as error:
+            return Check.unknown(f"cannot read the state of the array from the kernel: {error}")
         if state is None or not state.is_started or self._mapping.is_staged:
             self._inspect_disk_once()
-            return Check.failed(f"{self._place.device} doesn't run")
+            return Check.failed(f"{self._place.device} is not running")
         if state.is_read_only:
             return Check.failed(f"{self._place.device} is read-only")
-        if why := self._local_trouble(state):
-            return Check.failed(why)
+        if failure := self._local_trouble(state):
+            return Check.failed(failure)
         source = self._controls.source
-        doubt = "" if source is None else source.disk_slow or source.targets_slow or source.differ
-        return Check.unknown(doubt) if doubt else Check.ok()
+        warning = "" if source is None else source.disk_slow or source.targets_slow or source.differ
+        return Check.unknown(warning) if warning else Check.ok()
 
     async def recover(self) -> None:
-        """Start it again; with a disk that failed there is nothing to repair here."""
+        """Restart the array. Fail if the local disk has failed, because only a failover can fix that."""
         with self._errors("recover"):
             state = await self._array.state()
-        if state is not None and state.is_started and (why := self._local_trouble(state)):
-            raise self.error("recover", f"{why}: another node's copy must take over")
+        if state is not None and state.is_started and (failure := self._local_trouble(state)):
+            raise self.error("recover", f"{failure}; another node must take over with its replica")
         await self.remove()
         await self.restore()
 
     async def attend(self) -> None:
-        """Keep the other nodes' copies whole."""
-        self._array.disk = self._place.leg  # the kit that this one replaces may have mapped the disk
+        """Run as the source until cancelled: attach the targets and keep their replicas in sync."""
+        # The previous kit instance may have created a mapping for the disk.
+        self._array.disk = self._place.leg
         await self._memory.load(self.tools.log)
         await self._own.load()
         with self._errors("attend"):
             await self._encryption.look()
         if not self._encryption.only:
-            self.tools.log(f"it is copied without encryption: kage mirror encrypt {self.tools.tag}")
+            self.tools.log(
+                f"replication is not encrypted; to enable TLS, run kage mirror encrypt {self.tools.tag}"
+            )
         with self._errors("attend"):
             await self._unsent.load((await self._local_leg()).superblock.device_uuid)
         source = Source(
@@ -214,25 +230,28 @@ class MirrorKit(Kit[MirrorParameters]):
             await source.attend()
 
     async def stand_by(self) -> None:
-        """Serve this node's copy to the node where the mirror is in service."""
+        """Run as a target until cancelled: serve the local disk over NBD to the node that is the source."""
         self._controls.source = None
-        self._cancel_inspection()  # the target reads the disk itself
+        self._cancel_inspection()  # `Target` inspects the disk itself.
         with self._errors("stand-by"):
             await self._unsent.load()
         self._target.undrained = self._unsent.undrained
         await self._target.stand_by()
 
     async def withdraw(self) -> None:
-        """Let go of the disk and the port; the data stays as it is."""
+        """Release the disk and the TCP port when this node no longer has the mirror.
+
+        The data on the disk is preserved.
+        """
         self._cancel_inspection()
         with self._errors("withdraw"):
             await self._target.withdraw()
-            async with self._target.busy:  # a conversion may be using the staging mapping
+            async with self._target.busy:  # A conversion may be using the staging device.
                 if self._mapping.is_staged or await self._array.state() is None:
                     await self._mapping.apply(None)
 
     def details(self) -> Mapping[str, Any]:
-        """See agent.api.reports.mirrors.MirrorDetails."""
+        """Return the mirror's status on this node, as described by `agent.api.reports.mirrors`."""
         source, found = self._controls.source, self._found
         return {
             "role": "source" if source is not None else "target" if self._target.serving else "none",
@@ -254,19 +273,20 @@ class MirrorKit(Kit[MirrorParameters]):
         }
 
     async def control(self, verb: str, arguments: Mapping[str, str]) -> str:
-        """See `Controls`."""
+        """Execute a `kage mirror` subcommand on this node, and return the response text."""
         with self._errors(verb):
             return await self._controls.do(verb, arguments)
 
     async def validate(self) -> list[Finding]:
-        """Programs, modules, the disk and who else uses it, the port, mdadm's own assembling."""
+        """Check the required programs, kernel modules, disk and port, and mdadm's auto-assembly setting."""
         chunk_kib = self.parameters.bitmap_chunk_kib
         return await validation.findings(self._place, self.tools, self._look, chunk_kib=chunk_kib)
 
     def _inspect_disk_once(self) -> None:
-        """Start to inspect the disk, so that its content is also known on a node that does not stand by.
+        """Start a background inspection of the disk, unless its content is known or one was already started.
 
-        A node does not stand by while a part of the hierarchy, such as a route, is already active there.
+        The inspection normally happens in `stand_by`, but that method does not run while another resource of
+        the hierarchy, such as a route, is already active on this node.
         """
         if self._inspection is None and self._own.holds is Holds.UNKNOWN:
             self._inspection = asyncio.create_task(self._inspect_disk(), name=f"inspect {self.tools.tag}")
@@ -275,7 +295,7 @@ class MirrorKit(Kit[MirrorParameters]):
         try:
             await self._target.inspect()
         except (OSError, CommandFailed) as error:
-            self.tools.log(f"{self._place.disk} could not be inspected: {error}")
+            self.tools.log(f"cannot inspect {self._place.disk}: {error}")
 
     def _cancel_inspection(self) -> None:
         if self._inspection is not None:
@@ -283,19 +303,26 @@ class MirrorKit(Kit[MirrorParameters]):
             self._inspection = None
 
     async def _promote(self) -> None:
-        """Read-only at first: md writes nothing then, so what fails before it is agreed has cost nothing.
+        """Assemble the array, and allow writes once a majority agrees that only this replica is in sync.
 
-        An owner may have gone on without its own disk. That copy must not become the only one that counts.
+        The array is read-only until then, so a failure before the agreement leaves the disk unchanged.
+
+        Fail if the local replica is not in the in-sync set. That can be the case even on the owner, if its
+        disk failed and it continued on the other legs. A stale replica must never become the only in-sync
+        replica.
         """
-        if (counted := self.tools.replicas.in_sync()) and self.tools.node not in counted:
-            why = f"{self._place.disk} lacks writes that {', '.join(counted)} may have"
-            raise self.error("restore", f"{why}: another node's copy must take over")
+        if (in_sync := self.tools.replicas.in_sync()) and self.tools.node not in in_sync:
+            reason = f"{self._place.disk} is stale: it lacks writes that {', '.join(in_sync)} may have"
+            raise self.error("restore", f"{reason}; another node must take over with its replica")
         state = await self._array.state()
         if state is None or not state.is_started:
             found = await self._look()
             if found.holds is not disk.DiskContent.LEG:
-                why = found.why or f"{self._place.disk} is blank"
-                raise self.error("restore", f"{why}: see `kage mirror create {self.tools.tag}`")
+                reason = found.why or f"{self._place.disk} is blank"
+                raise self.error(
+                    "restore",
+                    f"{reason}; to initialize the mirror, see `kage mirror create {self.tools.tag}`",
+                )
             await self._mapping.apply(found.layout)
             await self._array.assemble(read_only=True)
         await self.tools.replicas.agree({self.tools.node})
@@ -303,7 +330,10 @@ class MirrorKit(Kit[MirrorParameters]):
         await self._array.read_write()
 
     async def _owe(self) -> None:
-        """What other targets got from the source before this one may differ from what this one got."""
+        """In async mode with more than one target, record that every target needs a full resync.
+
+        The previous source may have sent different writes to each of its targets, and no bitmap records that.
+        """
         if self._place.mode == "async" and len(self._place.peers) > 1:
             await self._unsent.load((await self._local_leg()).superblock.device_uuid)
             await self._unsent.everything(*self._place.peers)
@@ -313,10 +343,14 @@ class MirrorKit(Kit[MirrorParameters]):
             await self.tools.run("modprobe", name, *parameters)
 
     async def _stop(self, patience_s: float) -> None:
+        """Stop the array and disconnect all targets. Raise KitError if the device is in use.
+
+        If the array has not stopped after `timeout_s`, the targets are disconnected first to unblock it.
+        """
         state, self._kept_by = await self._array.state(), ""
         if state is not None:
-            if using := users(state.name):
-                self._kept_by = f"{self._place.device} is in use: {', '.join(using)}"
+            if uses := users(state.name):
+                self._kept_by = f"{self._place.device} is in use: {', '.join(uses)}"
                 raise self.error("remove", self._kept_by)
             stopping = asyncio.ensure_future(self._array.stop())
             try:
@@ -331,42 +365,46 @@ class MirrorKit(Kit[MirrorParameters]):
         await self._disconnect()
 
     async def _drain(self) -> None:
-        """Nothing is lost by a clean end: a copy that can't be completed doesn't count any more."""
+        """Wait until the relays have sent all queued writes, so that a clean stop in async mode loses none.
+
+        A target that does not receive its writes is removed from the in-sync set and marked for a full
+        resync.
+        """
         await self._unsent.load()
-        behind = {node for node in self._place.peers if not await self._unsent.drained(node)}
-        counted = set(self.tools.replicas.in_sync())
-        if lacking := sorted(behind & counted):
-            self.tools.log(f"{', '.join(lacking)} didn't get what was written last: the copy isn't in sync")
-            await self.tools.replicas.agree(counted - behind)
-        if behind:
-            await self._unsent.everything(*behind)
+        undrained = {node for node in self._place.peers if not await self._unsent.drained(node)}
+        in_sync = set(self.tools.replicas.in_sync())
+        if stale := sorted(undrained & in_sync):
+            self.tools.log(f"the replica on {', '.join(stale)} missed the last writes and is not in sync")
+            await self.tools.replicas.agree(in_sync - undrained)
+        if undrained:
+            await self._unsent.everything(*undrained)
 
     async def _disconnect(self) -> None:
-        """Let go of every other node's disk."""
+        """Disconnect the NBD devices of all targets, including nodes that have left the hierarchy."""
         nodes = (*self._place.peers, *former_peers(self._place))
         await asyncio.gather(*(Link(self._place, node, self._relays).disconnect() for node in nodes))
 
     def _local_trouble(self, state: ArrayState) -> str:
-        """Why this node's disk isn't a copy any more, or ""."""
+        """Return a message if the local disk has failed, has bad blocks or hangs, and otherwise ""."""
         path, member = self._place.disk, state.member(self._place.disk_name)
         if member is None or member.faulty:
-            return f"{path} has failed, md continues without it"
+            return f"{path} has failed, and md continues without it"
         if member.bad_blocks:
-            return f"{path} couldn't be written in places"
+            return f"{path} has bad blocks that could not be written"
         source = self._controls.source
         if source is not None and source.disk_stalled_ms >= HUNG_MS:
-            return f"{path} has answered nothing for {source.disk_stalled_ms / 1_000:.0f} s"
+            return f"{path} has not responded for {source.disk_stalled_ms / 1_000:.0f} s"
         return ""
 
     def _disk_details(self) -> dict[str, Any]:
         if self._kept_by:
-            why = f"{self._kept_by}; stop that, then: kage recover {self.tools.tag}"
-            return {"state": "in use", "why": why}
+            reason = f"{self._kept_by}; release the device, then run kage recover {self.tools.tag}"
+            return {"state": "in use", "why": reason}
         source = self._controls.source
         if source is not None:
-            why = self._local_trouble(source.state) if source.state is not None else ""
-            slow = "" if why else source.disk_slow
-            return {"state": "failed" if why else "slow" if slow else "ok", "why": why or slow}
+            failure = self._local_trouble(source.state) if source.state is not None else ""
+            slow = "" if failure else source.disk_slow
+            return {"state": "failed" if failure else "slow" if slow else "ok", "why": failure or slow}
         holds = self._own.holds
         state = {Holds.WHOLE: "ok", Holds.UNKNOWN: ""}.get(holds, holds.value)
         if self._own.unrecognised:
@@ -380,38 +418,46 @@ class MirrorKit(Kit[MirrorParameters]):
             return None
 
     async def _read(self, offset: int, length: int) -> bytes:
-        """Read this node's leg, through the mapping if the disk is converted."""
+        """Read from the local leg, through its device-mapper device if the disk was converted."""
         return await DeviceReader(Path(self._place.leg), self._reading)(offset, length)
 
     async def _look(self) -> FoundDisk:
-        place = self._place
-        read_disk = DeviceReader(Path(place.disk), self._reading)
-        found = await disk.inspect_disk(place.disk, place.uuid, read_disk, self.tools.run)
+        """Inspect the local disk, report its content to the agent, and return the result.
+
+        A disk without a leg is classified as foreign if the previously used disk now has another kernel name.
+        """
+        spec = self._place
+        read_disk = DeviceReader(Path(spec.disk), self._reading)
+        found = await disk.inspect_disk(spec.disk, spec.uuid, read_disk, self.tools.run)
         if found.holds is disk.DiskContent.LEG:
-            await self._disk.keep(place.disk)
-        elif why := await self._disk.why_not(place.disk, tags=False):
-            found = FoundDisk(disk.DiskContent.FOREIGN, why)
+            await self._disk.keep(spec.disk)
+        elif reason := await self._disk.why_not(spec.disk, tags=False):
+            found = FoundDisk(disk.DiskContent.FOREIGN, reason)
         self._own.found(found)
         self._found = found
         return found
 
     async def _local_leg(self) -> Leg:
-        """Raises OSError, TimeoutError among them, and Refused."""
+        """Read the md metadata of the local leg.
+
+        Raise LegRefusedError if the disk is not a leg of this mirror, and OSError (including TimeoutError) if
+        it cannot be read.
+        """
         found = await read_leg(self._read)
         if isinstance(found, NoLeg):
-            raise Refused(f"this node's own disk: {found.why}")
+            raise Refused(f"the local disk is not a leg of the mirror: {found.why}")
         if found.superblock.array_uuid != self._place.uuid:
-            raise Refused("this node's own disk is a leg of another array")
+            raise Refused("the local disk is a leg of another array")
         return found
 
     @contextmanager
     def _errors(self, action: str) -> Iterator[None]:
-        """What the parts raise, as a KitError."""
+        """Convert the expected exceptions of the mirror's components into a KitError for `action`."""
         try:
             yield
         except NotAgreed as refusal:
             raise self.error(
-                action, f"no majority confirmed that only this copy is in sync: {refusal}"
+                action, f"no majority confirmed that the local replica is the only one in sync: {refusal}"
             ) from refusal
-        except (OSError, CommandFailed, NbdError, Refused, Occupied, Unfit) as trouble:
-            raise self.error(action, str(trouble)) from trouble
+        except (OSError, CommandFailed, NbdError, Refused, Occupied, Unfit) as error:
+            raise self.error(action, str(error)) from error

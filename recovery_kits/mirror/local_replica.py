@@ -1,8 +1,13 @@
-"""What this node's own disk holds, told to the agent whenever it changes.
+"""Track the state of this node's replica of a mirror, and report every change to the agent.
 
-Keeps: until when a copy got every write is noted beside it while it counts, at least once a minute, and since
-when another node's hasn't; a note about another leg is void. Nothing here decides whose copies count: the
-register says that.
+A record file in the state directory stores when the replica was last known to be in sync, and since when each
+other node's replica has been out of sync.
+
+Invariants:
+- While the replica is in sync, the record is saved about once a minute.
+- A record that belongs to a different leg (md device UUID) is discarded.
+- This module never decides which replicas are in sync. The hierarchy's register, which a majority of voters
+  stores, is the authority for that.
 """
 
 from __future__ import annotations
@@ -30,8 +35,8 @@ from recovery_kits.mirror.md.superblock import (
 )
 from recovery_kits.mirror.operator_settings import FORMAT, understood
 
-_NOTE_S = 60  # between two notes while it counts
-_LIMIT_S = 5.0  # for the disk that the note is on
+_NOTE_S = 60  # between two saves of the record while the replica is in sync
+_LIMIT_S = 5.0  # for I/O on the record file
 
 _INSTEAD = {
     disk.DiskContent.BLANK: Holds.BLANK,
@@ -42,34 +47,38 @@ _INSTEAD = {
 
 
 class _Note(msgspec.Struct, frozen=True):
-    leg: str = ""  # uuid of the device
-    as_of_s: int = 0  # it got every write until then
-    lacking: Mapping[str, int] = {}  # nodes whose copies don't count beside it, and since when
+    leg: str = ""  # the md device UUID of the leg that this record describes
+    as_of_s: int = 0  # the Unix time up to which the replica received every write
+    # for each node whose replica is out of sync, the Unix time at which that began
+    lacking: Mapping[str, int] = {}
 
 
 class OwnCopy:
-    """This node's copy of one mirror."""
+    """Tracks the content and age of this node's replica of one mirror, and reports them to the agent."""
 
     def __init__(
         self, note: Path, read: Read, tools: Tools, clock_s: Callable[[], float] = time.time
     ) -> None:
-        """`read` reads the disk; `note` is a file on another one."""
+        """Create the tracker. `read` reads the mirror's disk; `path` is the record file on another disk."""
         self._path, self._read, self._tools, self._clock_s = note, read, tools, clock_s
-        self._blocking = Blocking(f"the note on the copy of {tools.tag}", limit_s=_LIMIT_S)
+        self._blocking = Blocking(f"the replica record of {tools.tag}", limit_s=_LIMIT_S)
         self._note = _Note()
-        self._kept: _Note | None = None  # what of it is on disk; None: not read yet
+        self._kept: _Note | None = None  # the record as last loaded or saved; None until it is loaded
         self._told: tuple[Holds, int] | None = None
         self.holds = Holds.UNKNOWN
-        self.percent: float | None = None  # of a copy that isn't finished
-        self.unrecognised = False  # the disk is foreign, but has no known signature
+        self.percent: float | None = None  # the progress of an unfinished resync to this replica
+        self.unrecognised = False  # The disk has foreign content without a known signature.
 
     def lacking_s(self, node: str) -> float | None:
-        """For how long another node's copy has lacked what is written to this one; None: it doesn't."""
+        """Return for how many seconds the replica on `node` has been out of sync.
+
+        Return None if that replica is not recorded as out of sync.
+        """
         since_s = self._note.lacking.get(node)
         return None if since_s is None else round(max(0, self._clock_s() - since_s), 1)
 
     async def glance(self) -> None:
-        """See what has become of it, by the superblock alone; raises OSError."""
+        """Update the replica's state by reading only its md superblock. Raises OSError."""
         try:
             found = parse_superblock(await self._read(SUPERBLOCK_AT, SUPERBLOCK_BYTES))
         except OSError:
@@ -79,10 +88,11 @@ class OwnCopy:
             self._see(found)
         elif found.what is Instead.BLANK:
             self._tell(Holds.BLANK)
-        # else it is being written at this moment, or a look at all of it will tell
+        # Any other content is ignored: md may be writing the superblock, and a full inspection classifies
+        # a disk that is really damaged or foreign.
 
     def found(self, found: FoundDisk) -> None:
-        """All of the disk was looked at."""
+        """Update the replica's state from the result of a full disk inspection."""
         if found.leg is not None:
             self._see(found.leg.superblock)
         else:
@@ -90,31 +100,38 @@ class OwnCopy:
             self.unrecognised = found.holds is disk.DiskContent.UNRECOGNISED
 
     async def load(self) -> None:
-        """Read the note; one that can't be understood counts as none, and that is said."""
+        """Load the record file once. An unreadable or invalid file is logged and treated as missing."""
         if self._kept is None:
             try:
-                said = understood(await self._blocking.do(self._path.read_text))
-                self._note = msgspec.convert(said, _Note)
+                fields = understood(await self._blocking.do(self._path.read_text))
+                self._note = msgspec.convert(fields, _Note)
             except FileNotFoundError:
                 pass
             except (OSError, ValueError, msgspec.ValidationError) as error:
-                self._tools.log(f"until when this copy got every write is forgotten: {self._path}: {error}")
+                self._tools.log(
+                    f"cannot load {self._path}, so the time at which the replica was last in sync is "
+                    f"unknown: {error}"
+                )
             self._kept = self._note
 
     async def keep(self) -> None:
-        """Have the note on disk, if it is time."""
+        """Save the record if it has changed. An I/O error is logged, not raised.
+
+        While the replica is in sync, a change of only the timestamp is saved at most once a minute.
+        """
         if self._kept is None or self._kept == self._note:
             return
-        counts = self._tools.node in self._tools.replicas.in_sync()
-        known = (self._kept.leg, self._kept.lacking) == (self._note.leg, self._note.lacking)
-        if counts and known and self._note.as_of_s - self._kept.as_of_s < _NOTE_S:
+        in_sync = self._tools.node in self._tools.replicas.in_sync()
+        only_time_changed = (self._kept.leg, self._kept.lacking) == (self._note.leg, self._note.lacking)
+        if in_sync and only_time_changed and self._note.as_of_s - self._kept.as_of_s < _NOTE_S:
             return
-        self._kept = note = self._note  # also if that fails: it is tried again a minute later
-        text = json.dumps({"format": FORMAT, **msgspec.structs.asdict(note)})
+        # Treat the record as saved even if the write fails, so that the next attempt is a minute later.
+        self._kept = record = self._note
+        text = json.dumps({"format": FORMAT, **msgspec.structs.asdict(record)})
         try:
             await self._blocking.do(lambda: replace_file(self._path, text.encode()))
         except OSError as error:
-            self._tools.log(f"until when this copy got every write can't be noted: {error}")
+            self._tools.log(f"cannot save the time at which the replica was last in sync: {error}")
 
     def _see(self, leg: Superblock) -> None:
         if leg.slot is None or leg.is_recovering:
@@ -123,11 +140,11 @@ class OwnCopy:
             return
         if self._note.leg != str(leg.device_uuid):
             self._note = _Note(str(leg.device_uuid))
-        now_s, counting = round(self._clock_s()), self._tools.replicas.in_sync()
-        if self._tools.node in counting:
-            others = self._tools.site.nodes.keys() - set(counting)
-            lacking = {node: self._note.lacking.get(node, now_s) for node in sorted(others)}
-            self._note = _Note(self._note.leg, now_s, lacking)
+        now_s, in_sync = round(self._clock_s()), self._tools.replicas.in_sync()
+        if self._tools.node in in_sync:
+            others = self._tools.site.nodes.keys() - set(in_sync)
+            stale_since = {node: self._note.lacking.get(node, now_s) for node in sorted(others)}
+            self._note = _Note(self._note.leg, now_s, stale_since)
             self._tell(Holds.WHOLE)
         else:
             self._note = _Note(self._note.leg, self._note.as_of_s)

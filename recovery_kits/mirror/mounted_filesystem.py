@@ -1,4 +1,4 @@
-"""The size and the growth of the xfs or ext filesystem that is mounted from a mirror."""
+"""Measure and grow the xfs or ext filesystem that is mounted from a mirror."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from recovery_kits.contract import Run
 from recovery_kits.filesystem.mounts import Mount, read_mounts
 from recovery_kits.mirror.md.sysfs import SYS_BLOCK
 
-ROUNDING_BYTES = 32 << 20  # xfs and ext leave out a last block group that is too small, of about 16 MiB
+# xfs and ext omit a final block group that is too small, which can leave about 16 MiB unused.
+ROUNDING_BYTES = 32 << 20
 _TYPES = frozenset({"xfs", "ext2", "ext3", "ext4"})
 _XFS_SIZE = re.compile(r"^data\s*=\s*bsize=(\d+)\s+blocks=(\d+)", re.MULTILINE)
 _EXT_SIZE = re.compile(r"^Block count:\s*(\d+)$.*?^Block size:\s*(\d+)$", re.MULTILINE | re.DOTALL)
@@ -19,14 +20,14 @@ _EXT_SIZE = re.compile(r"^Block count:\s*(\d+)$.*?^Block size:\s*(\d+)$", re.MUL
 
 @dataclass(frozen=True)
 class MountedFilesystem:
-    """A filesystem that can grow while it is mounted. Its methods raise OSError and CommandFailed."""
+    """A mounted filesystem that supports online growth. The methods raise OSError and CommandFailed."""
 
     mount: Mount
     device: str  # such as "/dev/md127"
     run: Run
 
     async def size_bytes(self) -> int:
-        """Return how much of the device the filesystem covers. statvfs(3) would omit its metadata."""
+        """Return the filesystem's size including its metadata, which statvfs(3) would omit."""
         if self.mount.type == "xfs":
             command, pattern = ("xfs_growfs", "-n", self.mount.mount_point), _XFS_SIZE
         else:
@@ -37,7 +38,7 @@ class MountedFilesystem:
         return int(found[1]) * int(found[2])
 
     async def grow(self) -> None:
-        """Make the filesystem as large as its device."""
+        """Grow the mounted filesystem to the size of its device."""
         if self.mount.type == "xfs":
             await self.run("xfs_growfs", self.mount.mount_point)
         else:

@@ -1,7 +1,10 @@
-"""What an operator asked for beyond the configuration; it outlives the agent and the machine.
+"""Persistent storage of the operator's overrides for a mirror: paused targets and the resync rate limit.
 
-Keeps: what is remembered is what was last answered to the operator; what another version wrote into the file
-besides, or left out, costs nothing that this one knows.
+The settings survive a restart of the agent and a reboot of the host.
+
+Invariants:
+- A change is on disk before it is confirmed to the operator.
+- Fields that another version added to the file are preserved, and missing fields get their defaults.
 """
 
 from __future__ import annotations
@@ -18,68 +21,74 @@ import msgspec
 
 from agent.system.atomic_file import replace_file
 
-FORMAT = 1  # of the files here; one without a number has it
+FORMAT = 1  # the format version of the mirror's state files, and the default for a file without one
 
 
 class OfLaterVersion(ValueError):
-    """A later version has written the file, in a format that this one can't read."""
+    """A state file was written by a newer version, in a format that this version cannot read."""
 
     def __init__(self, written_in: object) -> None:
-        super().__init__(f"a later kagemusha wrote it in format {written_in}, and this one reads {FORMAT}")
+        super().__init__(
+            f"a newer version of kagemusha wrote the file in format {written_in}, but this version reads "
+            f"only format {FORMAT}"
+        )
 
 
 @dataclass(frozen=True)
 class Settings:
-    """Of one mirror."""
+    """The operator's overrides for one mirror. The field names are the keys of the JSON state file."""
 
-    paused: tuple[str, ...] = ()  # nodes that nothing is copied to
-    resync_limit: int | None = None  # bytes a second, 0 for no limit; None: what the configuration says
+    paused: tuple[str, ...] = ()  # the targets to which replication is paused
+    resync_limit: int | None = None  # bytes per second; 0 means no limit, and None means the configured limit
 
 
 class OperatorSettings:
-    """What an operator asked of a mirror, in a file."""
+    """The state file that stores the settings of `kage mirror pause` and `throttle` for one mirror."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._others = dict[str, Any]()  # what a later version remembers besides
-        self._later = ""  # not empty: why the file must stay as it is
+        self._others = dict[str, Any]()  # the loaded JSON object, which may have fields of a newer version
+        self._later = ""  # If not empty, the file has a newer format and must not be overwritten.
         self.now = Settings()
 
     async def load(self, log: Callable[[str], None]) -> None:
-        """Read them; a file that can't be understood counts as none, and that is said."""
+        """Load the settings from the file. If it is unreadable or invalid, log that and use the defaults."""
         self.now, self._others, self._later = Settings(), {}, ""
         try:
-            said = understood(await asyncio.to_thread(self._path.read_text))
-            self.now, self._others = msgspec.convert(said, Settings), said
+            fields = understood(await asyncio.to_thread(self._path.read_text))
+            self.now, self._others = msgspec.convert(fields, Settings), fields
         except FileNotFoundError:
             return
         except (OSError, ValueError, msgspec.ValidationError) as error:
-            log(f"what was paused is forgotten: {self._path}: {error}")
+            log(f"cannot load {self._path}, so the saved pause and throttle settings are ignored: {error}")
             self._later = str(error) if isinstance(error, OfLaterVersion) else ""
 
     async def pause(self, node: str, *, paused: bool) -> None:
-        """Remember that nothing shall be copied to this node, or that it may be again; raises OSError."""
-        others = {each for each in self.now.paused if each != node}
+        """Save whether replication to `node` is paused. Raises OSError."""
+        others = {name for name in self.now.paused if name != node}
         await self._keep(replace(self.now, paused=tuple(sorted(others | {node} if paused else others))))
 
     async def limit(self, bytes_per_s: int | None) -> None:
-        """Remember how much a resync may copy; raises OSError."""
+        """Save the resync rate limit: 0 for no limit, or None for the configured limit. Raises OSError."""
         await self._keep(replace(self.now, resync_limit=bytes_per_s))
 
     async def _keep(self, settings: Settings) -> None:
         if self._later:
             remedy = "install that version again, or remove the file"
-            raise OSError(errno.EBADMSG, f"{self._path} is left as it is: {self._later}; {remedy}")
+            raise OSError(errno.EBADMSG, f"cannot update {self._path}: {self._later}; {remedy}")
         content = json.dumps(self._others | asdict(settings)).encode()
         await asyncio.to_thread(replace_file, self._path, content)
         self.now = settings
 
 
 def understood(text: str) -> dict[str, Any]:
-    """A file's object; raises ValueError, also OfLaterVersion."""
-    said = json.loads(text)
-    if not isinstance(said, dict):
-        raise ValueError("it holds no object")  # noqa: TRY004 (of what was read, as json's own)
-    if said.get("format", FORMAT) != FORMAT:
-        raise OfLaterVersion(said["format"])
-    return said
+    """Parse the text of a mirror's JSON state file, and check its format version.
+
+    Raise ValueError if the text is not a JSON object, or its subclass NewerFormatError if the format differs.
+    """
+    fields = json.loads(text)
+    if not isinstance(fields, dict):
+        raise ValueError("the file does not contain a JSON object")  # noqa: TRY004 (a parse error, as in json)
+    if fields.get("format", FORMAT) != FORMAT:
+        raise OfLaterVersion(fields["format"])
+    return fields

@@ -1,9 +1,11 @@
-"""Makes a mirror as large as its disks have become, and the filesystem on it.
+"""The `kage mirror grow` subcommand, which grows a running mirror and its filesystem to fill enlarged disks.
 
 Invariants:
-- Nothing grows while a copy is missing, and the filesystem grows only after all copies have the new part.
-- A filesystem that is smaller than the mirror therefore marks an interrupted run, which the next completes.
-- No leg is detached unless this node's disk has unused space or a run was interrupted.
+- Nothing grows while a replica is out of sync, and the filesystem grows only after the new region has been
+  resynced to all replicas.
+- A filesystem that is smaller than the mirror therefore indicates an interrupted run, which the next run
+  completes.
+- No leg is detached unless the source's disk has unused space or an earlier run was interrupted.
 """
 
 from __future__ import annotations
@@ -22,38 +24,38 @@ from recovery_kits.mirror.replication.leg_controller import LegController
 from recovery_kits.mirror.source import Source
 
 _LOOK_S = 0.5
-_MIN_GROWTH_BYTES = 64 << 10  # mdadm may leave less than this unused at the end of a disk
-_RECONNECT_S = 300.0  # for a leg to be taken back: seconds, unless much is written meanwhile
-_STALL_TIMEOUT_S = 900.0  # md updates the position of a slow copy only every five minutes
+_MIN_GROWTH_BYTES = 64 << 10  # mdadm may leave less than this unused at the end of a disk.
+_RECONNECT_S = 300.0  # Reattaching a leg takes seconds, unless a lot of data is written meanwhile.
+_STALL_TIMEOUT_S = 900.0  # md updates the position of a slow resync only every five minutes.
 
 
 @dataclass(frozen=True)
 class Sizes:
-    """The sizes of a mirror, its filesystem and this node's disk before a growth."""
+    """The sizes of a mirror's array, its filesystem and the source's disk before the mirror is grown."""
 
     array: ArrayState
     filesystem: MountedFilesystem | None
-    covered_bytes: int  # by the filesystem; the whole array if none is mounted
-    capacity_bytes: int  # the largest array that this node's disk can hold
+    covered_bytes: int  # the filesystem's size, or the array's size if no filesystem is mounted
+    capacity_bytes: int  # the largest array size that the source's disk can hold
 
     @property
     def has_room(self) -> bool:
-        """Whether this node's disk allows a larger array."""
+        """Return whether the source's disk has enough unused space for the array to grow."""
         return self.capacity_bytes - self.array.size_bytes >= _MIN_GROWTH_BYTES
 
     @property
     def interrupted(self) -> bool:
-        """Whether an earlier run left the filesystem smaller than the array."""
+        """Return whether the filesystem is smaller than the array, which indicates an interrupted `grow`."""
         return self.array.size_bytes - self.covered_bytes > ROUNDING_BYTES
 
     @property
     def is_complete(self) -> bool:
-        """Whether nothing is left to grow, and md has no copy of an earlier run to finish."""
+        """Return whether there is nothing to grow, and md has no unfinished resync from an earlier `grow`."""
         return not (self.has_room or self.interrupted or self.array.sync_action in {FROZEN, "resync"})
 
     @property
     def whole_disk_message(self) -> str:
-        """The result of a run that found no unused space on this node's disk."""
+        """Return the result message for a `grow` that found no unused space on the source's disk."""
         return (
             f"the mirror already uses the whole disk of the source ({self.array.size_bytes} bytes); "
             "to grow it, enlarge every node's disk first"
@@ -61,96 +63,118 @@ class Sizes:
 
 
 class Growth:
-    """One mirror's, in service here."""
+    """One run of `kage mirror grow` on the source node."""
 
     def __init__(self, tag: str, array: Array, source: Source, run: Run) -> None:
         self._tag, self._array, self._source, self._run = tag, array, source, run
 
     def require_whole(self) -> None:
-        """Raise KitError unless every copy is whole."""
-        if lacking := [keeper.node for keeper in self._source.keepers.values() if not keeper.whole]:
-            raise self._refusal(f"the copy of {' and '.join(lacking)} isn't complete: all must be, to grow")
+        """Raise KitError unless every target's replica is in sync."""
+        if stale := [controller.node for controller in self._source.keepers.values() if not controller.whole]:
+            raise self._refusal(
+                f"the replica on {' and '.join(stale)} is not in sync; repeat the command when every "
+                "replica is in sync"
+            )
 
     async def measure(self) -> Sizes:
-        """Read the sizes on this node without changing a leg. Raises KitError, OSError and CommandFailed."""
+        """Measure the array, its filesystem and the source's disk, without changing any leg.
+
+        Raises KitError, OSError and CommandFailed.
+        """
         state = await self._state()
         filesystem = await find_filesystem(state.name, self._run)
         covered_bytes = state.size_bytes if filesystem is None else await filesystem.size_bytes()
         return Sizes(state, filesystem, covered_bytes, await self._array.local_capacity_bytes())
 
     async def grow(self, sizes: Sizes, tell: Tell) -> str:
-        """Grow the mirror and its filesystem from `sizes`. Raises KitError, OSError and CommandFailed."""
+        """Grow the array and then its filesystem, and return the result message.
+
+        `sizes` is the result of `measure`. Raises KitError, OSError and CommandFailed.
+        """
         if sizes.is_complete:
             return sizes.whole_disk_message
         before, filesystem, interrupted = sizes.array, sizes.filesystem, sizes.interrupted
         if sizes.has_room or interrupted:
-            for keeper in self._source.keepers.values():
-                await self._see_size(keeper)
+            for controller in self._source.keepers.values():
+                await self._see_size(controller)
         async with self._source.bitmap_lock:
             self.require_whole()
             size_bytes = await self._array.max_size_bytes()
             if size_bytes - before.size_bytes >= _MIN_GROWTH_BYTES:
                 await self._array.grow(await self._chunk_bytes_for(size_bytes))
-            if interrupted:  # md may have no record that the part behind the filesystem was never copied
+            # md may have no record that the region after the filesystem's end was never resynced.
+            if interrupted:
                 await self._array.resync_from(sizes.covered_bytes)
         state = await self._wait_for_copy(tell)
         self.require_whole()
         if state.size_bytes != before.size_bytes:
-            result = f"{before.size_bytes} bytes became {state.size_bytes}, and"
+            result = f"the mirror grew from {before.size_bytes} to {state.size_bytes} bytes"
         elif interrupted:
-            result = f"the mirror had already grown to {state.size_bytes} bytes, and now"
+            result = f"the mirror had already grown to {state.size_bytes} bytes"
         elif sizes.has_room:
-            return f"it has {state.size_bytes} bytes as before: enlarge every node's disk first"
+            return (
+                f"the mirror still has {state.size_bytes} bytes; to grow it, enlarge every node's disk first"
+            )
         else:
             return sizes.whole_disk_message
         if filesystem is None:
-            return f"{result} nothing on it was grown: no xfs or ext4 of it is mounted"
+            return f"{result}; no filesystem was grown, because no xfs or ext4 filesystem is mounted from it"
         await filesystem.grow()
-        return f"{result} so did the {filesystem.mount.type} on {filesystem.mount.mount_point}"
+        return f"{result}; the {filesystem.mount.type} filesystem on {filesystem.mount.mount_point} was grown"
 
     async def _chunk_bytes_for(self, size_bytes: int) -> int:
-        """Choose the chunk size for `size_bytes`. The present one stays while its replacement is unsafe."""
+        """Choose the bitmap chunk size for an array of `size_bytes`.
+
+        Keep the current size if a target's release makes replacing the bitmap unsafe. Raise KitError if the
+        current size is then too small.
+        """
         if not (blocker := replacement_blocker(self._tag, self._source)):
             return self._source.preferred_chunk_bytes(size_bytes)
-        present_bytes = (await self._state()).chunk_bytes
-        if await self._array.min_chunk_bytes(size_bytes) > present_bytes:
+        current_bytes = (await self._state()).chunk_bytes
+        if await self._array.min_chunk_bytes(size_bytes) > current_bytes:
             raise self._refusal(f"the new size needs a new bitmap, but {blocker}")
-        return present_bytes
+        return current_bytes
 
     async def _wait_for_copy(self, tell: Tell) -> ArrayState:
-        """Return the array's state once md is idle. Raise KitError if the copy stops advancing."""
-        await asyncio.sleep(_LOOK_S)  # md begins a moment later
+        """Wait for the resync to finish, and return the array's state. Raise KitError if it stalls."""
+        await asyncio.sleep(_LOOK_S)  # md starts the resync after a short delay.
         done_bytes, advanced_at = None, time.monotonic()
         while (state := await self._state()).sync_action != IDLE:
             if state.sync_done_bytes != done_bytes:
                 done_bytes, advanced_at = state.sync_done_bytes, time.monotonic()
             elif time.monotonic() - advanced_at > _STALL_TIMEOUT_S:
                 raise self._refusal(
-                    f"the copy of the new part has not advanced for {_STALL_TIMEOUT_S:g} s (md reports "
+                    f"the resync of the new region has not advanced for {_STALL_TIMEOUT_S:g} s (md reports "
                     f"{state.sync_action}); check the disks, then repeat the command"
                 )
             if state.sync_action == FROZEN:
-                async with self._source.bitmap_lock:  # a keeper holds it while it needs the array frozen
+                # A leg controller holds this lock for as long as it needs the array to be frozen.
+                async with self._source.bitmap_lock:
                     await self._array.thaw()
             tell(100 * state.part)
             await asyncio.sleep(_LOOK_S)
         return state
 
     async def _see_size(self, keeper: LegController) -> None:
-        """By a new connection: one that stands keeps the size that the disk had."""
+        """Reconnect a target so that the kernel sees its disk's new size, and wait until it is in sync again.
+
+        An established NBD connection keeps the size that the disk had when the connection was made.
+        """
         keeper.copy_afresh(full=False)
         try:
             async with asyncio.timeout(_RECONNECT_S):
-                while keeper.afresh or not keeper.whole:  # noqa: ASYNC110 (the kernel tells nobody)
+                while keeper.afresh or not keeper.whole:  # noqa: ASYNC110 (the kernel sends no event)
                     await asyncio.sleep(_LOOK_S)
         except TimeoutError:
-            why = f": {keeper.why}" if keeper.why else ""
-            raise self._refusal(f"{keeper.node} wasn't taken back within {_RECONNECT_S:g} s{why}") from None
+            detail = f": {keeper.why}" if keeper.why else ""
+            raise self._refusal(
+                f"{keeper.node} was not back in sync within {_RECONNECT_S:g} s of reconnecting{detail}"
+            ) from None
 
     async def _state(self) -> ArrayState:
         state = await self._array.state()
         if state is None:
-            raise self._refusal("the mirror was stopped meanwhile")
+            raise self._refusal("the mirror was stopped while the command was running")
         return state
 
     def _refusal(self, reason: str) -> KitError:

@@ -1,10 +1,13 @@
-"""Looks after a mirror where it is in service: one keeper for each other node's leg, one word for all copies.
+"""The source role of a mirror, which runs on the node where the mirror is in service.
 
-Keeps:
-- the mirror's state is read from sysfs alone, so a disk or a node that doesn't answer stops nobody here;
-- a running array that has no bitmap, after an interrupted renewal, gets a new one;
-- no leg is without a keeper, or writes would wait for it for ever: that of a node which has left the
-  hierarchy is detached as a paused one is.
+The source runs one `LegController` for each target, and proposes a single in-sync set for all replicas to the
+voters.
+
+Invariants:
+- The array's state is read only from sysfs, so a hung disk or target never blocks the monitoring.
+- If an interrupted bitmap replacement has left the running array without a bitmap, the source creates one.
+- Every remote leg has a controller, because writes could otherwise wait for that leg forever. The leg of a
+  node that has left the hierarchy is detached in the same way as a paused leg.
 """
 
 from __future__ import annotations
@@ -35,16 +38,20 @@ from recovery_kits.mirror.replication.unsent import Unsent
 from recovery_kits.mirror.spec import MirrorSpec
 
 _TRY_S = 2.0
-HUNG_MS = 10_000  # a local disk that answers nothing for so long counts as failed
+HUNG_MS = 10_000  # A local disk that completes no request for this long is considered failed.
 
 
 def clock_ms() -> Instant:
-    """Milliseconds of CLOCK_MONOTONIC: they don't pass while the machine is suspended, nor do requests."""
+    """Return CLOCK_MONOTONIC in milliseconds.
+
+    This clock stops while the host is suspended, as do I/O requests, so a suspension does not look like a
+    stall.
+    """
     return Instant(time.monotonic_ns() // 1_000_000)
 
 
 class Source:
-    """The mirror, in service here."""
+    """Supervises a running mirror on the source node: the remote legs, local disk and in-sync set."""
 
     def __init__(
         self,
@@ -60,13 +67,13 @@ class Source:
         relays: Relays,
         unsent: Unsent,
     ) -> None:
-        """Take `resync_limit` (bytes a second) and the bitmap's `chunk_kib` from the configuration."""
+        """Create the source. `resync_limit` (bytes per second) and `chunk_kib` are the configured values."""
         self._place, self._array, self._tools, self._memory = place, array, tools, memory
         self._resync_limit, self._relays = resync_limit, relays
         self._chunk_kib = chunk_kib
         self.bitmap_lock = asyncio.Lock()  # held while a leg is added or the bitmap is replaced
         self._copies = AgreedCopies(tools.replicas, tools.log, self._stir)
-        self._stirred = asyncio.Event()  # another one after each look and each agreement
+        self._stirred = asyncio.Event()  # set and replaced after each state refresh and each agreement
         self._disk_pace = Pace(LONGEST_GAP_MS, place.slow_after_ms)
         hands = Hands(
             place=place,
@@ -84,108 +91,123 @@ class Source:
         self.keepers: Mapping[str, LegController] = {node: LegController(node, hands) for node in place.peers}
         self._former = [LegController(node, hands) for node in former_peers(place)]
         self._disk_stall = Stall(LONGEST_GAP_MS)
-        self._unanswered_ms = 0  # for how long the disk hasn't answered our own reading
+        self._unanswered_ms = 0  # the time for which the periodic read of the local disk has been timing out
         self._own = own
-        self.state: ArrayState | None = None  # as it was seen last
-        self.differ = ""  # not empty: the copies did when they were compared last, and what to do about it
+        self.state: ArrayState | None = None  # the most recently read state of the array
+        self.differ = ""  # the message about a mismatch that the last `verify` found, or ""
         self._disk_name = place.disk_name
-        self._untold = False  # the kernel doesn't tell how it is, and that was said
+        self._untold = False  # Reading the array's state is failing, and the error has been logged.
         self._looking = asyncio.Lock()
 
     async def attend(self) -> None:
-        """Until cancelled; then everything is left as it is."""
-        await self._array.thaw()  # an agent before this one may have ended while it added a leg
-        await self._array.refuse_discards()  # or was of a version that didn't
+        """Run the leg controllers and the monitoring tasks until cancelled.
+
+        Cancellation leaves the array and its connections running, so replication survives an agent restart.
+        """
+        # The previous agent may have exited while the array was frozen to add a leg.
+        await self._array.thaw()
+        await self._array.refuse_discards()  # An older agent may have left discards enabled.
         if not self._former:
             await self._make_room()
         await self.throttle()
         self.obey()
-        with await DeadLinks.listen() as dead:
-            for keeper in (*self.keepers.values(), *self._former):
-                keeper.find()
+        with await DeadLinks.listen() as dead_links:
+            for controller in (*self.keepers.values(), *self._former):
+                controller.find()
             await self._look()
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._copies.tell())
-                group.create_task(self._hear(dead))
+                group.create_task(self._hear(dead_links))
                 group.create_task(self._watch())
                 group.create_task(self._try_disk())
                 group.create_task(self._maintain_bitmap())
                 if self._place.mode == "async" or self._place.tls is not False:
                     group.create_task(self._relays.keep_ready(self._place.tag, self._tools.log))
-                for keeper in self.keepers.values():
-                    group.create_task(self._keep(keeper))
-                    group.create_task(keeper.identify_running_copy())
-                for keeper in self._former:
-                    group.create_task(self._let_go(keeper))
+                for controller in self.keepers.values():
+                    group.create_task(self._keep(controller))
+                    group.create_task(controller.identify_running_copy())
+                for controller in self._former:
+                    group.create_task(self._let_go(controller))
 
     async def _make_room(self) -> None:
-        """A place for each node's leg, and no more: md would keep notes for a node that has left for good."""
+        """Set the array's number of slots to the number of nodes. A failure is only logged.
+
+        With a surplus slot, the array would stay degraded, and md would keep dirty bits for a node that has
+        left permanently.
+        """
         try:
             await self._array.make_room(1 + len(self._place.peers))
-        except (OSError, CommandFailed) as trouble:  # tried again before a leg is added
-            self._tools.log(f"the mirror isn't made for {1 + len(self._place.peers)} copies: {trouble}")
+        except (OSError, CommandFailed) as error:  # The change is retried before a leg is added.
+            self._tools.log(f"cannot set the array's number of legs to {1 + len(self._place.peers)}: {error}")
 
     def obey(self) -> None:
-        """Take over what an operator asks for now."""
-        for node, keeper in self.keepers.items():
+        """Pause or resume each target's leg controller according to the operator's current settings."""
+        for node, controller in self.keepers.items():
             paused = node in self._memory.now.paused
-            if keeper.paused is not paused:
-                keeper.paused = paused
-                keeper.try_now()
+            if controller.paused is not paused:
+                controller.paused = paused
+                controller.try_now()
         self._stir()
 
     @property
     def disk_stalled_ms(self) -> int:
-        """For how long this node's disk has had something to answer and answered nothing."""
+        """Return for how many milliseconds the local disk has had pending requests without completing any."""
         return max(self._disk_stall.ms, self._unanswered_ms)
 
     def _disk_ms(self) -> int | None:
-        """What this node's disk takes for an answer, or has kept one waiting; None: nobody knows."""
+        """Return the greater of the local disk's mean latency and its current stall, in milliseconds.
+
+        Return None if the mean latency is unknown.
+        """
         mean = self._disk_pace.ms
         return None if mean is None else max(mean, self.disk_stalled_ms)
 
     @property
     def disk_slow(self) -> str:
-        """That this node's disk is slow, or ""."""
+        """Return a warning with the local disk's latency if the disk is slow, and otherwise ""."""
         ms = self._disk_pace.slow_ms
-        return f"{self._place.disk} takes {ms} ms for an answer" if ms else ""
+        return f"{self._place.disk} is slow: its average latency is {ms} ms" if ms else ""
 
     @property
     def targets_slow(self) -> str:
-        """That other nodes' are, though this one's isn't, and what can be done; or ""."""
-        tag, here_ms = self._place.tag, self._disk_pace.ms or 0
+        """Return a warning about targets that are much slower than the local disk, or "" if none is."""
+        tag, local_ms = self._place.tag, self._disk_pace.ms or 0
         return "; ".join(
-            f"{node} takes {keeper.slow_ms} ms for an answer, here {here_ms}; without it: "
-            f"kage mirror pause {tag} {node}"
-            for node, keeper in self.keepers.items()
-            if keeper.slow_ms
+            f"{node} is slow: its average latency is {controller.slow_ms} ms, and the source's is "
+            f"{local_ms} ms; to continue without it, run kage mirror pause {tag} {node}"
+            for node, controller in self.keepers.items()
+            if controller.slow_ms
         )
 
     @property
     def resync_limit(self) -> int:
-        """How much a resync copies in a second at most, in bytes; 0: no limit."""
-        asked = self._memory.now.resync_limit
-        return self._resync_limit if asked is None else asked
+        """Return the resync rate limit in bytes per second, or 0 for no limit.
+
+        A value that was set with `kage mirror throttle` overrides the configuration.
+        """
+        override = self._memory.now.resync_limit
+        return self._resync_limit if override is None else override
 
     async def throttle(self) -> None:
-        """Tell md; raises OSError."""
+        """Apply the current resync rate limit to the md array. Raises OSError."""
         await self._array.set_speed_limit(self.resync_limit or None)
 
     def preferred_chunk_bytes(self, size_bytes: int) -> int:
-        """Return the bitmap's chunk size as configured, or the default for a mirror of `size_bytes`."""
+        """Return the configured bitmap chunk size in bytes, or the default for a mirror of `size_bytes`."""
         return default_chunk_bytes(size_bytes) if self._chunk_kib is None else self._chunk_kib * KIB
 
     def bitmap_details(self) -> dict[str, Any] | None:
-        """Return `bitmap` of the kit's details, or None before the array's state is known."""
+        """Return the `bitmap` entry of the kit's details, or None before the array's state is known."""
         if self.state is None:
             return None
         preferred = self.preferred_chunk_bytes(self.state.size_bytes)
         return {"chunk_bytes": self.state.chunk_bytes, "preferred_chunk_bytes": preferred}
 
     def details(self) -> list[dict[str, Any]]:
-        """The legs, for people."""
+        """Return the status of each target, for the `legs` entry of the kit's details."""
         return [
-            {"lag_s": self._own.lacking_s(node), **keeper.details()} for node, keeper in self.keepers.items()
+            {"lag_s": self._own.lacking_s(node), **controller.details()}
+            for node, controller in self.keepers.items()
         ]
 
     async def _watch(self) -> None:
@@ -194,7 +216,7 @@ class Source:
             await self._look()
 
     async def _maintain_bitmap(self) -> None:
-        """Create a bitmap whenever the array has none."""
+        """Create a write-intent bitmap whenever the running array has none. Runs until cancelled."""
         reported = ""
         while True:
             if self.state is not None and not self.state.chunk_bytes:
@@ -214,11 +236,14 @@ class Source:
                 self._tools.log("the mirror had no bitmap; a new one was created")
 
     async def _try_disk(self) -> None:
-        """Read from the disk now and then: a flush that hangs is in none of its counters."""
+        """Read the local disk periodically to detect a hang, and save the replica record when it is due.
+
+        The read is necessary because a hung flush does not appear in the disk's I/O counters.
+        """
         while True:
-            began = clock_ms()
+            started_at = clock_ms()
             while not await self._answers():
-                self._unanswered_ms = clock_ms() - began
+                self._unanswered_ms = clock_ms() - started_at
                 await asyncio.sleep(_TRY_S)
             self._unanswered_ms = 0
             await self._own.keep()
@@ -229,49 +254,56 @@ class Source:
             await self._own.glance()
         except TimeoutError:
             return False
-        except OSError:  # md is told the same, and acts on it
+        except OSError:  # md receives the same I/O errors and handles them.
             pass
         return True
 
     async def _look(self) -> None:
-        """At all of it, from sysfs. One look after the other: an older one must not replace a newer one."""
+        """Read the array's state from sysfs, pass it to the leg controllers, and update the in-sync set.
+
+        Calls are serialized, so that an older state never replaces a newer one.
+        """
         async with self._looking:
             try:
                 state = await self._array.state()
-            except OSError as trouble:
-                if trouble.errno not in {errno.ENOENT, errno.ENODEV} and not self._untold:
-                    self._untold = True  # otherwise a leg goes at this moment
-                    self._tools.log(f"the mirror's state is unknown: {trouble}")
+            except OSError as error:
+                # ENOENT and ENODEV only mean that a leg was removed during the read.
+                if error.errno not in {errno.ENOENT, errno.ENODEV} and not self._untold:
+                    self._untold = True
+                    self._tools.log(f"cannot read the state of the array: {error}")
                 return
             self._untold = False
             if state is None or not state.is_started:
-                return  # quick_check tells
+                return  # The kit's `quick_check` reports this failure.
             self.state = state
-            seen, now = answers(self._disk_name), clock_ms()
-            self._disk_stall.look(now, seen)
-            self._disk_pace.look(now, seen)
-            for keeper in (*self.keepers.values(), *self._former):
-                keeper.look(state)
+            counters, now = answers(self._disk_name), clock_ms()
+            self._disk_stall.look(now, counters)
+            self._disk_pace.look(now, counters)
+            for controller in (*self.keepers.values(), *self._former):
+                controller.look(state)
             self._say()
         self._stir()
 
     def _say(self) -> None:
-        """Which copies are whole now."""
+        """Propose the nodes whose replicas are currently complete as the in-sync set."""
         if self.state is None:
             return
-        whole = {keeper.node for keeper in self.keepers.values() if keeper.whole}
+        in_sync = {controller.node for controller in self.keepers.values() if controller.whole}
         local = self.state.member(self._disk_name)
         if local is not None and not local.faulty and not local.bad_blocks:
-            whole.add(self._place.node)
-        self._copies.whole(whole)
+            in_sync.add(self._place.node)
+        self._copies.whole(in_sync)
 
     async def _keep(self, keeper: LegController) -> None:
-        """Step by step, whenever there is something new."""
+        """Run the steps of one target's leg controller until cancelled."""
         while True:
             await self._step(keeper)
 
     async def _let_go(self, keeper: LegController) -> None:
-        """Of a node that has left the hierarchy."""
+        """Detach the leg of a node that has left the hierarchy.
+
+        After the last such leg is detached, remove the surplus slots from the array.
+        """
         keeper.paused = True
         while keeper.link.index is not None:
             await self._step(keeper)
@@ -280,28 +312,33 @@ class Source:
             await self._make_room()
 
     async def _step(self, keeper: LegController) -> None:
-        stirred = self._stirred
+        """Run one step of a leg controller, then refresh the state if it acted, or wait for a change."""
+        changed = self._stirred
         if await keeper.step():
-            await self._look()  # what has come of it
+            await self._look()
         else:
-            await stirred.wait()
+            await changed.wait()
 
     def _stir(self) -> None:
-        """There is something new: whoever waits goes on."""
+        """Wake every leg controller that is waiting for a state change."""
         self._stirred.set()
         self._stirred = asyncio.Event()
 
     async def _hear(self, dead: DeadLinks) -> None:
+        """Receive the kernel's notifications of dead NBD connections, and mark the affected links as dead.
+
+        If the netlink buffer overflows, record on every link that a notification may have been missed.
+        """
         while True:
             try:
                 index = await dead.next()
-            except NbdError as trouble:
-                if trouble.errno != errno.ENOBUFS:
+            except NbdError as error:
+                if error.errno != errno.ENOBUFS:
                     raise
-                for keeper in self.keepers.values():
-                    keeper.link.heard_all = False
+                for controller in self.keepers.values():
+                    controller.link.heard_all = False
                 continue
-            for keeper in self.keepers.values():
-                if keeper.link.index == index:
-                    keeper.link.dead = True
+            for controller in self.keepers.values():
+                if controller.link.index == index:
+                    controller.link.dead = True
             await self._look()

@@ -1,4 +1,4 @@
-"""One mirror, as this node is told of it: names, addresses, times. All of it is configuration."""
+"""The resolved configuration of one mirror on this node: names, addresses and timeouts."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ from recovery_kits.mirror.parameters import MirrorParameters
 
 @dataclass(frozen=True, kw_only=True)
 class MirrorSpec:
-    """Where a mirror is, and between whom."""
+    """The settings of one mirror on this node, combined from its parameters and the cluster configuration."""
 
     tag: str
-    node: str  # this one
-    uuid: UUID  # of the array
+    node: str  # the name of this node
+    uuid: UUID  # the UUID of the md array
     name: str
-    disk: str  # this node's, a path
+    disk: str  # the path of the local disk
     port: int
     own_addresses: tuple[str, ...]
-    peers: Mapping[str, tuple[str, ...]]  # the other nodes -> addresses, the best first
-    dead_after_ms: int  # how long a leg may hold writes up
+    peers: Mapping[str, tuple[str, ...]]  # the addresses of each other node, in order of comm path priority
+    dead_after_ms: int  # how long an unresponsive leg may block writes
     runtime: Path
-    slow_after_ms: int  # a disk that takes so long for an answer is too slow
+    slow_after_ms: int  # the average latency at which a disk is considered slow
     mode: str = "sync"
-    tls: bool | None = None  # see encryption.py
-    drops_slow: bool = False  # another node's, if it is too slow
-    preferred_path: int = 0  # the index, in each node's addresses, of the comm path for replication
+    tls: bool | None = None  # None leaves the decision to the marker file; see encryption.py.
+    drops_slow: bool = False  # whether a slow target is detached
+    preferred_path: int = 0  # the index of the replication comm path in each node's addresses
 
     @classmethod
     def of(cls, parameters: MirrorParameters, tools: Tools) -> MirrorSpec:
-        """What the kit was given, put together."""
+        """Build the spec from the kit's parameters and the cluster settings in `tools`."""
         site, path = tools.site, parameters.comm_path
         return cls(
             tag=tools.tag,
@@ -46,7 +46,7 @@ class MirrorSpec:
             disk=str(parameters.disk),
             port=parameters.port,
             own_addresses=site.nodes.get(tools.node, ()),
-            peers={node: found for node, found in site.nodes.items() if node != tools.node},
+            peers={node: addresses for node, addresses in site.nodes.items() if node != tools.node},
             dead_after_ms=site.dead_after_ms,
             runtime=site.runtime_dir / "mirror",
             mode=parameters.mode,
@@ -58,35 +58,42 @@ class MirrorSpec:
 
     @property
     def mapping_name(self) -> str:
-        """The name of the device-mapper device that presents a converted disk as an ordinary leg."""
+        """Return the name of the device-mapper device that presents a converted disk as an md leg."""
         return f"kagemusha-leg-{self.tag}"
 
     @property
     def leg(self) -> str:
-        """The device that md and the server use: the disk, or its mapping if it is converted and mapped."""
+        """Return the path of the device that md and the disk server use as the local leg.
+
+        This is the device-mapper device if the disk is converted and mapped, and otherwise the disk itself.
+        """
         mapping = mapped_device(self.mapping_name, on=Path(os.path.realpath(self.disk)).name)
         return self.disk if mapping is None else f"/dev/{mapping}"
 
     @property
     def disk_name(self) -> str:
-        """The kernel's name of `leg`, such as "nvme1n1"; looked up each time, because links can change."""
+        """Return the local leg's kernel name, such as "nvme1n1". Links can change, so it is not cached."""
         return Path(os.path.realpath(self.leg)).name
 
     @property
     def device(self) -> str:
-        """The mirror itself, where it is in service."""
+        """Return the path of the mirror's md device, which exists only on the source node."""
         return f"/dev/md/{self.name}"
 
     @property
     def wipe_advice(self) -> str:
-        """The next step for a disk that is not blank."""
-        return f"if you need nothing on it: kage mirror wipe {self.tag} {self.node}"
+        """Return the advice to erase a disk that is not blank, for use in messages."""
+        return f"if the disk's data is not needed, run kage mirror wipe {self.tag} {self.node}"
 
     @property
     def convert_advice(self) -> str:
-        """The next step for a disk with a filesystem that is to be kept."""
-        return f"to keep its files and mirror them: kage mirror convert {self.tag} {self.node}"
+        """Return the advice to convert a disk whose filesystem should be preserved, for use in messages."""
+        return f"to keep the disk's files and mirror them, run kage mirror convert {self.tag} {self.node}"
 
     def identifier(self, node: str) -> str:
-        """What the kernel is told of a network block device, so that it is found again as ours."""
+        """Return the backend identifier of the NBD device for the target `node`.
+
+        The kernel stores the identifier with the device, so that the agent can find the device again after a
+        restart.
+        """
         return f"kagemusha/{self.uuid}/{node}"

@@ -1,4 +1,4 @@
-"""What would keep a mirror from working on this node, or destroy it behind the agent's back."""
+"""Host checks for a mirror: find conditions that would keep it from working or let other tools corrupt it."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from recovery_kits.mirror.spec import MirrorSpec
 _PROGRAMS = {"mdadm": "mdadm", "wipefs": "util-linux", "dd": "coreutils"}
 _MODULES = ("md-mod", "raid1", "nbd")
 _CONFIGURATIONS = (Path("/etc/mdadm/mdadm.conf"), Path("/etc/mdadm.conf"))
-# With the indented lines that follow it.
+# Matches the AUTO line of mdadm.conf, including its indented continuation lines.
 _AUTO = re.compile(r"^auto\b(.*(?:\n[ \t]+.*)*)", re.MULTILINE | re.IGNORECASE)
-_OURS = frozenset({"all", "1.x"})  # what stands for our mirrors' metadata there
-_NAME_MOST = 32  # characters; mdadm(8)
+_OURS = frozenset({"all", "1.x"})  # the words of an AUTO line that match a mirror's metadata version
+_NAME_MOST = 32  # see mdadm(8)
 
 
 async def findings(
@@ -37,7 +37,7 @@ async def findings(
     *,
     chunk_kib: int | None = None,
 ) -> list[Finding]:
-    """Look; changes nothing. Raises OSError."""
+    """Run all host checks for a mirror and return the problems found. Changes nothing. Raises OSError."""
     return [
         *_program_findings(),
         *await _module_findings(tools),
@@ -50,7 +50,7 @@ async def findings(
 
 def _program_findings() -> list[Finding]:
     return [
-        Finding(f"there is no {program}", f"install the package {package}")
+        Finding(f"{program} is not installed", f"install the package {package}")
         for program, package in _PROGRAMS.items()
         if find_program(program) is None
     ]
@@ -64,7 +64,12 @@ async def _module_findings(tools: Tools) -> list[Finding]:
         try:
             await tools.run("modprobe", "--dry-run", "--quiet", module)
         except (CommandFailed, OSError):
-            found.append(Finding(f"the kernel has no module {module}", "install one that has md and nbd"))
+            found.append(
+                Finding(
+                    f"the kernel module {module} is not available",
+                    "install a kernel that includes md and nbd",
+                )
+            )
     return found
 
 
@@ -73,13 +78,14 @@ async def _disk_findings(
 ) -> list[Finding]:
     path = place.disk
     if not _is_block_device(path):
-        return [Finding(f"{path} is not a block device here", "list what there is: lsblk")]
-    using = [use for use in users(place.disk_name) if not use.startswith("md")]  # that may be ours
-    if using:
-        remedy = "name a disk that nothing else uses"
-        if any(use.startswith("mounted") for use in using):
-            remedy += f", or unmount it; {place.convert_advice}"
-        return [Finding(f"{path} is in use: {', '.join(using)}", remedy)]
+        return [Finding(f"{path} is not a block device on this node", "run lsblk to list the block devices")]
+    # Ignore md holders, because the holder may be this mirror's own array.
+    uses = [use for use in users(place.disk_name) if not use.startswith("md")]
+    if uses:
+        remedy = "configure a disk that nothing else uses"
+        if any(use.startswith("mounted") for use in uses):
+            remedy += f", or unmount this one; {place.convert_advice}"
+        return [Finding(f"{path} is in use: {', '.join(uses)}", remedy)]
     disk = await look()
     if disk.holds is DiskContent.UNREADABLE:
         return [Finding(disk.why, "check the disk")]
@@ -88,33 +94,49 @@ async def _disk_findings(
     if disk.layout is not None and find_program("dmsetup") is None:
         return [Finding(f"the converted disk {path} needs dmsetup", f"install the package {DMSETUP_PACKAGE}")]
     if disk.holds is DiskContent.FOREIGN:
-        remedy = f"name another, or if that is of no use: kage mirror wipe {place.tag} {place.node}"
+        remedy = (
+            f"configure another disk, or if the data is not needed, run kage mirror wipe {place.tag} "
+            f"{place.node}"
+        )
         return [Finding(disk.why, remedy)]
     findings = await chunk_findings(path, chunk_kib, disk, mirror_exists=mirror_exists)
     if disk.holds is DiskContent.UNRECOGNISED:
-        # A note does not block a configuration change: `wipe` works only once the node has the mirror.
+        # This is only a note, because it must not block a configuration change: `wipe` works only after the
+        # mirror is in the node's configuration.
         remedy = f"kage mirror create offers to erase it; on an added or replaced node, {place.wipe_advice}"
         return [Finding(disk.why, remedy, note=True), *findings]
     return findings
 
 
 def _filesystem_finding(place: MirrorSpec, problem: str, filesystem: Filesystem) -> Finding:
-    """Report a filesystem. Once its disk is enlarged this is a note, so that the mirror can be configured."""
+    """Return the finding for a disk that holds a convertible filesystem.
+
+    If the disk is large enough for `kage mirror convert`, the finding is only a note, so that it does not
+    block adding the mirror to the configuration.
+    """
     advice = filesystem.enlargement_advice(device_size_bytes(Path(place.disk)))
     first = f" (first {advice})" if advice else ""
     return Finding(problem, f"{place.convert_advice}{first}; {place.wipe_advice}", note=not advice)
 
 
 def _is_block_device(path: str) -> bool:
-    return Path(path).is_block_device()  # below /dev, which never hangs
+    return Path(path).is_block_device()  # The path is under /dev, so this call cannot hang.
 
 
 def _network_findings(place: MirrorSpec) -> list[Finding]:
-    """Report addresses on which the mirror's server cannot listen, unless it already does. Blocks."""
+    """Return a finding for each address on which the disk server cannot listen. Performs blocking I/O.
+
+    An address on which this mirror's own disk server already listens is not a problem.
+    """
     if not place.own_addresses or not all(place.peers.values()) or not place.peers:
-        return [Finding("a node of the hierarchy has no address, or there is only one", "name two nodes")]
-    ours = place.runtime / place.tag
-    if ours.exists():
+        return [
+            Finding(
+                "the hierarchy has only one node, or one of its nodes has no address",
+                "configure at least two nodes, each with an address",
+            )
+        ]
+    server_directory = place.runtime / place.tag
+    if server_directory.exists():
         return []
     found = []
     for address in place.own_addresses:
@@ -124,17 +146,27 @@ def _network_findings(place: MirrorSpec) -> list[Finding]:
             try:
                 sock.bind((address, place.port))
             except OSError as error:
-                # `kage check` has a temporary runtime directory, so only the process identifies the server.
+                # `kage check` uses a temporary runtime directory, so the mirror's own disk server can be
+                # recognised only by its process.
                 if error.errno == errno.EADDRINUSE and address in listening_addresses(place.tag, place.port):
                     continue
-                elsewhere = error.errno == errno.EADDRNOTAVAIL
-                remedy = "correct this node's comm path" if elsewhere else "write another port on all nodes"
-                found.append(Finding(f"{address} port {place.port}: {error.strerror}", remedy))
+                not_local = error.errno == errno.EADDRNOTAVAIL
+                remedy = (
+                    "correct this node's address in the comm path"
+                    if not_local
+                    else "configure a different `port` on all nodes"
+                )
+                found.append(
+                    Finding(f"cannot listen on {address} port {place.port}: {error.strerror}", remedy)
+                )
     return found
 
 
 def _leaves_ours(configuration: str) -> bool:
-    """Whether mdadm assembles no array like ours; the first word that fits counts: mdadm.conf(5)."""
+    """Return whether the text of an mdadm.conf disables auto-assembly of arrays with version 1.x metadata.
+
+    The first matching word of the AUTO line decides; see mdadm.conf(5).
+    """
     found = _AUTO.search(configuration)
     for word in found[1].lower().split() if found else ():
         if word == "homehost" or word[1:] in _OURS:
@@ -145,19 +177,20 @@ def _leaves_ours(configuration: str) -> bool:
 def _name_findings(name: str) -> list[Finding]:
     if len(name) <= _NAME_MOST:
         return []
-    problem = f"the mirror's name has {len(name)} characters, and mdadm takes {_NAME_MOST}: {name}"
-    return [Finding(problem, "write a shorter one as `name`")]
+    problem = f"the mirror's name has {len(name)} characters, but mdadm allows at most {_NAME_MOST}: {name}"
+    return [Finding(problem, "set the `name` parameter to a shorter name")]
 
 
 def assembly_findings(configurations: tuple[Path, ...] = _CONFIGURATIONS) -> list[Finding]:
-    """Report configuration files that let mdadm assemble the mirror by itself. Blocks.
+    """Return a finding for each mdadm.conf that allows auto-assembly of the mirror. Performs blocking I/O.
 
-    mdadm reads the first file that exists, and distributions differ in their order.
+    All existing files are checked, because mdadm reads the first one that exists and distributions differ in
+    the search order.
     """
-    there = [each for each in configurations if each.exists()]
-    wrong = [each for each in there if not _leaves_ours(each.read_text(errors="replace"))]
-    problem = "mdadm may assemble the mirror by itself when the machine boots"
+    existing = [file for file in configurations if file.exists()]
+    wrong = [file for file in existing if not _leaves_ours(file.read_text(errors="replace"))]
+    problem = "mdadm may assemble the mirror automatically when the host boots"
     return [
-        Finding(problem, f"write AUTO -all in {path}, and run update-initramfs -u if it exists")
-        for path in (wrong if there else configurations[:1])
+        Finding(problem, f"add the line AUTO -all to {path}, and run update-initramfs -u if it exists")
+        for path in (wrong if existing else configurations[:1])
     ]

@@ -1,1 +1,1 @@
-"""In-place conversion of an existing filesystem into a mirror's leg, and back."""
+"""In-place conversion of a disk with an existing filesystem into a leg of a mirror, and the reverse."""

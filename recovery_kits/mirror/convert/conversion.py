@@ -1,11 +1,17 @@
 """Checks and steps of `kage mirror convert` and `kage mirror unconvert`.
 
+A conversion turns a disk with an existing filesystem into the first replica of a mirror. It writes md's
+metadata (the header) after the end of the filesystem, and commits by writing a one-sector label (see
+layout.py).
+
 Invariants:
-- Until the label is written, nothing is written below the end of the filesystem. From then on, the disk is a
-  complete leg. An interruption therefore leaves one of the two, and the command can be repeated.
-- The array starts exactly as large as the filesystem, so the way back is open until the mirror is grown.
-- A filesystem's size is trusted only if its journal is empty, because the journal may hold a resize.
-- Only a copy that has every acknowledged write is converted back.
+- Until the label is written, nothing is written before the end of the filesystem. From then on, the disk is a
+  complete leg. An interruption therefore leaves either the plain filesystem or a complete leg, and the
+  command can be repeated.
+- The new array is exactly as large as the filesystem, so the conversion is reversible until the mirror is
+  grown.
+- A filesystem's size is trusted only if its journal is empty, because the journal may contain a resize.
+- Only a replica that has every acknowledged write is converted back.
 """
 
 from __future__ import annotations
@@ -33,23 +39,23 @@ _COPY_INSTEAD = "create a mirror on other disks and copy the files"
 
 
 class ConversionError(Occupied):
-    """The disk cannot be converted, or converted back."""
+    """The disk cannot be converted into a mirror's leg, or back into a plain filesystem."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Request:
-    """The facts about the cluster that a conversion is checked against."""
+    """The arguments of the `convert` subcommand: cluster-wide facts that the local checks need."""
 
-    peer_disk_bytes: Mapping[str, int]  # of the nodes that reported a size
-    filesystem: str | None = None  # the type that the configuration mounts
-    lose_writes_of: Collection[str] = ()
+    peer_disk_bytes: Mapping[str, int]  # the disk size of each node that reported one
+    filesystem: str | None = None  # the filesystem type that the configuration mounts from the mirror
+    lose_writes_of: Collection[str] = ()  # nodes whose in-sync replicas the operator has agreed to discard
 
     @classmethod
     def parse(cls, arguments: Mapping[str, str]) -> Request:
-        """Read the arguments of the verb. Raises ConversionError."""
+        """Parse the arguments of the `convert` subcommand. Raises ConversionError."""
         sizes = [entry.partition("=") for entry in arguments.get("disk_bytes", "").split(",") if entry]
         if not all(size.isdecimal() for _, _, size in sizes):
-            raise ConversionError(f"disk_bytes is a list of NODE=BYTES, not {arguments['disk_bytes']!r}")
+            raise ConversionError(f"disk_bytes must be a list of NODE=BYTES, not {arguments['disk_bytes']!r}")
         return cls(
             peer_disk_bytes={node: int(size) for node, _, size in sizes},
             filesystem=arguments.get("filesystem"),
@@ -59,15 +65,18 @@ class Request:
 
 @dataclass(frozen=True)
 class Plan:
-    """A conversion that has passed all checks."""
+    """A disk conversion that has passed all checks and is ready to run."""
 
     layout: Layout
-    head: bytes  # the disk's first block when it was checked
-    description: str  # the result of a dry run
+    head: bytes  # the disk's first block at the time of the checks
+    description: str  # the text that a dry run prints
 
 
 class Conversion:
-    """The conversion of this node's disk. Methods raise ConversionError, OSError and CommandFailed."""
+    """Converts the filesystem on the local disk into a mirror's leg, and back.
+
+    The methods raise ConversionError, OSError and CommandFailed.
+    """
 
     def __init__(self, place: MirrorSpec, array: Array, mapping: LegMapping, tools: Tools) -> None:
         self._place, self._array, self._mapping, self._tools = place, array, mapping, tools
@@ -89,11 +98,11 @@ class Conversion:
         if request.filesystem not in {None, filesystem.type}:
             raise ConversionError(
                 f"{disk} holds {filesystem.type}, but the configuration mounts {request.filesystem}: correct "
-                "the type of the filesystem resource, or the mirror's disk"
+                "the type of the filesystem resource, or the `disk` parameter of the mirror"
             )
         if advice := filesystem.enlargement_advice(device_size_bytes(Path(disk))):
             raise ConversionError(
-                f"{disk} has no room for the mirror's header behind its filesystem: {advice}"
+                f"{disk} has no room for the mirror's header after the end of its filesystem: {advice}"
             )
         layout = filesystem.layout
         self._require_room_on_peers(layout, request.peer_disk_bytes)
@@ -102,7 +111,7 @@ class Conversion:
         return Plan(layout, head, self._describe(filesystem, request))
 
     async def convert(self, plan: Plan, chunk_kib: int | None) -> None:
-        """Make the disk the first leg of the mirror. The array does not run afterwards."""
+        """Execute `plan` to make the local disk the mirror's first leg. The array is left stopped."""
         disk, layout = self._place.disk, plan.layout
         await self._blocking.do(lambda: disk_writes.clear_header(disk, layout, plan.head))
         try:
@@ -134,11 +143,11 @@ class Conversion:
         superblock, in_sync = found.leg.superblock, self._tools.replicas.in_sync()
         if superblock.slot is None or superblock.is_recovering or (in_sync and node not in in_sync):
             raise ConversionError(
-                f"the copy on {disk} lacks writes: bring the mirror in service until {node} is in sync"
+                f"the replica on {disk} is not in sync: bring the mirror in service until {node} is in sync"
             )
         filesystem = self._parse(await self._read(layout.moved_offset, BLOCK))
-        same_place = superblock.data_offset_bytes == layout.header_bytes
-        if not same_place or filesystem.superblock_offset != layout.label_offset:
+        same_offset = superblock.data_offset_bytes == layout.header_bytes
+        if not same_offset or filesystem.superblock_offset != layout.label_offset:
             raise ConversionError(
                 f"{disk} no longer holds the filesystem that was converted: copy its files to another disk"
             )
@@ -151,26 +160,31 @@ class Conversion:
         return layout
 
     async def revert(self, layout: Layout) -> None:
-        """Make the disk a plain filesystem again."""
+        """Remove the device-mapper device and turn the converted disk back into a plain filesystem."""
         await self._mapping.apply(None)
         await self._blocking.do(lambda: disk_writes.revert(self._place.disk, layout))
 
     def _require_first_copy(self, lose_writes_of: Collection[str]) -> None:
         if not self._place.peers:
-            raise ConversionError("a mirror needs another node: name two in `nodes`")
+            raise ConversionError("a mirror needs at least two nodes: list them in the hierarchy's `nodes`")
         others = [node for node in self._tools.replicas.in_sync() if node != self._place.node]
         if set(others) - set(lose_writes_of):
             raise ConversionError(
-                f"the mirror already exists, and the voters list the copy of {' and '.join(others)} as in "
-                f"sync; if that data is lost or of no use, add --lose-writes-of {','.join(others)}"
+                f"the mirror already exists, and the replica on {' and '.join(others)} is recorded as in "
+                f"sync; if that data is lost or no longer needed, add --lose-writes-of {','.join(others)}"
             )
 
     def _require_filesystem(self, found: FoundDisk) -> None:
-        place = self._place
+        spec = self._place
         if found.holds is DiskContent.BLANK:
-            raise ConversionError(f"{place.disk} is blank: use kage mirror create {place.tag} {place.node}")
+            raise ConversionError(
+                f"{spec.disk} is blank, so there is nothing to convert: run kage mirror create {spec.tag} "
+                f"{spec.node}"
+            )
         if found.holds is DiskContent.LEG:
-            raise ConversionError(f"{place.disk} already holds a copy of this mirror: see kage mirror status")
+            raise ConversionError(
+                f"{spec.disk} already holds a replica of this mirror: see kage mirror status"
+            )
         if found.holds is DiskContent.UNREADABLE:
             raise ConversionError(f"{found.why}; check the disk")
         if found.filesystem is None:
@@ -183,7 +197,7 @@ class Conversion:
         for node in self._place.peers:
             if node in disk_bytes and disk_bytes[node] < layout.min_peer_bytes:
                 raise ConversionError(
-                    f"the disk of {node} has {disk_bytes[node] // MIB} MiB, which is too small for a copy: "
+                    f"the disk of {node} has {disk_bytes[node] // MIB} MiB, too little for a replica: "
                     f"enlarge it to at least {layout.min_peer_bytes // MIB} MiB"
                 )
 
@@ -192,7 +206,7 @@ class Conversion:
         unknown = [node for node in self._place.peers if node not in request.peer_disk_bytes]
         return (
             f"the {filesystem.type} filesystem on {self._place.disk} ({layout.filesystem_end // MIB} MiB) "
-            f"can be converted: the {(layout.header_bytes + MOVED_BYTES) // MIB} MiB behind it will be "
+            f"can be converted: the {(layout.header_bytes + MOVED_BYTES) // MIB} MiB after its end will be "
             "overwritten with the mirror's header and the filesystem's first MiB. The other nodes need disks "
             f"of at least {layout.min_peer_bytes // MIB} MiB"
             + (f"; the size of the disk of {' and '.join(unknown)} is unknown" if unknown else "")
@@ -202,20 +216,20 @@ class Conversion:
         try:
             return parse_filesystem(head)
         except UnsupportedFilesystemError as error:
-            raise ConversionError(f"{self._place.disk} is not supported: {error}") from error
+            raise ConversionError(f"cannot convert the filesystem on {self._place.disk}: {error}") from error
 
     async def _require_clean(self, filesystem: Filesystem) -> None:
         clean = filesystem.clean
         if clean is None:
             _require_program("xfs_logprint", "xfsprogs")
-            # The filter keeps the transactions of a dirty log, which can be large, out of memory.
+            # A dirty log can list many transactions. The sed filter avoids reading them into memory.
             script = 'xfs_logprint -t "$0" | sed -n "/state: </{p;q}"'
             clean = "state: <CLEAN>" in await self._tools.run("sh", "-c", script, self._place.disk)
         if not clean:
             check = "xfs_repair" if filesystem.type == "xfs" else "e2fsck"
             raise ConversionError(
                 f"the filesystem on {self._place.disk} was not unmounted cleanly, or has errors: mount and "
-                f"unmount it once, and run {check} if this message remains"
+                f"unmount it once, and run {check} if this error persists"
             )
 
     async def _require_tools(self) -> None:
@@ -224,7 +238,9 @@ class Conversion:
         try:
             await self._tools.run("modprobe", "--dry-run", "--quiet", "dm-zero")
         except CommandFailed as error:
-            raise ConversionError("the kernel has no module dm-zero: install a kernel that has it") from error
+            raise ConversionError(
+                "the kernel module dm-zero is not available: install a kernel that includes it"
+            ) from error
 
     async def _verify_header(self, layout: Layout) -> None:
         leg = await read_leg(layout.header_reader(self._read))

@@ -1,11 +1,11 @@
-"""Every write that a conversion or its reversal makes directly to the disk. All functions block.
+"""All direct disk writes of `kage mirror convert` and `unconvert`. Every function performs blocking I/O.
 
 Invariants:
 - Each write is durable before the next one starts.
-- The commit and the reversal each take effect by a change of one sector, which a disk writes atomically. The
-  other sectors of that block are rewritten with the content that they already have.
-- The disk is open exclusively during a whole sequence, so it cannot be mounted in between, even if the
-  caller has timed out.
+- The commit and the reversal each take effect by changing a single sector, which a disk writes atomically.
+  The other sectors of that block are rewritten with their existing content.
+- The disk stays open with O_EXCL for an entire sequence of writes, so it cannot be mounted in between, even
+  if the caller has timed out.
 """
 
 from __future__ import annotations
@@ -19,34 +19,35 @@ from contextlib import contextmanager
 from recovery_kits.mirror.convert.layout import BLOCK, MIB, MOVED_BYTES, Layout, parse_label
 from recovery_kits.mirror.md.superblock import SUPERBLOCK_AT
 
-# Earlier releases treat a disk as blank if it has no signature and this block is zero.
+# Written at the offset of md's superblock, because earlier releases treat a disk as blank if it has no
+# signature and that block is zero.
 _GUARD = b"This disk holds a converted Kagemusha mirror. It is not blank.\n".ljust(BLOCK, b"\0")
 
 
 class RawDisk:
-    """Direct, durable access to an open disk. Offsets and lengths are multiples of 4096."""
+    """Unbuffered (O_DIRECT), durable I/O on an open disk. Offsets and lengths must be multiples of 4096."""
 
     def __init__(self, path: str, descriptor: int) -> None:
         self._path, self._descriptor = path, descriptor
 
     def read(self, offset: int, length: int) -> bytes:
-        """Read past the page cache. Raises OSError."""
-        with mmap.mmap(-1, length) as buffer:  # O_DIRECT needs aligned memory
+        """Read `length` bytes at `offset`, bypassing the page cache. Raises OSError."""
+        with mmap.mmap(-1, length) as buffer:  # O_DIRECT needs aligned memory.
             if os.preadv(self._descriptor, [buffer], offset) != length:
-                raise self.error(f"it ends before byte {offset + length}")
+                raise self.error(f"the disk ends before byte {offset + length}")
             return buffer[:]
 
     def write(self, offset: int, content: bytes) -> None:
-        """Write, flush and read back. Raises OSError."""
+        """Write `content` at `offset`, flush it, and read it back to verify it. Raises OSError."""
         with mmap.mmap(-1, len(content)) as buffer:
             buffer[:] = content
             os.pwritev(self._descriptor, [buffer], offset)
         os.fsync(self._descriptor)
         if self.read(offset, len(content)) != content:
-            raise self.error(f"the write at byte {offset} reads back differently")
+            raise self.error(f"the data written at byte {offset} was different when it was read back")
 
     def error(self, reason: str) -> OSError:
-        """Return an error that names this disk."""
+        """Return an OSError whose message is the disk's path followed by `reason`."""
         return OSError(errno.EIO, f"{self._path}: {reason}")
 
 
@@ -72,22 +73,25 @@ def read_unused_head(path: str) -> bytes:
 
 
 def clear_header(path: str, layout: Layout, planned_head: bytes) -> None:
-    """Zero the start of the header space, which may hold random bytes or an earlier attempt."""
+    """Zero the first MiB of the space for md's header, which may hold random data or an earlier attempt."""
     with _exclusive(path) as disk:
         _require_unchanged(disk, planned_head)
         disk.write(layout.filesystem_end, bytes(MIB))
 
 
 def commit(path: str, layout: Layout, planned_head: bytes) -> None:
-    """Copy the filesystem's first MiB behind the header, then replace its superblock with the label."""
+    """Commit the conversion by replacing the filesystem's superblock sector with the conversion label.
+
+    The filesystem's first MiB is copied to its new position after md's header first.
+    """
     with _exclusive(path) as disk:
         _require_unchanged(disk, planned_head)
-        disk.write(layout.moved_offset, disk.read(0, MOVED_BYTES))  # also flushes md's header
+        disk.write(layout.moved_offset, disk.read(0, MOVED_BYTES))  # This also flushes md's header.
         disk.write(0, layout.with_label(planned_head))
 
 
 def write_guard(path: str, layout: Layout) -> None:
-    """Make sure that an earlier release does not take the converted disk for a blank one."""
+    """Write a marker block to the converted disk, so that an earlier release does not treat it as blank."""
     with _exclusive(path) as disk:
         _require_label(disk, layout)
         if disk.read(SUPERBLOCK_AT, BLOCK) != _GUARD:
@@ -95,7 +99,7 @@ def write_guard(path: str, layout: Layout) -> None:
 
 
 def revert(path: str, layout: Layout) -> None:
-    """Copy the filesystem's first MiB back, with the label's sector last."""
+    """Undo a conversion by copying the filesystem's first MiB back, overwriting the label last."""
     with _exclusive(path) as disk:
         _require_label(disk, layout)
         moved = disk.read(layout.moved_offset, MOVED_BYTES)

@@ -1,6 +1,7 @@
-"""The layout of a converted disk, and the label that describes it.
+"""The layout of a disk that `kage mirror convert` has turned into a leg, and the label that describes it.
 
-With F the end of the filesystem and H the space for md's header:
+F is the end of the filesystem, and H is the size of the header, which holds md's metadata. A device-mapper
+device rearranges the regions of the disk into an ordinary md leg:
 
     disk   | label, unused | filesystem from 1 MiB to F | header | first MiB | remainder |
            0               1 MiB                        F        F+H         F+H+1 MiB
@@ -25,9 +26,9 @@ from recovery_kits.mirror.md.superblock import SECTOR
 
 MIB: Final = 1 << 20
 BLOCK: Final = 4096
-MOVED_BYTES: Final = MIB  # from the start of the filesystem
-HEADER_BYTES: Final = 8 * MIB  # for md's superblock, bad block list and bitmap
-LABEL_OFFSETS: Final = (0, 1024)  # the superblocks of xfs and ext4
+MOVED_BYTES: Final = MIB  # the size of the region at the start of the filesystem that a conversion relocates
+HEADER_BYTES: Final = 8 * MIB  # the space for md's superblock, bad block list and bitmap
+LABEL_OFFSETS: Final = (0, 1024)  # the superblock offsets of xfs and ext4
 
 _MAGIC = b"KAGEMUSHA-CONVERTED"
 _LABEL = re.compile(rb"(?P<text>%s 1 (?P<end>\d{1,18}) (?P<header>\d{1,18})) (?P<crc>[0-9a-f]{8})\n" % _MAGIC)
@@ -38,7 +39,7 @@ class LabelError(OSError):
 
 
 class Segment(NamedTuple):
-    """A contiguous part of the leg, in bytes."""
+    """A contiguous region of a converted leg and its position on the physical disk, in bytes."""
 
     leg_offset: int
     length: int
@@ -47,7 +48,7 @@ class Segment(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Layout:
-    """The positions on one converted disk, in bytes."""
+    """The byte offsets of the label, the filesystem's end and md's header on a converted disk."""
 
     label_offset: int
     filesystem_end: int  # F, a multiple of 1 MiB
@@ -55,21 +56,21 @@ class Layout:
 
     @property
     def moved_offset(self) -> int:
-        """The position of the filesystem's first MiB on the disk."""
+        """Return the disk offset to which the conversion relocates the filesystem's first MiB."""
         return self.filesystem_end + self.header_bytes
 
     @property
     def min_disk_bytes(self) -> int:
-        """The size of the smallest disk that can hold this layout."""
+        """Return the size of the smallest disk that can hold this layout."""
         return self.moved_offset + MOVED_BYTES
 
     @property
     def min_peer_bytes(self) -> int:
-        """The size of the smallest ordinary disk that can hold a copy."""
+        """Return the minimum disk size that another node needs for a replica of the converted disk."""
         return self.header_bytes + self.filesystem_end
 
     def segments(self, disk_bytes: int) -> list[Segment]:
-        """Return the parts of the leg in order, for a disk of `disk_bytes`."""
+        """Return the segments that make up the leg, in leg order, for a disk of `disk_bytes`."""
         front = self.header_bytes + MOVED_BYTES
         segments = [
             Segment(0, front, self.filesystem_end),
@@ -80,13 +81,16 @@ class Layout:
         return segments
 
     def with_label(self, head: bytes) -> bytes:
-        """Return `head`, the start of a disk, with the label's sector replaced."""
+        """Return `head`, the first bytes of a disk, with the conversion label inserted at `label_offset`."""
         text = b"%s 1 %d %d" % (_MAGIC, self.filesystem_end // SECTOR, self.header_bytes // SECTOR)
         label = (b"%s %08x\n" % (text, zlib.crc32(text))).ljust(SECTOR, b"\0")
         return head[: self.label_offset] + label + head[self.label_offset + SECTOR :]
 
     def header_reader(self, read_disk: Read) -> Read:
-        """Return a reader for the leg's header and the first MiB of its data; it needs no mapping."""
+        """Return a function that reads the leg's md header and first MiB of data directly from the disk.
+
+        The function translates the offsets itself, so it works without the device-mapper device.
+        """
 
         async def read(offset: int, length: int) -> bytes:
             length = min(length, self.header_bytes + MOVED_BYTES - offset)
@@ -96,7 +100,7 @@ class Layout:
 
 
 def parse_label(head: bytes) -> Layout | None:
-    """Return the layout in a disk's first block, or None if it has no label. Raises LabelError."""
+    """Parse the conversion label in a disk's first block. Return None if there is none. Raises LabelError."""
     offset = next((offset for offset in LABEL_OFFSETS if head.startswith(_MAGIC, offset)), None)
     if offset is None:
         return None
@@ -104,4 +108,4 @@ def parse_label(head: bytes) -> Layout | None:
         end, header = int(label["end"]) * SECTOR, int(label["header"]) * SECTOR
         if end > MOVED_BYTES and header and not end % MIB and not header % MIB:
             return Layout(label_offset=offset, filesystem_end=end, header_bytes=header)
-    raise LabelError("its conversion label is damaged, or was written by a newer version")
+    raise LabelError("the disk's conversion label is damaged, or was written by a newer version")

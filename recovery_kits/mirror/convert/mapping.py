@@ -1,9 +1,9 @@
-"""The device-mapper device that presents a converted disk as an ordinary leg.
+"""Management of the device-mapper device (the mapping) that presents a converted disk as an ordinary md leg.
 
 Invariants:
-- The mapping follows from the disk's label and size alone, so restoring it needs no other state.
-- `Array.disk` names the mapping while there is one, and otherwise the disk.
-- On an ordinary disk, no method runs a program: dmsetup is needed only for converted disks.
+- The mapping is derived only from the disk's label and size, so recreating it needs no other state.
+- `Array.disk` is the mapping's path while the mapping exists, and otherwise the disk's path.
+- For a disk that was not converted, no method runs a program, so only converted disks need dmsetup.
 """
 
 from __future__ import annotations
@@ -24,12 +24,16 @@ from recovery_kits.mirror.md.sysfs import device_size_bytes
 from recovery_kits.mirror.spec import MirrorSpec
 
 DMSETUP_PACKAGE = "dmsetup (Red Hat and Amazon: device-mapper)"
-_NO_UDEV = {"DM_DISABLE_UDEV": "1"}  # no udev rule may assemble or mount what it finds on the mapping
+# This keeps udev rules from assembling or mounting the mapping's content.
+_NO_UDEV = {"DM_DISABLE_UDEV": "1"}
 _TIMEOUT_S = 10.0
 
 
 class LegMapping:
-    """The mapping of one mirror on this node. Methods raise OSError and CommandFailed."""
+    """Creates, extends and removes the device-mapper device for one mirror's converted disk on this node.
+
+    The methods raise OSError and CommandFailed.
+    """
 
     def __init__(self, place: MirrorSpec, array: Array, run: Run) -> None:
         self._place, self._array, self._run = place, array, run
@@ -38,11 +42,14 @@ class LegMapping:
 
     @property
     def is_staged(self) -> bool:
-        """Whether a conversion is under way, or an agent stopped during one."""
+        """Return whether the staging device of a running or interrupted conversion exists."""
         return mapped_device(self._staging_name) is not None
 
     def matches(self, layout: Layout | None) -> bool:
-        """Return whether the kernel has the mapping that `layout` needs, or none for an ordinary disk."""
+        """Return whether the mapping exists if `layout` needs one, and is absent if `layout` is None.
+
+        The result is always False while a conversion's staging device exists.
+        """
         if self.is_staged:
             return False
         if layout is None:
@@ -50,9 +57,10 @@ class LegMapping:
         return self._place.leg != self._place.disk
 
     async def apply(self, layout: Layout | None) -> None:
-        """Create the mapping for `layout`, or remove it for None.
+        """Create the device-mapper device for `layout`, or remove the device if `layout` is None.
 
-        Before a mapping changes, the caller must stop the disk's server. An array on the mapping is stopped.
+        The caller must stop the disk server before the mapping changes. This method stops an array that runs
+        on the mapping, and removes any staging device.
         """
         if not self.matches(layout):
             await self._array.stop()
@@ -66,19 +74,20 @@ class LegMapping:
         self._array.disk = self._place.leg
 
     async def follow_growth(self) -> None:
-        """Extend the mapping to the end of an enlarged disk, also while it is in use."""
+        """Extend the device-mapper device to the end of an enlarged disk. This is safe while it is in use."""
         leg, disk = Path(self._place.leg), Path(self._place.disk)
         if leg == disk or device_size_bytes(leg) + MOVED_BYTES >= device_size_bytes(disk):
             return
         if (layout := parse_label(await DeviceReader(disk, self._blocking)(0, BLOCK))) is not None:
             await self._load("reload", self._name, self._table(layout))
-            # One system call suspends, swaps and resumes, so a crash cannot leave the leg suspended.
+            # A single system call suspends the device, swaps the table and resumes the device, so a crash
+            # cannot leave the leg suspended.
             await self._dmsetup("resume", "--nolockfs", self._name)
 
     async def stage(self, layout: Layout) -> None:
-        """Point the array at a device with the real header space, but zeros in place of the filesystem.
+        """Point the array at a staging device that maps the real header space, but zeros as its data.
 
-        mdadm can create the header there without any access to the data. `apply` removes the device.
+        mdadm can then create md's header without any access to the filesystem. `apply` removes the device.
         """
         header, end = layout.header_bytes // SECTOR, layout.filesystem_end // SECTOR
         await self._run("modprobe", "dm-zero")
@@ -98,7 +107,7 @@ class LegMapping:
         ]
 
     async def _load(self, command: str, name: str, table: Iterable[str]) -> None:
-        file = self._place.runtime / f".{name}.table"  # dmsetup takes several lines only from a file
+        file = self._place.runtime / f".{name}.table"  # dmsetup accepts a multi-line table only as a file.
         await self._blocking.do(lambda: replace_file(file, "".join(f"{line}\n" for line in table).encode()))
         await self._dmsetup(command, name, str(file))
 

@@ -1,1 +1,1 @@
-"""Linux's md: the array of one mirror, and what each leg knows of it."""
+"""Control of a mirror's Linux md RAID 1 array, and parsers for the md metadata on each leg (member disk)."""

@@ -1,17 +1,19 @@
-"""One mirror's md array on this node: this node's leg, and the others' behind nbd devices.
+"""Control of one mirror's md RAID 1 array through mdadm and sysfs.
+
+The legs (member devices) of the array are the local disk and one NBD device for each target. Methods identify
+a remote leg by its kernel device name, such as "nbd0". They raise OSError, with a strerror, if the kernel or
+a disk fails or times out, and CommandFailed if mdadm fails.
 
 Invariants:
-- nothing is assembled by scanning: a device and the array's uuid are always given, and what is on the
-  device is looked at first;
-- a returning leg is added only while md may not copy, after the bits of all that it needs are set in the
-  running bitmap and were read back from the disk: md looks at its own bits once, when the copy begins;
-- before a leg is copied to in full the array gets a new bitmap, so that no older leg is ever taken for
-  one that this bitmap still describes (see rejoin.py);
-- a bitmap is removed only after its replacement is known to fit on every leg;
-- every method is idempotent and may be cut short.
-
-All methods raise OSError, with a strerror, when the kernel or a disk refuses or doesn't answer, and
-CommandFailed when mdadm fails. Other nodes' legs are named by their block devices: "nbd0".
+- The array is never assembled by scanning. mdadm always gets an explicit device and the array's UUID, and the
+  device's metadata is checked first.
+- A returning leg is re-added only while resync is frozen, and only after all chunks that it needs have been
+  marked dirty in the running bitmap and read back from the disk. md evaluates its bitmap only once, when the
+  resync starts.
+- The array gets a new bitmap before every full resync, so that an older leg is never mistaken for a leg that
+  the current bitmap still describes (see rejoin.py).
+- A bitmap is removed only after its replacement is known to fit on every leg.
+- Every method is idempotent and may be interrupted.
 """
 
 from __future__ import annotations
@@ -58,42 +60,43 @@ __all__ = ["Array", "ArrayState", "MemberState", "array_uuid"]
 _OURS = UUID("a3b5f0a4-6d0c-5d0e-8c55-6e1d5b9a2f10")
 _MDADM = {"MDADM_NO_UDEV": "1"}
 _NO_CONFIG = "--config=none"
-_NAME_LIMIT = 32  # bytes, of md's
+_NAME_LIMIT = 32  # md's limit for the name of an array
 _BUSY_TRIES, _BUSY_PAUSE_S = 50, 0.1
 _SETTLE_TRIES, _SETTLE_PAUSE_S = 50, 0.02
 _RENEWALS, _BITMAP_TRIES = 3, 10
-_MAX_SPEED_KIB = 2**31 - 1  # the largest limit that md can store; its default, "system", is 200 MB/s
-_NO_RESYNC = "none"  # of `resync_start`
-_LOOK_S = 10.0  # it takes milliseconds
+_MAX_SPEED_KIB = 2**31 - 1  # The largest limit that md can store. Its default, "system", is 200 MB/s.
+_NO_RESYNC = "none"  # the value of `resync_start` when no resync is pending
+_LOOK_S = 10.0  # A sysfs read normally takes milliseconds.
 
 
 def array_uuid(cluster: str, tag: str) -> UUID:
-    """The uuid of a mirror's array: the same on all nodes, another for every mirror."""
+    """Derive the UUID of a mirror's array from the cluster name and tag, so that all nodes agree on it."""
     return uuid5(_OURS, f"{cluster}/{tag}")
 
 
 class Array:
-    """The array of one mirror, which may run or not."""
+    """A handle for one mirror's md RAID 1 array on this node. The array may be running or stopped."""
 
     def __init__(
         self, device: str, uuid: UUID, disk: str, *, run: Run, blocking: Blocking, sys_block: Path = SYS_BLOCK
     ) -> None:
-        """`device` is what it appears as, "/dev/md/r0"; `disk` is this node's leg.
+        """Create a handle for the array at `device`, such as "/dev/md/r0", whose local leg is `disk`.
 
-        The attribute `disk` may be assigned later: it is read at each use.
+        The attribute `disk` is read at each use, so the caller may reassign it later.
 
-        `blocking` is for what a disk can hold up: changes, too. The state is told beside it.
+        `blocking` runs the calls that a hung disk can block, which include sysfs writes. Sysfs reads use
+        separate worker threads, so the array's state remains readable while a disk hangs.
         """
         self.device, self.uuid, self.disk = device, uuid, disk
         self._run, self._blocking, self._sys_block = run, blocking, sys_block
         self._looking = Blocking(f"{device} in sysfs", limit_s=_LOOK_S)
 
     async def state(self) -> ArrayState | None:
-        """What the kernel says; None when it doesn't run. Never touches a disk."""
+        """Return the array's state from sysfs, or None if the array is not running. Performs no disk I/O."""
         return await self._looking.do(self._read)
 
     def size_bytes(self) -> int:
-        """Of the running array; what a full copy copies."""
+        """Return the size of the running array, which is the amount of data that a full resync copies."""
         return self._running().size_bytes
 
     async def sector_bytes(self) -> int:
@@ -101,16 +104,17 @@ class Array:
         return await self._looking.do(lambda: device_sector_bytes(Path(self.disk)))
 
     async def read_member(self, device: str) -> Leg:
-        """Read the superblock and bitmap of a leg of this array."""
+        """Read the md superblock and the write-intent bitmap of the leg `device`, such as "nbd0"."""
         return await self._require_leg(f"/dev/{device}")
 
     async def create(
         self, *, raid_disks: int = 2, chunk_bytes: int | None = None, data_offset_bytes: int | None = None
     ) -> None:
-        """Create the array with this node's leg alone, which must be blank; the other legs are missing.
+        """Create a degraded array on the local disk, which must be blank. The other legs are added later.
 
-        Without `chunk_bytes` the bitmap's chunk size follows the disk's size. Without `data_offset_bytes`, a
-        multiple of 4096, mdadm chooses where the data starts.
+        If the disk is already a leg of this array, assemble the array instead. Without `chunk_bytes`, the
+        bitmap's chunk size depends on the disk's size. Without `data_offset_bytes`, which must be a multiple
+        of 4096, mdadm chooses where the data starts.
         """
         if await self._is_started():
             return
@@ -119,8 +123,12 @@ class Array:
             await self.assemble()
             return
         if not (isinstance(found, NoLeg) and found.what is Instead.BLANK):
-            why = found.why if isinstance(found, NoLeg) else f"a leg of array {found.superblock.array_uuid}"
-            raise self._refusal(f"{self.disk} isn't blank: {why}")
+            reason = (
+                found.why
+                if isinstance(found, NoLeg)
+                else f"it is a leg of array {found.superblock.array_uuid}"
+            )
+            raise self._refusal(f"cannot create the array because {self.disk} is not blank: {reason}")
         name = Path(self.device).name.encode()[:_NAME_LIMIT].decode(errors="ignore")
         options = ("--level=1", "--metadata=1.2", f"--raid-devices={raid_disks}", "--assume-clean")
         offset = () if data_offset_bytes is None else (f"--data-offset={data_offset_bytes // 1024}K",)
@@ -133,21 +141,22 @@ class Array:
         )
 
     async def assemble(self, *, read_only: bool = False) -> None:
-        """Start it with this node's leg alone, which reads come from then.
+        """Start the array with only the local leg, which then serves all reads.
 
-        Read-only it leaves no trace on the leg, until `read_write`; one that runs already stays as it is.
+        With `read_only`, md writes nothing to the leg until `make_writable` is called, and an array that is
+        already running is left unchanged.
         """
         if not await self._is_started():
-            await self.stop()  # what was begun and not started
+            await self.stop()  # Remove a partially assembled array.
             await self._require_bearing()
-            how = ("--readonly",) if read_only else ()
-            identity = (f"--uuid={self.uuid}", "--run", *how)
+            mode = ("--readonly",) if read_only else ()
+            identity = (f"--uuid={self.uuid}", "--run", *mode)
             await self._mdadm("--assemble", self.device, _NO_CONFIG, *identity, self.disk)
         if not read_only:
             await self.read_write()
 
     async def read_write(self) -> None:
-        """Let the running array be written."""
+        """Switch the running array to read-write mode, and clear the write-mostly flag of the local leg."""
         state = await self._looking.do(self._running)
         if state.is_read_only:
             await self.refuse_discards()
@@ -155,28 +164,36 @@ class Array:
         await self._write(f"dev-{_name(self.disk)}/state", "-writemostly")
 
     async def refuse_discards(self) -> None:
-        """What a disk returns of a discarded block is its own affair: whole copies would seem to differ."""
+        """Disable discard (TRIM) requests on the array.
+
+        Disks differ in the data that they return for a discarded block, so in-sync replicas would appear to
+        differ.
+        """
         await self._write("../queue/discard_max_bytes", "0")
 
     async def stop(self) -> None:
-        """It doesn't run when this returns. Fails while somebody uses it, unless that soon ends.
+        """Stop the array if it is running. Raise CommandFailed if it is still busy after a few seconds.
 
-        udev opens it for a moment, each time that a writer such as mkfs has closed it.
+        The retries are needed because udev briefly opens the device each time a writer such as mkfs closes
+        it.
         """
-        for left in reversed(range(_BUSY_TRIES)):
+        for retries_left in reversed(range(_BUSY_TRIES)):
             if (state := await self.state()) is None:
                 return
             try:
                 await self._mdadm("--stop", f"/dev/{state.name}")
             except CommandFailed:
-                if not left:
+                if not retries_left:
                     raise
                 await asyncio.sleep(_BUSY_PAUSE_S)
             else:
                 return
 
     async def re_add(self, device: str, chunks: Chunks) -> None:
-        """Take a leg back and start copying `chunks` to it, and the rest of its interrupted full copy."""
+        """Re-add a returning leg and start a bitmap-based resync of `chunks` to it.
+
+        If the leg's full resync was interrupted, the chunks after its checkpoint are copied as well.
+        """
         if await self._is_member(device):
             return
         leg = await self.read_member(device)
@@ -188,10 +205,11 @@ class Array:
             await self._manage("--re-add", "--write-mostly", f"/dev/{device}")
 
     async def add(self, device: str) -> None:
-        """Start copying everything to a leg.
+        """Add a leg to the array and start a full resync to it.
 
-        Every chunk is marked dirty first, so that the bitmap records what an interrupted copy has left.
-        While a second leg is missing md clears no bits, so only the leg's checkpoint can record that.
+        Every chunk is marked dirty first, so that the bitmap records the remaining work if the resync is
+        interrupted. This step is skipped while a second leg is missing: md then clears no bits, so only the
+        leg's checkpoint can record the progress.
         """
         if await self._is_member(device):
             return
@@ -203,14 +221,18 @@ class Array:
             if state.degraded == 1:
                 await self._mark_dirty(_chunks_from(0, state))
             await self._manage("--add", f"/dev/{device}")
-            # not by mdadm: 4.2 marks a leg that it adds with --write-mostly as faulty in its superblock
+            # Set the flag through sysfs, because mdadm 4.2 marks a leg as faulty in its superblock when it
+            # adds the leg with --write-mostly.
             await self._write(f"dev-{device}/state", "writemostly")
 
     async def share_bitmap(self, device: str) -> None:
-        """Return once a leg's disk notes all that absent legs lack; until then md may have it in memory only.
+        """Make md write its bitmap to the leg `device`, and verify that the leg has every dirty bit.
 
-        md marks every page of the bitmap for writing when it begins to copy to a leg, and writes them
-        some seconds later, or with the next bits that are set. A copy can be whole before that.
+        Raise OSError if bits are still missing. The bits record which chunks the absent legs need, so the
+        target must have them on disk before it may take over. Do nothing if the array is not degraded.
+
+        When a resync starts, md schedules every bitmap page for writing, but writes the pages only some
+        seconds later or when the next bit is set. A short resync can finish before that.
         """
         state, local = await self._looking.do(self._running), await self._local()
         if not state.degraded:
@@ -223,46 +245,57 @@ class Array:
         if leg.why or not isinstance(leg, Leg) or leg.bitmap is None:
             raise self._refusal(f"{device}: {leg.why}")
         if missing := local.bitmap.dirty - leg.bitmap.dirty:
-            raise self._refusal(f"{device} hasn't noted {len(missing)} chunks yet that another leg lacks")
+            raise self._refusal(
+                f"the bitmap on {device} does not yet record {len(missing)} chunks that another leg needs"
+            )
 
     async def fail(self, device: str) -> None:
-        """Go on without a leg. What waits for it does so until its connection is cut as well."""
+        """Mark a leg as faulty, so that md continues without it.
+
+        Requests that are already in flight to the leg remain blocked until its NBD connection is closed too.
+        """
         member = await self._member(device)
         if member is not None and not member.faulty:
             await self._write(f"dev-{device}/state", "faulty")
 
     async def remove(self, device: str) -> None:
-        """Let go of a failed leg, once what was outstanding has come back."""
+        """Remove a faulty leg from the array. Retry for a few seconds while it has requests in flight."""
         for _ in range(_BUSY_TRIES):
             if await self._member(device) is None:
                 return
             try:
                 await self._write(f"dev-{device}/state", "remove")
-            except OSError as problem:
-                if problem.errno not in {errno.EBUSY, errno.ENOENT, errno.ENODEV}:
+            except OSError as error:
+                if error.errno not in {errno.EBUSY, errno.ENOENT, errno.ENODEV}:
                     raise
                 await asyncio.sleep(_BUSY_PAUSE_S)
-        raise self._refusal(f"{device} is still busy")
+        raise self._refusal(f"cannot remove {device} from the array: the device is still busy")
 
     async def freeze(self) -> None:
-        """Stop copying, and begin none."""
+        """Suspend any running resync, and prevent md from starting another until `thaw` is called."""
         await self._write("sync_action", FROZEN)
 
     async def thaw(self) -> None:
-        """Copy what there is to copy."""
+        """Allow md to resync again if the array is frozen."""
         state = await self.state()
         if state is not None and state.sync_action == FROZEN:
             await self._write("sync_action", IDLE)
 
     async def verify(self) -> None:
-        """Begin to compare the legs; the result is `mismatch_bytes` of the state, once it is idle."""
+        """Start an md `check` pass, which compares the legs, unless one is already running.
+
+        When the array is idle again, `ArrayState.mismatch_bytes` has the result.
+        """
         state = await self.state()
         if state is None or state.sync_action != CHECK:
-            await self._write("sync_min", "0")  # md would continue where an interrupted pass ended
+            await self._write("sync_min", "0")  # Otherwise md would continue where an interrupted pass ended.
             await self._write("sync_action", CHECK)
 
     async def set_speed_limit(self, limit_bytes_per_s: int | None) -> None:
-        """Limit the speed of copying; None removes every limit. md ignores one below `sync_speed_min`."""
+        """Set the maximum resync speed. None removes every limit, including md's system-wide default.
+
+        A limit also lowers `sync_speed_min`, because md ignores a maximum that is below the minimum.
+        """
         minimum, maximum = "system", _MAX_SPEED_KIB
         if limit_bytes_per_s is not None:
             minimum, maximum = "1", min(max(1, limit_bytes_per_s // KIB), _MAX_SPEED_KIB)
@@ -270,20 +303,21 @@ class Array:
         await self._write("sync_speed_max", str(maximum))
 
     async def max_size_bytes(self) -> int:
-        """Return the size that the array can grow to on its smallest leg."""
+        """Return the largest size that the array can grow to, which its smallest leg determines."""
         state = await self._looking.do(self._running)
         disks = [await self._device_bytes(f"/dev/{member.name}") for member in state.members]
         return min(disks) - (await self._local()).superblock.data_offset_bytes
 
     async def local_capacity_bytes(self) -> int:
-        """Return the size that this node's own disk allows, whatever the other legs allow."""
+        """Return the largest array size that the local disk can hold, regardless of the other legs."""
         return await self._device_bytes(self.disk) - (await self._local()).superblock.data_offset_bytes
 
     async def grow(self, chunk_bytes: int | None = None) -> None:
-        """Use all that the smallest leg has, and start copying the new part.
+        """Grow the array to the capacity of its smallest leg, and start a resync of the new region.
 
-        The bitmap first gets chunks of `chunk_bytes` (by default it keeps its own), or the smallest larger
-        ones that fit at the new size. Left to itself, the kernel may choose a size that mdadm rejects.
+        The bitmap's chunk size is first set to `chunk_bytes` (by default the current size), or to the
+        smallest larger size whose bitmap fits after the growth. Otherwise the kernel might choose a chunk
+        size that mdadm rejects.
         """
         before, size_bytes = await self._looking.do(self._running), await self.max_size_bytes()
         chunk_bytes = await self._fitting_chunk_bytes(chunk_bytes or before.chunk_bytes, size_bytes)
@@ -294,19 +328,23 @@ class Array:
         await self._mdadm("--grow", f"/dev/{before.name}", "--size=max")
         after = await self._looking.do(self._running)
         if after.size_bytes > before.size_bytes:
-            # The kernel marks the new chunks only in memory, and omits the chunk in which the array ended.
+            # The kernel marks the new chunks dirty only in memory, and omits the chunk that contains the
+            # former end of the array.
             await self.resync_from(before.size_bytes)
 
     async def resync_from(self, offset_bytes: int) -> None:
-        """Start copying everything from `offset_bytes` to the array's end, also to legs that are in sync."""
+        """Start a resync from `offset_bytes` to the end of the array, even to legs that are in sync."""
         state = await self._looking.do(self._running)
         if not state.chunk_bytes:
-            raise self._refusal("it has no bitmap at this moment; repeat the command")
+            raise self._refusal("the array currently has no write-intent bitmap; repeat the command")
         async with self._frozen():
             await self._mark_dirty(_chunks_from(offset_bytes, state), resync=True)
 
     async def make_room(self, legs: int) -> None:
-        """Places for that many legs; fails while more take part, or one is copied to."""
+        """Set the number of leg slots in the array (md's `raid_disks`).
+
+        md rejects the change while the array has more active legs than that, or while a resync is running.
+        """
         state = await self._looking.do(self._running)
         if state.raid_disks != legs:
             await self._write("raid_disks", str(legs))
@@ -316,9 +354,10 @@ class Array:
         return min_chunk_bytes(size_bytes, await self._bitmap_space_bytes())
 
     async def renew_bitmap(self, chunk_bytes: int | None = None) -> None:
-        """Give the array a new bitmap, which no leg that is absent now can rejoin by.
+        """Replace the write-intent bitmap. Any leg that is currently absent will need a full resync.
 
-        The chunks have `chunk_bytes` (by default the present size), or the smallest larger size that fits.
+        The new chunk size is `chunk_bytes` (by default the current size), or the smallest larger size whose
+        bitmap fits on the legs.
         """
         state = await self._looking.do(self._running)
         fitting = await self._fitting_chunk_bytes(chunk_bytes or state.chunk_bytes, state.size_bytes)
@@ -328,23 +367,28 @@ class Array:
         smallest = await self.min_chunk_bytes(size_bytes)
         if smallest > MAX_CHUNK_BYTES:
             raise self._refusal(
-                f"its disks reserve too little space for the bitmap of {size_bytes // GIB} GiB; create a new "
-                "mirror of that size and copy the data"
+                f"the disks reserve too little space for the bitmap of a {size_bytes // GIB} GiB mirror; "
+                "create a new mirror of that size and copy the data"
             )
         return min(max(wanted_bytes or default_chunk_bytes(size_bytes), smallest), MAX_CHUNK_BYTES)
 
     async def _bitmap_space_bytes(self) -> int:
-        """Return the space for a bitmap. mdadm reserves only what the bitmap needed when it added a leg."""
+        """Return the space that is available for a bitmap on the local leg and on every in-sync leg.
+
+        The legs can differ, because mdadm reserves only the space that the bitmap needed when the leg was
+        added.
+        """
         state = await self._looking.do(self._running)
         others = [member.name for member in state.members if member.in_sync and not member.faulty]
         legs = [await self._local(), *[await self.read_member(name) for name in others]]
         return min(leg.superblock.bitmap_space_bytes for leg in legs)
 
     async def _replace_bitmap(self, chunk_bytes: int, size_bytes: int) -> None:
-        """Replace the bitmap until rejoin.py can distinguish it from every earlier one.
+        """Recreate the bitmap until rejoin.py can distinguish it from all earlier bitmaps.
 
-        That takes another chunk size, or an `events_cleared` that is two events later: legs may differ by
-        one event for being idle.
+        The new bitmap needs either a different chunk size or an `events_cleared` that is at least two events
+        later. One event is not enough, because the counters of two legs may differ by one when the array
+        becomes idle.
         """
         state, events = await self._looking.do(self._running), (await self._local()).superblock.events
         for _ in range(_RENEWALS):
@@ -353,25 +397,29 @@ class Array:
             cleared = (await self._written_bitmap()).header.events_cleared
             if state.chunk_bytes not in {0, chunk_bytes} or cleared >= events + 2:
                 return
-        raise self._refusal("its bitmap couldn't be renewed")
+        raise self._refusal("cannot create a write-intent bitmap that is distinguishable from the old one")
 
     async def _set_bitmap(self, chunk_bytes: int, *options: str) -> None:
-        """Run `mdadm --grow` until the bitmap has `chunk_bytes`. md is busy for a moment after any change."""
-        for left in reversed(range(_BITMAP_TRIES)):
+        """Run `mdadm --grow` with `options`, unless the bitmap's chunk size is already `chunk_bytes`.
+
+        A `chunk_bytes` of 0 means no bitmap. Failures are retried, because md is briefly busy after any
+        change.
+        """
+        for retries_left in reversed(range(_BITMAP_TRIES)):
             state = await self._looking.do(self._running)
             if state.chunk_bytes == chunk_bytes:
                 return
             try:
                 await self._mdadm("--grow", f"/dev/{state.name}", *options)
             except CommandFailed:
-                if not left:
+                if not retries_left:
                     raise
                 await asyncio.sleep(_BUSY_PAUSE_S)
             else:
                 return
 
     async def _written_bitmap(self) -> Bitmap:
-        """Wait until this node's disk has the new bitmap: md writes the superblock in the background."""
+        """Wait until md has written the new bitmap to the local disk in the background, and return it."""
         for _ in range(_BUSY_TRIES):
             if (bitmap := (await self._local()).bitmap) is not None:
                 return bitmap
@@ -379,34 +427,36 @@ class Array:
         raise self._refusal(f"md did not write the new bitmap to {self.disk}")
 
     async def _mark_dirty(self, chunks: Chunks, *, resync: bool = False) -> None:
-        """Set bits in the frozen array's bitmap, and read them back from the disk.
+        """Mark `chunks` dirty in the bitmap of the frozen array, and verify the bits on the local disk.
 
-        md also schedules a resync of these chunks among the legs that are in sync. Without `resync` that is
-        undone, because those legs are equal.
+        As a side effect, md schedules a resync of these chunks among the in-sync legs. Unless `resync` is
+        true, that resync is cancelled, because those legs are already identical.
         """
         resync_start = await self._attribute("resync_start")
-        for words in chunks.words(WRITE_LIMIT - 1):
-            await self._write("bitmap_set_bits", words)
+        for ranges in chunks.words(WRITE_LIMIT - 1):
+            await self._write("bitmap_set_bits", ranges)
         if resync_start == _NO_RESYNC and not resync:
             await self._write("resync_start", _NO_RESYNC)
         await self._require_dirty(chunks)
 
     async def _end_full_copy_mode(self) -> None:
-        """Make md use the bitmap again after an interrupted full copy.
+        """Make md use the bitmap again after an interrupted full resync.
 
-        raid1 copies everything until some pass reaches the end of the array (`fullsync` in raid1.c). A
-        repair that starts at the end is such a pass, and transfers nothing. A running or pending pass is
-        left alone: a repair would mark a pending resync as complete.
+        The raid1 driver ignores the bitmap until some pass reaches the end of the array (`fullsync` in
+        raid1.c). A `repair` pass that starts at the end meets that condition without transferring data.
+        Nothing is done while another pass is running or pending, because the repair would mark a pending
+        resync as complete.
         """
         state = await self._settled_state()
         if state.sync_action != IDLE or await self._attribute("resync_start") != _NO_RESYNC:
             return
-        await self._write("sync_min", str(-(-state.size_bytes // 4096) * 4096 // SECTOR))  # md rounds down
+        # Round up to 4 KiB, because md rounds `sync_min` down.
+        await self._write("sync_min", str(-(-state.size_bytes // 4096) * 4096 // SECTOR))
         await self._write("sync_action", "repair")
         await self._settled_state()
 
     async def _settled_state(self) -> ArrayState:
-        """Return the state once md is idle, or after a second."""
+        """Wait up to one second for md to become idle, then return the array's state."""
         for _ in range(_SETTLE_TRIES):
             if (state := await self._looking.do(self._running)).sync_action == IDLE:
                 return state
@@ -414,20 +464,23 @@ class Array:
         return await self._looking.do(self._running)
 
     async def _require_bearing(self) -> None:
-        """A leg that may carry the array alone."""
+        """Raise OSError unless the local leg can run alone: it needs a slot and no unfinished resync."""
         leg = (await self._local()).superblock
         if leg.slot is None:
-            raise self._refusal(f"{self.disk} has no place in it")
+            raise self._refusal(f"{self.disk} has no slot in the array: it is a spare or is marked as faulty")
         if leg.is_recovering:
-            raise self._refusal(f"{self.disk} holds a mixture: a copy onto it was never finished")
+            raise self._refusal(f"{self.disk} holds inconsistent data: a resync to it was never finished")
 
     async def _require_dirty(self, chunks: Chunks) -> None:
-        """The kernel doesn't say when it doesn't understand; the disk does."""
+        """Raise OSError unless all `chunks` are dirty in the bitmap on the local disk.
+
+        The kernel silently ignores bitmap input that it cannot parse, so only the disk shows the result.
+        """
         leg = await self._local()
         if leg.bitmap is None:
             raise self._refusal(f"{self.disk}: {leg.why}")
         if missing := chunks - leg.bitmap.dirty:
-            raise self._refusal(f"{len(missing)} of {len(chunks)} chunks weren't marked")
+            raise self._refusal(f"md did not mark {len(missing)} of {len(chunks)} chunks dirty in the bitmap")
 
     async def _local(self) -> Leg:
         return await self._require_leg(self.disk)
@@ -437,7 +490,7 @@ class Array:
         if isinstance(found, NoLeg):
             raise self._refusal(f"{path}: {found.why}")
         if found.superblock.array_uuid != self.uuid:
-            raise self._refusal(f"{path} is a leg of array {found.superblock.array_uuid}")
+            raise self._refusal(f"{path} is a leg of another array, {found.superblock.array_uuid}")
         return found
 
     async def _device_bytes(self, path: str) -> int:
@@ -454,7 +507,7 @@ class Array:
         return state is not None and state.is_started
 
     async def _is_member(self, device: str) -> bool:
-        """In the array and not failed; a failed one is removed first."""
+        """Return whether `device` is a working leg of the array. If it is a faulty leg, remove it first."""
         member = await self._member(device)
         if member is not None and member.faulty:
             await self.remove(device)
@@ -468,7 +521,7 @@ class Array:
     @asynccontextmanager
     async def _frozen(self) -> AsyncIterator[None]:
         try:
-            await self.freeze()  # it may take effect although it times out
+            await self.freeze()  # Inside `try`, because a freeze that times out may still take effect.
             yield
         finally:
             await self.thaw()
@@ -479,12 +532,12 @@ class Array:
 
     def _running(self) -> ArrayState:
         if (state := self._read()) is None:
-            raise self._refusal("it doesn't run")
+            raise self._refusal("the array is not running")
         return state
 
     def _folder(self) -> Path:
         if (block := find(self.uuid, _name(self.disk), self._sys_block)) is None:
-            raise self._refusal("it doesn't run")
+            raise self._refusal("the array is not running")
         return block / "md"
 
     async def _write(self, attribute: str, words: str) -> None:
@@ -507,12 +560,12 @@ def _bitmap_options(size_bytes: int, chunk_bytes: int) -> tuple[str, ...]:
 
 
 def _chunks_from(offset_bytes: int, state: ArrayState) -> Chunks:
-    """Return the chunks from the one that holds `offset_bytes` to the array's last."""
+    """Return all bitmap chunks from the one that contains `offset_bytes` to the end of the array."""
     return Chunks(((offset_bytes // state.chunk_bytes, (state.size_bytes - 1) // state.chunk_bytes),))
 
 
 def _name(device: str) -> str:
-    """Of the block device, whatever links lead to it."""
+    """Return the kernel name of a block device, such as "nvme1n1", after resolving symbolic links."""
     return Path(os.path.realpath(device)).name
 
 

@@ -1,7 +1,13 @@
-"""md's write-intent bitmap, as each leg keeps it: one bit a chunk, set before the chunk is written.
+"""Parser for the header of md's write-intent bitmap, which is stored on every leg of a mirror.
 
-Invariant: a bitmap is returned only if md itself would take it for this superblock; otherwise the reason.
-Source: drivers/md/md-bitmap.h (bitmap_super_t and its notes), md_bitmap_read_sb in drivers/md/md-bitmap.c.
+The bitmap has one bit for each chunk of the array, and md sets the bit before it writes to the chunk.
+
+Invariants:
+- A header is returned only if md itself would accept the bitmap for the given superblock. Otherwise the
+  parser returns the reason for rejecting it.
+
+Sources: drivers/md/md-bitmap.h (bitmap_super_t and its comments), and md_bitmap_read_sb in
+drivers/md/md-bitmap.c.
 """
 
 from __future__ import annotations
@@ -14,7 +20,7 @@ from uuid import UUID
 from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.md.superblock import SECTOR, Superblock
 
-HEADER_BYTES: Final = 256  # the bits follow
+HEADER_BYTES: Final = 256  # The bits follow the header.
 
 _MAGIC = 0x6D746962  # "bitm"
 _VERSION = 4  # bits in little-endian order, neither clustered nor lockless
@@ -25,62 +31,71 @@ _SMALLEST_CHUNK = 4096
 
 @dataclass(frozen=True, kw_only=True)
 class BitmapHeader:
-    """What the bitmap says of itself."""
+    """The parsed header of an md write-intent bitmap."""
 
-    events: int  # the array's, when this was written
-    events_cleared: int  # the array's, when bits were last cleared: all legs were in sync then
+    events: int  # the array's event counter when the header was written
+    events_cleared: int  # the event counter when bits were last cleared, at which time all legs were in sync
     chunk_bytes: int
     chunks: int
-    daemon_sleep_s: int  # how long md waits before it clears the bits of what all legs have
-    write_behind: int  # writes that may be outstanding on write-mostly legs; 0: none
+    daemon_sleep_s: int  # md's delay before it clears the bit of a chunk that is written on all legs
+    # the maximum number of outstanding writes to write-mostly legs; 0 disables write-behind
+    write_behind: int
 
     @property
     def bits_bytes(self) -> int:
-        """Length of the bits behind the header."""
+        """Return the length in bytes of the bit array that follows the header."""
         return -(-self.chunks // 8)
 
 
 @dataclass(frozen=True)
 class Bitmap:
-    """A bitmap to be trusted."""
+    """A valid, up-to-date write-intent bitmap that was read from one leg."""
 
     header: BitmapHeader
-    dirty: Chunks  # what may differ from the other legs
+    dirty: Chunks  # the chunks that may differ from the other legs
 
 
 def parse_header(block: bytes, leg: Superblock) -> BitmapHeader | str:
-    """The header that begins `block`, or why the bitmap isn't to be trusted."""
+    """Parse the bitmap header at the start of `block`, and validate it against the leg's superblock.
+
+    Return the header, or a string that explains why the bitmap cannot be trusted.
+    """
     if len(block) < HEADER_BYTES:
-        return f"the bitmap's header has {len(block)} bytes"
-    magic, version, uuid, events, cleared, size, state, chunk, sleep, behind = _HEADER.unpack_from(block)
+        return f"the bitmap header is truncated to {len(block)} bytes"
+    magic, version, uuid, events, cleared, size, state, chunk, sleep, write_behind = _HEADER.unpack_from(
+        block
+    )
     if magic != _MAGIC:
-        return "there is no bitmap where the superblock says"
+        return "there is no bitmap at the offset that the superblock specifies"
     if version != _VERSION:
         return f"the bitmap has version {version}, not {_VERSION}"
     if UUID(bytes=uuid) != leg.array_uuid:
-        return f"the bitmap is of array {UUID(bytes=uuid)}"
+        return f"the bitmap belongs to another array, {UUID(bytes=uuid)}"
     if chunk < _SMALLEST_CHUNK or chunk & (chunk - 1):
-        return f"the bitmap's chunks would have {chunk} bytes"
+        return f"the bitmap has an invalid chunk size of {chunk} bytes"
     if size * SECTOR != leg.size_bytes:
-        return f"the bitmap is for {size * SECTOR} bytes, the leg mirrors {leg.size_bytes}"
+        return f"the bitmap covers {size * SECTOR} bytes, but the leg's data size is {leg.size_bytes} bytes"
     if state & _STALE:
         return "md has marked the bitmap as out of date"
     if state & _WRITE_ERROR:
-        return "the bitmap couldn't be written once"
-    if events < leg.events:  # written before the superblock: its bits miss what came after
-        return f"the bitmap is out of date: of event {events}, the leg of {leg.events}"
+        return "md has recorded a write error on the bitmap"
+    if events < leg.events:  # A bitmap that is older than the superblock misses the later writes.
+        return f"the bitmap is out of date: its event counter is {events}, the superblock's is {leg.events}"
     header = BitmapHeader(
         events=events,
         events_cleared=cleared,
         chunk_bytes=chunk,
         chunks=-(-leg.size_bytes // chunk),
         daemon_sleep_s=sleep,
-        write_behind=behind,
+        write_behind=write_behind,
     )
-    return header if _fits(header, leg) else "the bitmap doesn't fit before the data"
+    return header if _fits(header, leg) else "the bitmap overlaps the data area of the leg"
 
 
 def _fits(header: BitmapHeader, leg: Superblock) -> bool:
-    """So that a wrong size never makes anybody read the leg's data, or much of it."""
+    """Return whether the bitmap ends before the leg's data area starts.
+
+    This check keeps a corrupt size from causing a very large read, or a read of user data as bitmap bits.
+    """
     start = leg.bitmap_at_bytes
     return start is not None and start + HEADER_BYTES + header.bits_bytes <= leg.data_offset_bytes

@@ -1,6 +1,9 @@
-"""Sets of bitmap chunks, kept as ranges: a terabyte has millions of chunks, but few runs of dirty ones.
+"""Sets of write-intent bitmap chunks, stored as ranges.
 
-Invariant: the ranges of a `Chunks` ascend and don't touch, so equal sets are equal objects.
+A terabyte can have millions of chunks, but usually has few runs of dirty chunks.
+
+Invariants:
+- The ranges of a `Chunks` are sorted, and neither overlap nor adjoin. Equal sets therefore compare equal.
 """
 
 from __future__ import annotations
@@ -9,27 +12,27 @@ import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-Range = tuple[int, int]  # first and last chunk, both in it
+Range = tuple[int, int]  # the first and the last chunk, inclusive
 
 _RUN_OR_MIXED = re.compile(rb"\xff+|[^\x00\xff]", re.DOTALL)
 
 
 @dataclass(frozen=True)
 class Chunks:
-    """A set of chunk numbers."""
+    """An immutable set of bitmap chunk numbers, stored as sorted inclusive ranges."""
 
     ranges: tuple[Range, ...] = ()
 
     @classmethod
     def of(cls, ranges: Iterable[Range]) -> Chunks:
-        """Any ranges, in any order."""
+        """Build a set from inclusive ranges, which may overlap and be in any order."""
         return cls(tuple(_merged(sorted(ranges))))
 
     @classmethod
     def from_bits(cls, bits: bytes, count: int) -> Chunks:
-        """The set bits among the first `count`; bit 0 is the lowest bit of the first byte."""
-        whole = bits[: -(-count // 8)]
-        return cls.of((first, min(last, count - 1)) for first, last in _runs(whole) if first < count)
+        """Build a set from the first `count` bits of a bitmap. Bit 0 is the lowest bit of the first byte."""
+        used_bytes = bits[: -(-count // 8)]
+        return cls.of((first, min(last, count - 1)) for first, last in _runs(used_bytes) if first < count)
 
     def __or__(self, other: Chunks) -> Chunks:
         return Chunks.of(self.ranges + other.ranges)
@@ -41,15 +44,15 @@ class Chunks:
         return sum(last - first + 1 for first, last in self.ranges)
 
     def words(self, limit: int) -> Iterator[str]:
-        """The ranges as md takes them, "3 7-9 …", in pieces of at most `limit` characters."""
+        """Yield the ranges in md's syntax, such as "3 7-9", in strings of at most `limit` characters."""
         piece = ""
         for first, last in self.ranges:
-            word = str(first) if first == last else f"{first}-{last}"
-            if piece and len(piece) + 1 + len(word) > limit:
+            token = str(first) if first == last else f"{first}-{last}"
+            if piece and len(piece) + 1 + len(token) > limit:
                 yield piece
-                piece = word
+                piece = token
             else:
-                piece = f"{piece} {word}" if piece else word
+                piece = f"{piece} {token}" if piece else token
         if piece:
             yield piece
 
@@ -79,17 +82,17 @@ def _merged(ascending: Iterable[Range]) -> Iterator[Range]:
 
 
 def _without(ranges: Iterable[Range], holes: tuple[Range, ...]) -> Iterator[Range]:
-    """Both ascend, so each hole is passed once."""
-    at = 0
+    """Yield the parts of `ranges` that `holes` do not cover. Both must be sorted; one pass is then enough."""
+    first_hole = 0
     for first, last in ranges:
         start = first
-        while at < len(holes) and holes[at][1] < start:
-            at += 1
-        look = at
-        while look < len(holes) and holes[look][0] <= last:
-            if start < holes[look][0]:
-                yield start, holes[look][0] - 1
-            start = max(start, holes[look][1] + 1)
-            look += 1
+        while first_hole < len(holes) and holes[first_hole][1] < start:
+            first_hole += 1
+        index = first_hole
+        while index < len(holes) and holes[index][0] <= last:
+            if start < holes[index][0]:
+                yield start, holes[index][0] - 1
+            start = max(start, holes[index][1] + 1)
+            index += 1
         if start <= last:
             yield start, last

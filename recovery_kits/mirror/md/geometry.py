@@ -1,7 +1,7 @@
-"""Choose the chunk size of md's write-intent bitmap, within the space that mdadm reserves for it.
+"""Choose the chunk size of md's write-intent bitmap, within the space that mdadm reserves for the bitmap.
 
-A write to a clean chunk first waits for a bitmap write to every leg, so large chunks are faster. A rejoin
-copies whole chunks, so small chunks make it shorter.
+A write to a clean chunk first waits for a bitmap write to every leg, so large chunks make writes faster. The
+resync of a returning leg copies entire chunks, so small chunks make the resync shorter.
 
 Source of the limits: choose_bm_space, validate_geometry1 and add_internal_bitmap1 in mdadm's super1.c.
 """
@@ -19,18 +19,19 @@ GIB: Final = 1 << 30
 MIN_CHUNK_BYTES: Final = 4 * KIB
 MAX_CHUNK_BYTES: Final = GIB
 
-_SMALL_DISK_CHUNK_BYTES = 64 * KIB  # below 1 GiB
+_SMALL_DISK_CHUNK_BYTES = 64 * KIB  # for disks below 1 GiB
 _USUAL_CHUNK_BYTES = 64 * MIB
 _MIN_CHUNKS, _MAX_CHUNKS = 256, 4_096
-_DELAY_S, _MAX_DELAY_S = 5, 20  # the first is mdadm's default
+_DELAY_S, _MAX_DELAY_S = 5, 20  # `_DELAY_S` is mdadm's default.
 _MAX_HEADROOM_BYTES = 128 * MIB
 _SUPERBLOCK_AND_LOG_BYTES = 12 * KIB
 
 
 def default_chunk_bytes(size_bytes: int) -> int:
-    """Return the chunk size for a mirror of `size_bytes` whose configuration names none.
+    """Return the default bitmap chunk size for a mirror of `size_bytes`.
 
-    The size is rounded to the nearest power of two, so a disk and its slightly smaller array agree.
+    The size is first rounded to the nearest power of two, so that a disk and the slightly smaller array on it
+    get the same result.
     """
     nominal = 1 << round(math.log2(max(size_bytes, 1)))
     if nominal < GIB:
@@ -40,10 +41,10 @@ def default_chunk_bytes(size_bytes: int) -> int:
 
 
 def clear_delay_s(size_bytes: int, chunk_bytes: int) -> int:
-    """Return how long md waits before it clears the bit of a chunk that is no longer written.
+    """Return how many seconds md should wait before it clears the bit of a chunk that is no longer written.
 
-    Once chunks cannot grow any more, the delay grows with their number, so that scattered writes still find
-    most bits set.
+    At the maximum chunk size, the delay grows with the number of chunks, so that scattered writes still find
+    most bits already set.
     """
     if chunk_bytes < MAX_CHUNK_BYTES:
         return _DELAY_S
@@ -51,7 +52,7 @@ def clear_delay_s(size_bytes: int, chunk_bytes: int) -> int:
 
 
 def min_creation_chunk_bytes(disk_bytes: int) -> int:
-    """Return the smallest chunk size that `mdadm --create` accepts on a disk of this size."""
+    """Return the smallest bitmap chunk size that `mdadm --create` accepts on a disk of `disk_bytes`."""
     headroom = _MAX_HEADROOM_BYTES
     while headroom * 1024 > disk_bytes:
         headroom //= 2
@@ -67,7 +68,7 @@ def _creation_space_bytes(size_bytes: int) -> int:
 
 
 def min_chunk_bytes(size_bytes: int, space_bytes: int) -> int:
-    """Return the smallest chunk size whose bitmap for `size_bytes` fits in `space_bytes`."""
+    """Return the smallest chunk size with which the bitmap of a `size_bytes` array fits in `space_bytes`."""
     max_bits = (space_bytes - HEADER_BYTES) * 8
     chunk, bits = MIN_CHUNK_BYTES, size_bytes // MIN_CHUNK_BYTES + 1
     while bits > max_bits:

@@ -1,7 +1,8 @@
-"""Reading a leg: what it knows of its array, and which of its chunks may differ.
+"""Read the md superblock and the write-intent bitmap of a leg (a member device of a mirror's array).
 
-Invariant: a leg is read from the device itself, past the page cache, which may hold what was there before
-md or the other node wrote. Nothing here writes.
+Invariants:
+- Reads bypass the page cache, which may hold data from before md or another node wrote to the device.
+- This module never writes to a device.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ from recovery_kits.mirror.md.superblock import (
 )
 
 Read = Callable[[int, int], Awaitable[bytes]]
-"""Reads `length` bytes at `offset`, both multiples of 4096; fewer at the device's end. Raises OSError."""
+"""An async function that takes `offset` and `length`, both multiples of 4096, and reads from a device.
+
+It returns fewer bytes at the end of the device, and raises OSError on failure.
+"""
 
 _BLOCK = 4096
 _PIECE = 1 << 18
@@ -33,15 +37,18 @@ _PIECE = 1 << 18
 
 @dataclass(frozen=True)
 class Leg:
-    """One leg of a mirror."""
+    """The md metadata of one member device of a mirror: its superblock and, if valid, its bitmap."""
 
     superblock: Superblock
     bitmap: Bitmap | None
-    why: str = ""  # there is no bitmap to trust
+    why: str = ""  # the reason why `bitmap` is None
 
 
 async def read_leg(read: Read) -> Leg | NoLeg:
-    """What is on the device behind `read`. Raises only what `read` raises."""
+    """Read a device's md metadata through `read`. Return NoLeg if it has no valid RAID 1 superblock.
+
+    Invalid content never raises an exception; only errors of `read` propagate.
+    """
     superblock = parse_superblock(await read(SUPERBLOCK_AT, SUPERBLOCK_BYTES))
     if isinstance(superblock, NoLeg):
         return superblock
@@ -54,7 +61,7 @@ async def _read_bitmap(read: Read, superblock: Superblock) -> Bitmap | str:
     if start is None:
         return "the leg has no bitmap"
     if start < SUPERBLOCK_AT + SUPERBLOCK_BYTES or start % _BLOCK:
-        return f"the bitmap would begin at byte {start}"
+        return f"the superblock specifies an invalid bitmap offset of {start} bytes"
     header = parse_header(await read(start, _BLOCK), superblock)
     if isinstance(header, str):
         return header
@@ -63,25 +70,26 @@ async def _read_bitmap(read: Read, superblock: Superblock) -> Bitmap | str:
         wanted = min(_PIECE, -(-(end - len(content)) // _BLOCK) * _BLOCK)
         piece = await read(start + len(content), wanted)
         if len(piece) != wanted:
-            return "the bitmap is cut off by the device's end"
+            return "the bitmap extends past the end of the device"
         content += piece
-    newer = parse_header(bytes(content[:HEADER_BYTES]), superblock)  # a running array writes it meanwhile
+    # Parse the header again, because a running array may have rewritten it since the first read.
+    newer = parse_header(bytes(content[:HEADER_BYTES]), superblock)
     if isinstance(newer, str):
         return newer
     if newer.chunks != header.chunks:
-        return "the bitmap was recreated while it was read"
+        return "the bitmap was recreated while it was being read"
     bits = bytes(content[HEADER_BYTES:end])
     return Bitmap(newer, await asyncio.to_thread(Chunks.from_bits, bits, newer.chunks))
 
 
 class DeviceReader:
-    """A `Read` of a local block device, by O_DIRECT."""
+    """A `Read` function for a local block device, which uses O_DIRECT in a worker thread."""
 
     def __init__(self, device: Path, blocking: Blocking) -> None:
         self._device, self._blocking = device, blocking
 
     async def __call__(self, offset: int, length: int) -> bytes:
-        """Raises OSError; TimeoutError (an OSError) when the disk doesn't answer."""
+        """Read `length` bytes at `offset`. Raises OSError, or its subclass TimeoutError if the disk hangs."""
         return await self._blocking.do(lambda: read_direct(self._device, offset, length))
 
 
@@ -91,8 +99,8 @@ def read_direct(device: Path, offset: int, length: int) -> bytes:
     assert length % _BLOCK == 0, length
     descriptor = os.open(device, os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC)
     try:
-        with mmap.mmap(-1, length) as buffer:  # O_DIRECT wants memory that is aligned
-            got = os.preadv(descriptor, [buffer], offset)
-            return buffer[:got]
+        with mmap.mmap(-1, length) as buffer:  # O_DIRECT needs aligned memory.
+            count = os.preadv(descriptor, [buffer], offset)
+            return buffer[:count]
     finally:
         os.close(descriptor)

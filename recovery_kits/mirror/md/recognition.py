@@ -1,6 +1,7 @@
-"""Whether the leg behind a connection is the one that belongs there, before the kernel gets it.
+"""Checks of a target's disk that the source runs before it hands the NBD connection to the kernel.
 
-Keeps: what isn't blank and isn't a leg of our own array is never written to.
+Invariants:
+- A disk is never written to unless it is blank or is a leg of this mirror's array.
 """
 
 from __future__ import annotations
@@ -10,65 +11,79 @@ from recovery_kits.mirror.md.leg import Leg
 from recovery_kits.mirror.md.rejoin import FullCopy, union
 from recovery_kits.mirror.md.superblock import Instead, NoLeg
 
-_STEPS = 2  # events that a leg whose answers are outstanding may be behind, or ahead when md falls idle
+# The tolerated difference between the event counters of two legs. A leg with writes in flight may lag, and
+# may be ahead when the array becomes idle.
+_STEPS = 2
 
 
 class Refused(Exception):
-    """The node's disk isn't ours to write to; an operator must look at it."""
+    """A disk must not be used as a leg of this mirror until an operator intervenes."""
 
 
 def what_to_copy(running: Leg, found: Leg | NoLeg, description: str) -> Chunks | FullCopy:
-    """What must be copied to make it a copy of the running array, as far as bitmaps tell; raises Refused.
+    """Return the chunks that the target's disk `found` needs, or FullResync if the bitmaps are insufficient.
 
-    `description` is what its server says: whether this leg was a source's, which hadn't sent everything.
+    `running` is the source's leg. `description` is the NBD export description from the target's disk server.
+    It contains the leg's UUID if that node was an asynchronous source and stopped with unsent writes.
+
+    Raise LegRefusedError if the disk is neither blank nor a leg of this array.
     """
     if isinstance(found, NoLeg):
         if found.what is not Instead.BLANK:
-            raise Refused(f"its disk isn't blank: {found.why}; `kage mirror wipe` makes it so")
+            raise Refused(f"the target's disk is not blank: {found.why}; to erase it, run `kage mirror wipe`")
         return union(running, found)
     if found.superblock.array_uuid != running.superblock.array_uuid:
-        raise Refused(f"its disk belongs to another array, {found.superblock.array_uuid}")
+        raise Refused(f"the target's disk belongs to another array, {found.superblock.array_uuid}")
     undrained = description.partition(" ")[2].strip()
     if undrained == str(found.superblock.device_uuid):
         return FullCopy(
-            "it ran the service and stopped before it had sent every write; the unsent writes are lost"
+            "the target was the source earlier and stopped before it had replicated every write; "
+            "the unsent writes are lost"
         )
     return union(running, found)
 
 
 def require_room(running: Leg, size_bytes: int) -> None:
-    """Raise Refused for a disk that certainly can't hold a copy; md has the last word on the rest."""
+    """Raise LegRefusedError if a target's disk of `size_bytes` is smaller than the mirror's data.
+
+    This check ignores the space for metadata, so md may still reject a disk that passes.
+    """
     if size_bytes < running.superblock.size_bytes:
         needed = running.superblock.size_bytes
-        raise Refused(f"it is too small: it has {size_bytes} bytes, and the mirror {needed}")
+        raise Refused(f"the target's disk is too small: it has {size_bytes} bytes, the mirror has {needed}")
 
 
 def require_same_sectors(found: Leg | NoLeg, own_bytes: int, peer_bytes: int | None) -> None:
-    """Raise Refused if a blank disk's logical sector size differs from that of the source's disk.
+    """Raise LegRefusedError if a target's blank disk has a different logical sector size than the source's.
 
-    A filesystem made for one sector size may not mount on the other. A disk that already holds a leg stays
-    in use, and a server of an older release does not report its size.
+    A filesystem that was created for one sector size may not mount on another. The check is skipped for a
+    disk that already holds a leg, and if `peer_bytes` is None because an older disk server does not report
+    the size.
     """
     if isinstance(found, NoLeg) and peer_bytes not in {None, own_bytes}:
         raise Refused(
-            f"its disk has {peer_bytes}-byte logical sectors and the source's disk has {own_bytes}-byte "
-            "sectors, so the filesystem might not mount after a switchover; replace it by a disk with "
-            f"{own_bytes}-byte sectors (blockdev --getss shows the size)"
+            f"the target's disk has {peer_bytes}-byte logical sectors and the source's disk has "
+            f"{own_bytes}-byte sectors, so the filesystem might not mount after a switchover; replace the "
+            f"target's disk with one that has {own_bytes}-byte sectors (blockdev --getss shows the size)"
         )
 
 
 def same_leg(running: Leg, found: Leg | NoLeg, slot: int | None) -> str:
-    """Why a new connection doesn't lead to the leg in place `slot`, as it was when the old one died; or "".
+    """Check that a reconnected target still has the leg in `slot`, unchanged since the connection was lost.
 
-    A leg that was used without us, or put back to an earlier state, lacks what was answered before.
+    Return "" if it does, and otherwise the reason. A leg that was used without the source, or rolled back to
+    an earlier state, lacks writes that were already acknowledged.
     """
     if isinstance(found, NoLeg):
-        return f"its leg has gone: {found.why}"
+        return f"the target's disk no longer holds a leg: {found.why}"
     ours, theirs = running.superblock, found.superblock
     if theirs.array_uuid != ours.array_uuid or theirs.slot is None or theirs.slot != slot:
-        return "another leg is there now"
+        return "the target now serves a different leg"
     if theirs.holder_of(ours.slot) is None:
-        return "its leg was used without this one meanwhile"
+        return "the target's leg was used without the source's leg while it was disconnected"
     if abs(theirs.events - ours.events) > _STEPS:
-        return f"its copy differs from this one (event {theirs.events}, here {ours.events})"
+        return (
+            f"the target's replica has diverged: its md event counter is {theirs.events}, "
+            f"the source's is {ours.events}"
+        )
     return ""

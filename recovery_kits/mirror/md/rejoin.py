@@ -1,33 +1,40 @@
-"""Which chunks a returning leg needs before it is a copy again.
+"""Decide whether a returning leg can be resynced from the write-intent bitmaps, and which chunks it needs.
 
-Both legs were equal once. Since then each may have been written without the other, and each noted in its
-own bitmap what it wrote. What may differ is the union of both bitmaps, if no note was lost. md checks
-only the running array's half of that: a leg that was written by itself it takes back unasked, and keeps
-its strange blocks (seen: 321 chunks of a 400 MB mirror). So the rules stand here, and md's own come after.
+The running leg and the returning leg were identical at some time. Since then, each may have been written
+without the other, and each recorded those writes in its own bitmap. If no dirty bit has been lost, the union
+of both bitmaps covers every chunk that may differ. md considers only the running array's bitmap: it re-adds a
+leg that was written independently, and leaves the divergent blocks in place (321 chunks of a 400 MB mirror in
+one observed case). This module therefore applies its own rules before md applies md's.
 
-A leg whose full copy was interrupted equals the running leg only up to its checkpoint. The same rules apply
-to that part, and everything after the checkpoint is copied whatever the bitmaps say (see resume.py).
+A leg whose full resync was interrupted matches the running leg only up to its checkpoint. The same rules
+apply to that region, and everything after the checkpoint is copied regardless of the bitmaps (see resume.py).
 
-When has a note been lost?
-- md clears bits only while every leg of the array is in sync, and then notes the array's event counter
-  (`events_cleared`). Events only grow along one history (but for one step back when an array falls idle).
-- So if the running array cleared bits after the leg had left, its `events_cleared` is above the leg's
-  `events`: a third disk had taken the leg's place, or the bitmap was made anew.
-- If the leg's side cleared bits after that, the leg's `events_cleared` is above the running array's. It
-  may be one above: the step between writing and idle. A third disk that is taken in costs at least three
-  events: the old leg goes, the new one is added, the new one is in sync.
-- A leg that ran without the other has counted on by itself, and its `events` prove nothing any more. Then
-  neither `events_cleared` may be above the other. A leg says itself that it did: whoever writes alone
-  first writes a superblock in which the other has no place.
-- Where there are three legs, one that was copied to in an array without the running leg may hold blocks that
-  its own bitmap doesn't name yet: md writes that seconds after the copy began, and it was to count only then.
-  The leg's superblock says that it was a target there (write-mostly), and not the source.
-- A superblock in which a third disk has the other leg's place tells it outright. After that disk has gone
-  only the counters can. So before a disk is copied to in full the array gets a new bitmap (array.py): the
-  copy clears bits on its way without a trace in `events_cleared`.
-- What this doesn't see: a leg that was put back to an earlier state, such as a disk made from a snapshot;
-  and, where each of two legs was run apart with a new disk of its own, which has gone again, a chance
-  meeting of their counters.
+Lost dirty bits are detected as follows:
+- md clears bits only while every leg of the array is in sync, and then records the array's event counter in
+  `events_cleared`. Within one history, the event counter only increases, except for one step back when the
+  array becomes idle.
+- If the running array cleared bits after the leg left, its `events_cleared` is therefore greater than the
+  leg's `events`. In that case a third disk had taken the leg's slot, or the bitmap was recreated.
+- If the returning leg's array cleared bits after the separation, the leg's `events_cleared` is greater than
+  the running array's. A difference of one is tolerated, because it is the step between active and idle.
+  Adding a third disk takes at least three events: the old leg is removed, the new leg is added, and the new
+  leg becomes in sync.
+- A leg that ran without the other leg has advanced its event counter independently, so its `events` proves
+  nothing. In that case neither `events_cleared` may exceed the other by more than that one step. The leg's
+  superblock reveals this case: before md writes to a leg alone, it writes a superblock in which the other leg
+  has no slot.
+- With three legs, a leg that was resynced in an array without the running leg may hold blocks that its own
+  bitmap does not record yet. md writes the bitmap seconds after the resync starts, and the replica would have
+  joined the in-sync set only after that. The write-mostly flag in the leg's superblock shows that it was a
+  target in that array, not the source.
+- A superblock in which a third disk has the other leg's slot is direct evidence. After that disk has been
+  removed, only the counters remain as evidence. A full resync clears bits as it proceeds without updating
+  `events_cleared`, so the array gets a new bitmap before every full resync (see array.py).
+
+Two cases are not detected:
+- A leg was rolled back to an earlier state, such as a disk that was restored from a snapshot.
+- Both legs ran separately, each with a new disk that has since been removed, and their counters match by
+  coincidence.
 """
 
 from __future__ import annotations
@@ -41,19 +48,23 @@ from recovery_kits.mirror.md.resume import uncopied_chunks
 from recovery_kits.mirror.md.superblock import Feature, NoLeg, Superblock
 
 _UNDERSTOOD = Feature.BITMAP | Feature.RECOVERY_OFFSET | Feature.RECOVERY_BITMAP
-_IDLE_STEP = 1  # events between writing and idle
-_PAIR = 2  # legs, of which one alone writes when the other is away
+_IDLE_STEP = 1  # the change of the event counter between the active and the idle state
+_PAIR = 2  # With two legs, a leg that is written while the other is absent must have been the source.
 
 
 @dataclass(frozen=True)
 class FullCopy:
-    """Nothing less than everything will do."""
+    """The decision that a leg needs a full resync instead of a bitmap-based one, with the reason."""
 
     reason: str
 
 
 def union(running: Leg, returning: Leg | NoLeg) -> Chunks | FullCopy:
-    """What must be copied from the running array, one of whose legs is `running`, to the returning leg."""
+    """Return the chunks to copy to the `returning` leg, or FullResync if the bitmaps cannot be trusted.
+
+    `running` is the source's leg in the running array. The chunks are the union of both legs' dirty chunks,
+    plus the remainder of an interrupted full resync.
+    """
     if isinstance(returning, NoLeg):
         return FullCopy(returning.why)
     if reason := _not_of_this_array(running.superblock, returning.superblock):
@@ -61,56 +72,83 @@ def union(running: Leg, returning: Leg | NoLeg) -> Chunks | FullCopy:
     if reason := _no_place(running.superblock, returning.superblock):
         return FullCopy(reason)
     if running.bitmap is None:
-        return FullCopy(f"the running array: {running.why}")
+        return FullCopy(f"the source has no usable bitmap: {running.why}")
     if returning.bitmap is None:
-        return FullCopy(f"the returning leg: {returning.why}")
+        return FullCopy(f"the returning leg has no usable bitmap: {returning.why}")
     if reason := _lost_notes(running, running.bitmap, returning.superblock, returning.bitmap):
         return FullCopy(reason)
     return running.bitmap.dirty | returning.bitmap.dirty | uncopied_chunks(returning)
 
 
 def _not_of_this_array(running: Superblock, returning: Superblock) -> str:
+    """Return the reason why `returning` is not another leg of the running array, or "" if it is one."""
     if returning.array_uuid != running.array_uuid:
-        return f"it is a leg of array {returning.array_uuid}, not {running.array_uuid}"
-    if returning.created != running.created:  # the uuid follows from the configuration: it says less
-        return "it is a leg of an array of that name which was made at another time"
+        return f"the returning leg belongs to array {returning.array_uuid}, not {running.array_uuid}"
+    # The UUID is derived from the configuration, so a recreated array has the same UUID.
+    if returning.created != running.created:
+        return "the returning leg belongs to an array with the same name but a different creation time"
     if returning.device_uuid == running.device_uuid:
-        return "it is a clone of the running leg"
+        return "the returning leg is a clone of the source's leg"
     if returning.size_bytes != running.size_bytes:
-        return f"it mirrors {returning.size_bytes} bytes, not {running.size_bytes}"
+        return f"the returning leg has a data size of {returning.size_bytes} bytes, not {running.size_bytes}"
     if returning.raid_disks != running.raid_disks:
-        return f"it is of a mirror of {returning.raid_disks} legs, not {running.raid_disks}"
+        return (
+            f"the returning leg belongs to a mirror of {returning.raid_disks} legs, not {running.raid_disks}"
+        )
     return ""
 
 
 def _no_place(running: Superblock, returning: Superblock) -> str:
-    """Md takes a leg back only into the place that it had."""
+    """Return the reason why the returning leg cannot be re-added to its former slot, or "" if it can.
+
+    md re-adds a leg only to the slot that the leg had before.
+    """
     if returning.slot is None:
-        return "it is marked as faulty" if returning.faulty else "it was never in sync"
+        return (
+            "the returning leg is marked as faulty"
+            if returning.faulty
+            else "the returning leg was never in sync"
+        )
     if returning.slot == running.slot:
-        return f"both legs say that they are leg {running.slot}"
-    if strange := returning.features & ~_UNDERSTOOD:
-        return f"it has {strange.name or strange:} pending"
+        return f"the returning leg and the source's leg both claim slot {running.slot}"
+    if unsupported := returning.features & ~_UNDERSTOOD:
+        return f"the returning leg has unsupported md feature flags: {unsupported.name or unsupported:}"
     if returning.is_in_full_copy and Feature.BAD_BLOCKS in running.features:
-        return "its full copy was interrupted, and may have skipped blocks that the running leg cannot read"
+        return "the previous full resync was interrupted, and may have skipped bad blocks of the source's leg"
     return ""
 
 
 def _lost_notes(running: Leg, ours: Bitmap, leg: Superblock, theirs: Bitmap) -> str:
+    """Return the reason why the two bitmaps may not cover every differing chunk, or "" if they do.
+
+    The module docstring explains the rules.
+    """
     if theirs.header.chunk_bytes != ours.header.chunk_bytes:
-        return f"its bitmap has chunks of {theirs.header.chunk_bytes} bytes, not {ours.header.chunk_bytes}"
+        return (
+            f"the returning leg's bitmap has chunks of {theirs.header.chunk_bytes} bytes, "
+            f"not {ours.header.chunk_bytes}"
+        )
     holder = leg.holder_of(running.superblock.slot)
     if holder not in (None, running.superblock.number):
-        return "a third disk was put in the running leg's place"
+        return "a third disk has taken the source's slot in the returning leg's superblock"
     if running.superblock.holder_of(leg.slot) not in (None, leg.number):
-        return "a third disk was put in its place"
+        return "a third disk has taken the returning leg's slot"
     cleared, their_cleared = ours.header.events_cleared, theirs.header.events_cleared
     if cleared > leg.events:
-        return f"the array cleared its bitmap at event {cleared}, after the leg had left at {leg.events}"
+        return (
+            f"the source's bitmap was cleared at md event {cleared}, after the returning leg had left at "
+            f"event {leg.events}"
+        )
     if their_cleared > cleared + _IDLE_STEP:
-        return f"the leg's bitmap was cleared at event {their_cleared}, without the array ({cleared})"
+        return (
+            f"the returning leg's bitmap was cleared at md event {their_cleared} without the source, whose "
+            f"bitmap was last cleared at event {cleared}"
+        )
     if holder is None and leg.write_mostly and leg.raid_disks > _PAIR:
-        return "it was copied to without this leg, and may not have noted all of that"
+        return "the returning leg was resynced from another source, and its bitmap may not record all of that"
     if holder is None and cleared > their_cleared + _IDLE_STEP:
-        return f"both were written apart; the array's bitmap was cleared at {cleared}, its at {their_cleared}"
+        return (
+            f"the legs were written independently; the source's bitmap was cleared at md event {cleared}, "
+            f"and the returning leg's at event {their_cleared}"
+        )
     return ""

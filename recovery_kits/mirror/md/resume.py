@@ -1,12 +1,12 @@
-"""Turn an interrupted full copy into a bitmap-guided one, which md can continue.
+"""Convert an interrupted full resync into a bitmap-based resync, which md can continue.
 
-md restarts the recovery of a re-added leg from the beginning unless the leg's superblock has the feature
-RECOVERY_BITMAP (super_1_validate in drivers/md/md.c). With that feature md copies only dirty chunks.
+md restarts the recovery of a re-added leg from the beginning, unless the leg's superblock has the feature
+flag RECOVERY_BITMAP (super_1_validate in drivers/md/md.c). With that flag, md copies only the dirty chunks.
 
 Invariants:
-- A leg gets the feature only after its own bitmap durably names every chunk from its checkpoint to the end.
-  The feature alone would make md skip data that was never copied.
-- The feature and the checksum are in one sector, so a power cut cannot tear the superblock.
+- A leg gets the flag only after every chunk from its checkpoint to the end is durably marked dirty in its own
+  bitmap. The flag alone would make md skip data that was never copied.
+- The flag and the checksum are in the same sector, so a power failure cannot cause a torn superblock.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ _BLOCK = 4096
 
 
 def uncopied_chunks(leg: Leg) -> Chunks:
-    """Return the chunks from the checkpoint of an interrupted full copy to the end; none for other legs.
+    """Return the chunks from the checkpoint of the leg's interrupted full resync to the end of the array.
 
-    md writes the checkpoint to the leg after the leg has acknowledged all data before it.
+    The set is empty if the leg has no such resync or no valid bitmap. md writes the checkpoint to the leg
+    only after the leg has acknowledged all data before the checkpoint.
     """
     if leg.bitmap is None or not leg.superblock.is_in_full_copy:
         return Chunks()
@@ -43,9 +44,10 @@ def uncopied_chunks(leg: Leg) -> Chunks:
 
 
 def mark_resumable(device: Path, leg: Leg) -> None:
-    """Give `leg`, which was read from `device` and is in no array, the feature RECOVERY_BITMAP.
+    """Mark the uncopied chunks dirty in the leg's bitmap, then set RECOVERY_BITMAP in its superblock.
 
-    Performs blocking disk I/O. Raises OSError.
+    `leg` must have been read from `device`, and must not be part of a running array. Performs blocking disk
+    I/O. Raises OSError.
     """
     start = leg.superblock.bitmap_at_bytes
     block = read_direct(device, SUPERBLOCK_AT, SUPERBLOCK_BYTES)
@@ -62,7 +64,7 @@ def mark_resumable(device: Path, leg: Leg) -> None:
 def _write_durably(device: Path, offset: int, data: bytes) -> None:
     descriptor = os.open(device, os.O_WRONLY | os.O_DIRECT | os.O_DSYNC | os.O_CLOEXEC)
     try:
-        with mmap.mmap(-1, len(data)) as buffer:  # O_DIRECT needs aligned memory
+        with mmap.mmap(-1, len(data)) as buffer:  # O_DIRECT needs aligned memory.
             buffer[:] = data
             if os.pwrite(descriptor, buffer, offset) != len(data):
                 raise OSError(errno.EIO, f"a write to {device} at byte {offset} was incomplete")

@@ -1,8 +1,10 @@
-"""md's superblock, version 1.2, as a leg keeps it 4 KiB after its start.
+"""Parser for the md version 1.2 superblock, which is stored 4 KiB from the start of each leg.
 
-Invariant: nothing is believed before magic, version and checksum are right; what isn't is a `NoLeg` that
-says what is there instead, whatever the bytes are.
-Source of the layout: the kernel's include/uapi/linux/raid/md_p.h (struct mdp_superblock_1), and
+Invariants:
+- No field is trusted until the magic number, the version and the checksum have been verified.
+- Invalid input never raises an exception. The result is a `NoLeg` that describes the content instead.
+
+Sources of the layout: the kernel's include/uapi/linux/raid/md_p.h (struct mdp_superblock_1), and
 drivers/md/md.c (calc_sb_1_csum, super_1_sync).
 """
 
@@ -14,38 +16,39 @@ from enum import Enum, IntFlag
 from typing import Final
 from uuid import UUID
 
-SUPERBLOCK_AT: Final = 4096  # bytes from the leg's start
+SUPERBLOCK_AT: Final = 4096  # byte offset from the start of the leg
 SUPERBLOCK_BYTES: Final = 4096
 SECTOR: Final = 512
 
 _MAGIC = 0xA92B4EFC
 _HEADER = struct.Struct(
-    "<III4x16s32sQIIQIIi"  # magic, version, features, array uuid, name, ctime, level … bitmap offset
-    "28xQQQQI4x16sB"  # (reshape), data offset and size, own place, recovery offset, number, uuid, flags
+    "<III4x16s32sQIIQIIi"  # magic, version, features, array UUID, name, ctime, level … bitmap offset
+    # (reshape), data offset, data size, superblock and recovery offsets, number, UUID, flags
+    "28xQQQQI4x16sB"
     "xHi"  # size and offset of the bad block log
-    "QQQII32x"  # update time, events, resync offset, checksum, length of the table of roles
+    "QQQII32x"  # update time, events, resync offset, checksum, length of the role table
 )
 _FEATURES_AT, _CHECKSUM_AT, _ROLE_COUNT_AT = 8, 216, 220
 _BAD_BLOCK_LOG_BYTES = 4096
 _ROLES_AT = 256
 _MOST_ROLES = (SUPERBLOCK_BYTES - _ROLES_AT) // 2
-LAST_SLOT: Final = 0xFEFF  # above are "spare", "faulty" and "journal"
+LAST_SLOT: Final = 0xFEFF  # Higher role values mean "spare", "faulty" or "journal".
 _FAULTY = 0xFFFE
-_UPDATE_SECONDS = (1 << 40) - 1  # the rest are microseconds
+_UPDATE_SECONDS = (1 << 40) - 1  # mask for the seconds of a timestamp; the higher bits are microseconds
 _WRITE_MOSTLY = 1
 
 
 class Feature(IntFlag):
-    """What a superblock says must be understood by whoever uses the leg."""
+    """The feature flags of an md superblock. Software that uses a leg must support every flag that is set."""
 
     BITMAP = 1
-    RECOVERY_OFFSET = 2  # in the middle of being copied to
+    RECOVERY_OFFSET = 2  # A resync to the leg is unfinished.
     RESHAPE = 4
-    BAD_BLOCKS = 8  # there is a list of them, and it isn't empty
+    BAD_BLOCKS = 8  # The bad block list exists and is not empty.
     REPLACEMENT = 16
     RESHAPE_BACKWARDS = 32
     NEW_OFFSET = 64
-    RECOVERY_BITMAP = 128  # what is being copied are the bitmap's chunks, not everything
+    RECOVERY_BITMAP = 128  # The unfinished resync covers only the bitmap's dirty chunks.
     CLUSTERED = 256
     JOURNAL = 512
     PPL = 1024
@@ -54,16 +57,16 @@ class Feature(IntFlag):
 
 
 class Instead(Enum):
-    """What there is in place of a leg."""
+    """The kind of content on a device that has no valid md RAID 1 superblock."""
 
-    BLANK = "blank"  # zeroes where the superblock would be
-    FOREIGN = "foreign"  # something else's data, or an md array of another kind
-    DAMAGED = "damaged"  # a leg once; its checksum or its bounds are wrong
+    BLANK = "blank"  # zeros at the superblock's offset
+    FOREIGN = "foreign"  # other data, or an md array of another level or metadata version
+    DAMAGED = "damaged"  # a former leg whose superblock has a wrong checksum or invalid sizes
 
 
 @dataclass(frozen=True)
 class NoLeg:
-    """A device that isn't a leg of a mirror."""
+    """The result of reading a device that has no valid md RAID 1 superblock: its kind of content and why."""
 
     what: Instead
     why: str
@@ -71,53 +74,55 @@ class NoLeg:
 
 @dataclass(frozen=True, kw_only=True)
 class Superblock:
-    """What one leg knows of itself and of its array."""
+    """The parsed md superblock of one leg, which describes both the leg and its array."""
 
     array_uuid: UUID
     device_uuid: UUID
-    name: str  # of the array; for people
+    name: str  # the array's name, for display only
     features: Feature
-    created: int  # when the array was made: seconds since 1970 in the low 40 bits, microseconds above
-    events: int  # counts the changes of the array's state; the higher, the newer, within one history
-    updated_at_s: int  # since 1970, by the writer's clock
+    # the array's creation time: Unix seconds in the low 40 bits, microseconds in the higher bits
+    created: int
+    events: int  # the counter of array state changes; within one history, a higher value is newer
+    updated_at_s: int  # Unix time, by the clock of the host that wrote the superblock
     raid_disks: int
-    slot: int | None  # its own place in the array; None: spare, faulty or never had one
-    faulty: bool  # it says so of itself
-    number: int  # of the device within the array, kept when its place changes hands
-    roles: tuple[int, ...]  # by number: a place, or above `LAST_SLOT` that it has none
+    slot: int | None  # the leg's slot in the array; None if the leg is a spare, is faulty or never had a slot
+    faulty: bool  # The leg's own role table marks it as faulty.
+    number: int  # md's device number, which stays the same when another device takes over the slot
+    roles: tuple[int, ...]  # the slot of each device number; a value above `LAST_SLOT` means no slot
     write_mostly: bool
-    size_bytes: int  # of what is mirrored
+    size_bytes: int  # the size of the mirrored data
     data_offset_bytes: int
-    bitmap_at_bytes: int | None  # from the leg's start
-    recovered_bytes: int | None  # how far a copy onto it had come; None: it isn't being copied to
-    bitmap_space_bytes: int  # between the superblock and the bad block log: the limit for a new bitmap
+    bitmap_at_bytes: int | None  # offset from the start of the leg; None if there is no bitmap
+    recovered_bytes: int | None  # the checkpoint of an unfinished resync to the leg; None if there is none
+    # the space between the superblock and the bad block log, which limits the size of a new bitmap
+    bitmap_space_bytes: int
 
     def holder_of(self, slot: int | None) -> int | None:
-        """The number of the device that had this place when this was last written, if any had it."""
+        """Return the number of the device that had `slot` when this superblock was written, or None."""
         return self.roles.index(slot) if slot in self.roles else None
 
     @property
     def is_recovering(self) -> bool:
-        """It holds a mixture of old and new: a copy onto it was begun and not finished."""
+        """Return whether a resync to this leg is unfinished, in which case its data is inconsistent."""
         return self.recovered_bytes is not None
 
     @property
     def is_in_full_copy(self) -> bool:
-        """Whether the unfinished copy onto this leg covers everything, not only the bitmap's dirty chunks."""
+        """Return whether this leg has an unfinished full resync, as opposed to a bitmap-based one."""
         return self.is_recovering and Feature.RECOVERY_BITMAP not in self.features
 
 
 def parse_superblock(block: bytes) -> Superblock | NoLeg:
-    """What the `SUPERBLOCK_BYTES` bytes at `SUPERBLOCK_AT` say."""
+    """Parse the raw md superblock that was read at `SUPERBLOCK_AT`. Return NoLeg if it is invalid."""
     if len(block) != SUPERBLOCK_BYTES:
         return NoLeg(Instead.DAMAGED, f"the superblock has {len(block)} bytes, not {SUPERBLOCK_BYTES}")
     if not any(block):
-        return NoLeg(Instead.BLANK, "there is no superblock")
+        return NoLeg(Instead.BLANK, "there is no md superblock")
     magic, version = struct.unpack_from("<II", block)
     if magic != _MAGIC:
-        return NoLeg(Instead.FOREIGN, f"there is no md superblock: it begins with {block[:4].hex()}")
+        return NoLeg(Instead.FOREIGN, f"there is no md superblock (magic number {block[:4].hex()})")
     if version != 1:
-        return NoLeg(Instead.FOREIGN, f"md's superblock has version {version}, not 1")
+        return NoLeg(Instead.FOREIGN, f"the md superblock has version {version}, not 1")
     return _parse(block)
 
 
@@ -125,20 +130,24 @@ def _parse(block: bytes) -> Superblock | NoLeg:
     # fmt: off
     (
         _, _, features, array_uuid, name, created, level, _, size, _, raid_disks, bitmap_offset,
-        data_offset, data_size, place, recovery_offset, number, device_uuid, flags, log_size, log_offset,
-        updated_at, events, _, checksum, count,
+        data_offset, data_size, super_offset, recovery_offset, number, device_uuid, flags, log_size,
+        log_offset, updated_at, events, _, checksum, count,
     ) = _HEADER.unpack_from(block)
     # fmt: on
     if count > _MOST_ROLES:
-        return NoLeg(Instead.DAMAGED, f"its table of roles would have {count} entries")
+        return NoLeg(Instead.DAMAGED, f"the md superblock has an invalid role table size of {count} entries")
     if checksum != superblock_checksum(block, count):
-        return NoLeg(Instead.DAMAGED, "the superblock's checksum is wrong")
+        return NoLeg(Instead.DAMAGED, "the md superblock has a wrong checksum")
     if level != 1:
-        return NoLeg(Instead.FOREIGN, f"it belongs to an md array of level {level}, not a mirror")
-    if place * SECTOR != SUPERBLOCK_AT:
-        return NoLeg(Instead.FOREIGN, f"its superblock's place is sector {place}: not version 1.2")
+        return NoLeg(Instead.FOREIGN, f"the disk belongs to an md array of RAID level {level}, not a mirror")
+    if super_offset * SECTOR != SUPERBLOCK_AT:
+        return NoLeg(
+            Instead.FOREIGN, f"the md superblock is not version 1.2: its offset is sector {super_offset}"
+        )
     if size > data_size or not size:
-        return NoLeg(Instead.DAMAGED, f"it would mirror {size} of {data_size} sectors")
+        return NoLeg(
+            Instead.DAMAGED, f"the md superblock has an invalid array size: {size} of {data_size} sectors"
+        )
     roles = struct.unpack_from(f"<{count}H", block, _ROLES_AT)
     role = roles[number] if number < count else None
     feature = Feature(features)
@@ -166,7 +175,7 @@ def _parse(block: bytes) -> Superblock | NoLeg:
 
 
 def with_feature(block: bytes, feature: Feature) -> bytes:
-    """Return a valid superblock with `feature` added and the checksum corrected."""
+    """Return a copy of the raw superblock `block` with the flag `feature` set and the checksum updated."""
     changed = bytearray(block)
     (features,) = struct.unpack_from("<I", block, _FEATURES_AT)
     (roles,) = struct.unpack_from("<I", block, _ROLE_COUNT_AT)
@@ -176,9 +185,13 @@ def with_feature(block: bytes, feature: Feature) -> bytes:
 
 
 def superblock_checksum(block: bytes, roles: int) -> int:
-    """Md's own sum: the 32-bit words summed, the checksum's counted as 0, the carry added once."""
+    """Compute md's checksum of a raw superblock whose role table has `roles` entries.
+
+    The checksum is the sum of all 32-bit words, with the checksum field taken as 0 and the carry added once.
+    """
     end = _ROLES_AT + 2 * roles
     covered = block[:_CHECKSUM_AT] + bytes(4) + block[_CHECKSUM_AT + 4 : end]
-    covered += bytes(-len(covered) % 4)  # md adds an odd last role by itself, which is the same
+    # md adds a trailing 16-bit role separately, which is equivalent to zero padding.
+    covered += bytes(-len(covered) % 4)
     total: int = sum(word for (word,) in struct.iter_unpack("<I", covered))
     return (total & 0xFFFFFFFF) + (total >> 32) & 0xFFFFFFFF

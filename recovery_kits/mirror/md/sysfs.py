@@ -1,6 +1,8 @@
-"""What the kernel says of an md array, and the few words that are said to it there.
+"""Read the state of md arrays and block devices from sysfs.
 
-Invariant: only /sys is read here, never a disk, so this answers while a disk hangs.
+Invariants:
+- This module never reads a disk, so its functions return even while a disk hangs.
+
 Source: the kernel's Documentation/admin-guide/md.rst.
 """
 
@@ -16,17 +18,17 @@ from recovery_kits.linux.exhaustion import entries, is_shortage
 from recovery_kits.mirror.md.superblock import SECTOR
 
 SYS_BLOCK = Path("/sys/block")
-_SYS_DEV_BLOCK = Path("/sys/dev/block")  # partitions, too
-WRITE_LIMIT = 4096  # bytes; one write to an attribute must be shorter
+_SYS_DEV_BLOCK = Path("/sys/dev/block")  # includes partitions, unlike /sys/block
+WRITE_LIMIT = 4096  # A single write to a sysfs attribute must be shorter than this many bytes.
 CHECK = "check"
-FROZEN, IDLE = "frozen", "idle"  # of `sync_action`
-_LONGEST_BYTES = 65_536  # of an attribute: a page of memory
+FROZEN, IDLE = "frozen", "idle"  # values of `sync_action`
+_LONGEST_BYTES = 65_536  # An attribute is at most one memory page long.
 _NOT_READ = UUID(int=0)
 
 
 @dataclass(frozen=True)
 class InFlight:
-    """Requests that a device was given and hasn't answered; always the same ones: it hangs."""
+    """The numbers of read and write requests that a block device has received but not yet completed."""
 
     reads: int
     writes: int
@@ -34,69 +36,73 @@ class InFlight:
 
 @dataclass(frozen=True, kw_only=True)
 class MemberState:
-    """A leg as the running array sees it."""
+    """The state of one leg (member device) of a running md array, as reported by sysfs."""
 
-    name: str  # of the block device: "nbd0", "nvme1n1p1"
+    name: str  # the kernel device name, such as "nbd0" or "nvme1n1p1"
     slot: int | None
     in_sync: bool
     faulty: bool
     write_mostly: bool
-    errors: int  # that were read, and corrected from another leg
-    bad_blocks: bool  # some couldn't be written, and are noted instead of failing the leg
+    errors: int  # read errors that md corrected from another leg
+    bad_blocks: bool  # Some writes failed, and md recorded the blocks as bad instead of failing the leg.
     in_flight: InFlight
 
     @property
     def is_recovering(self) -> bool:
-        """It is being copied to, or waits for it."""
+        """Return whether a resync to this leg is running or pending."""
         return not (self.in_sync or self.faulty)
 
 
 @dataclass(frozen=True, kw_only=True)
 class ArrayState:
-    """A running array; sizes and positions in bytes."""
+    """A snapshot of an md array's state from sysfs. Sizes and positions are in bytes."""
 
-    name: str  # of the block device: "md127"
+    name: str  # the kernel device name, such as "md127"
     uuid: UUID
-    state: str  # "clean", "active", …; "inactive": it isn't started, and can't be used
+    # md's `array_state`, such as "clean" or "active"; an "inactive" array is not started and is unusable
+    state: str
     raid_disks: int
-    degraded: int  # legs that are missing or not in sync
+    degraded: int  # the number of legs that are missing or not in sync
     sync_action: str  # "idle", "frozen", "recover", "resync", "check"
-    sync_done_bytes: int | None  # None: nothing is being copied or compared
+    sync_done_bytes: int | None  # None if no resync or check is running
     sync_total_bytes: int | None
     sync_bytes_per_s: int | None
-    mismatch_bytes: int  # that the last check found; it counts in units of what it reads at once
+    mismatch_bytes: int  # the result of the last check, which md counts in units of its read size
     last_sync_action: str
     size_bytes: int
     in_flight: InFlight
     members: tuple[MemberState, ...]
-    chunk_bytes: int = 0  # of the bitmap; 0: the array has none
+    chunk_bytes: int = 0  # the bitmap's chunk size; 0 if the array has no bitmap
 
     @property
     def is_started(self) -> bool:
-        """It can be read, and written unless it `is_read_only`."""
+        """Return whether the array is started, so that it can be read and, unless `is_read_only`, written."""
         return self.state not in {"clear", "inactive"}
 
     @property
     def is_read_only(self) -> bool:
-        """Md writes nothing to the legs, not even its own superblocks."""
+        """Return whether the array is read-only. md then writes nothing to the legs, not even superblocks."""
         return self.state in {"readonly", "read-auto"}
 
     @property
     def part(self) -> float:
-        """How far a copy or a comparison has come, from 0 to 1; 0 if there is none."""
+        """Return the progress of the running resync or check, from 0 to 1. Return 0 if none is running."""
         return (self.sync_done_bytes or 0) / self.sync_total_bytes if self.sync_total_bytes else 0.0
 
     def member(self, name: str) -> MemberState | None:
-        """By its block device's name."""
+        """Return the leg with the kernel device name `name`, or None if the array has no such leg."""
         return next((member for member in self.members if member.name == name), None)
 
 
 def read_state(block: Path) -> ArrayState:
-    """Of the array at e.g. /sys/block/md127. Raises OSError, also when it goes away meanwhile."""
+    """Read the state of the array whose sysfs directory is `block`, such as /sys/block/md127.
+
+    Raises OSError, also if the array is stopped during the read.
+    """
     try:
         return _state(block)
     except ValueError as error:
-        raise OSError(errno.EBADMSG, f"{block} tells something unexpected: {error}") from error
+        raise OSError(errno.EBADMSG, f"cannot parse the array state in {block}: {error}") from error
 
 
 def _state(block: Path) -> ArrayState:
@@ -107,7 +113,8 @@ def _state(block: Path) -> ArrayState:
         name=block.name,
         uuid=UUID(_word(md / "uuid")),
         state=_word(md / "array_state"),
-        raid_disks=int(_word(md / "raid_disks").partition(" ")[0] or 0),  # empty until it is started
+        # The attribute is empty until the array is started.
+        raid_disks=int(_word(md / "raid_disks").partition(" ")[0] or 0),
         degraded=int(_word(md / "degraded", "0")),
         sync_action=_word(md / "sync_action", IDLE),
         sync_done_bytes=done,
@@ -117,41 +124,45 @@ def _state(block: Path) -> ArrayState:
         last_sync_action=_word(md / "last_sync_action", "none"),
         size_bytes=int(_word(block / "size")) * SECTOR,
         in_flight=_in_flight(block),
-        members=tuple(_member(each) for each in entries(md, "dev-*")),
+        members=tuple(_member(directory) for directory in entries(md, "dev-*")),
         chunk_bytes=_chunk_bytes(md),
     )
 
 
 def find(uuid: UUID, leg: str, sys_block: Path = SYS_BLOCK) -> Path | None:
-    """Where the array with that uuid is, such as /sys/block/md127. Raises OSError.
+    """Return the sysfs directory of the array with `uuid`, such as /sys/block/md127, or None. Raises OSError.
 
-    md reads the uuid when it starts an array. One that was only begun is known by holding `leg`: "vda".
+    md reads the UUID only when it starts an array. A partially assembled array is therefore recognised by its
+    member `leg`, a kernel device name such as "vda".
     """
     for block in entries(sys_block, "md*"):
         try:
-            told = UUID(_word(block / "md/uuid"))
-            if told == uuid or (told == _NOT_READ and (block / f"md/dev-{leg}").exists()):
+            found_uuid = UUID(_word(block / "md/uuid"))
+            if found_uuid == uuid or (found_uuid == _NOT_READ and (block / f"md/dev-{leg}").exists()):
                 return block
-        except (OSError, ValueError) as error:  # gone meanwhile, or a device without an array
+        except (OSError, ValueError) as error:  # The device has disappeared, or has no array.
             if is_shortage(error):
                 raise
     return None
 
 
 def device_size_bytes(device: Path) -> int:
-    """Return the size of a block device, given any link to it. Raises OSError."""
+    """Return the size of a block device, given its path or a symbolic link to it. Raises OSError."""
     return int(_word(_block_directory(device) / "size")) * SECTOR
 
 
 def device_sector_bytes(device: Path) -> int:
-    """Return the logical sector size of a block device, given any link to it. Raises OSError."""
+    """Return the logical sector size of a block device, given its path or a link to it. Raises OSError."""
     block = _block_directory(device)
     disk = block.parent if (block / "partition").exists() else block
     return int(_word(disk / "queue/logical_block_size"))
 
 
 def _block_directory(device: Path) -> Path:
-    """Find a device in sysfs by its number: without udev, /dev/mapper has nodes that are not links."""
+    """Return the sysfs directory of a block device, looked up by its major and minor number.
+
+    A lookup by name would fail without udev, because /dev/mapper then has device nodes instead of links.
+    """
     number = device.stat().st_rdev
     return (_SYS_DEV_BLOCK / f"{os.major(number)}:{os.minor(number)}").resolve()
 
@@ -162,14 +173,14 @@ def _chunk_bytes(md: Path) -> int:
 
 
 def _member(folder: Path) -> MemberState:
-    words = _word(folder / "state").split(",")
+    flags = _word(folder / "state").split(",")
     slot = _word(folder / "slot")
     return MemberState(
         name=folder.name.removeprefix("dev-"),
         slot=None if slot == "none" else int(slot),
-        in_sync="in_sync" in words,
-        faulty="faulty" in words,
-        write_mostly="write_mostly" in words,
+        in_sync="in_sync" in flags,
+        faulty="faulty" in flags,
+        write_mostly="write_mostly" in flags,
         errors=int(_word(folder / "errors")),
         bad_blocks=bool(_word(folder / "bad_blocks")),
         in_flight=_in_flight(folder / "block"),
@@ -177,7 +188,10 @@ def _member(folder: Path) -> MemberState:
 
 
 def _progress(words: str) -> tuple[int | None, int | None]:
-    """Of "1024 / 81920", "none" and "delayed"; in sectors."""
+    """Parse md's `sync_completed`, such as "1024 / 81920" in sectors, into completed and total bytes.
+
+    Return (None, None) for the values "none" and "delayed".
+    """
     parts = words.split(" / ")
     if len(parts) != 2:
         return None, None
@@ -185,14 +199,15 @@ def _progress(words: str) -> tuple[int | None, int | None]:
 
 
 def _in_flight(block: Path) -> InFlight:
-    reads, writes = (int(word) for word in _word(block / "inflight").split())
+    reads, writes = (int(count) for count in _word(block / "inflight").split())
     return InFlight(reads, writes)
 
 
 def _word(path: Path, absent: str | None = None) -> str:
-    """`absent`: what to say of what an array that isn't started doesn't have.
+    """Read a sysfs attribute. If it does not exist, return `default`, or raise if `default` is None.
 
-    By one read: md makes the text anew for each, so a second one gets the end of a later, longer value.
+    Some attributes are missing until the array is started. The value is fetched with a single read, because
+    md regenerates the text for each read: a second read could return the tail of a newer, longer value.
     """
     try:
         with path.open("rb", buffering=0) as file:
