@@ -1,1 +1,1 @@
-"""The cluster's figures, measured, against its budgets: `make bench`."""
+"""Benchmarks that measure the cluster and compare the results with its performance budgets (`make bench`)."""

@@ -1,6 +1,7 @@
-"""Measures the figures of the cluster and prints them against their budgets; build/bench.json has them all.
+"""Run the cluster's benchmarks and print each result next to its budget.
 
-Exit code 1 when something couldn't be measured, or, with --strict, when a budget doesn't hold.
+All results are also written to build/bench.json. The exit code is 1 if a measurement fails or, with --strict,
+if a result misses its budget.
 """
 
 from __future__ import annotations
@@ -22,23 +23,23 @@ OUTPUT = PROJECT / "build/bench.json"
 
 
 def main() -> int:
-    """Measure everything, or what is named."""
+    """Run the benchmarks that are named on the command line, or all of them, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench", description=__doc__)
-    parser.add_argument("--quick", action="store_true", help="few repetitions, for development")
-    parser.add_argument("--strict", action="store_true", help="exit with 1 if a budget doesn't hold")
-    parser.add_argument("part", nargs="*", help="only these parts: " + ", ".join(_parts(quick=True)))
+    parser.add_argument("--quick", action="store_true", help="use fewer repetitions, for development")
+    parser.add_argument("--strict", action="store_true", help="exit with 1 if a result misses its budget")
+    parser.add_argument("part", nargs="*", help="run only these benchmarks: " + ", ".join(_parts(quick=True)))
     parser.add_argument(
         "--row",
         action="append",
         choices=mirror.ROWS,
-        help="only this row of the part `mirror`; may be repeated",
+        help="measure only this row of the `mirror` benchmark; may be repeated",
     )
     options = parser.parse_args()
     parts = _parts(quick=options.quick, mirror_rows=options.row or mirror.ROWS)
-    if unknown := [each for each in options.part if each not in parts]:
-        parser.error(f"there is no part called {', '.join(unknown)}")
+    if unknown := [name for name in options.part if name not in parts]:
+        parser.error(f"unknown benchmark: {', '.join(unknown)}")
 
-    begun, figures = time.monotonic(), list[Figure]()
+    started_at, figures = time.monotonic(), list[Figure]()
     print(f"{_machine()}\n\n{HEAD}", flush=True)
     for name in options.part or parts:
         for figure in parts[name]():
@@ -46,10 +47,10 @@ def main() -> int:
             print(figure.line(), flush=True)
     _write(OUTPUT, figures)
     over = sum(figure.over for figure in figures)
-    took_s = time.monotonic() - begun
+    took_s = time.monotonic() - started_at
     print(
-        f"\n{over} of {len(figures)} over budget, load {os.getloadavg()[0]:.1f} at the end. "
-        f"Figures: {OUTPUT.relative_to(PROJECT)}. {took_s:.0f} s."
+        f"\n{over} of {len(figures)} results missed their budget. Final load: {os.getloadavg()[0]:.1f}. "
+        f"Results: {OUTPUT.relative_to(PROJECT)}. Duration: {took_s:.0f} s."
     )
     return int(options.strict and over > 0)
 
@@ -81,11 +82,11 @@ def _parts(*, quick: bool, mirror_rows: Sequence[str] = ()) -> dict[str, Callabl
 
 
 def _machine() -> str:
-    """What it is measured on."""
+    """Describe the host on which the benchmarks run: cores, kernel, Python version and current load."""
     load = os.getloadavg()[0]
     return (
         f"{os.cpu_count()} cores, Linux {platform.release()}, Python {platform.python_version()}, "
-        f"load {load:.1f} at the start; everything (both nodes, client, AWS test server) runs on this machine"
+        f"load {load:.1f} at the start; both nodes, the client and the AWS test server run on this host"
     )
 
 

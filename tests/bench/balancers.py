@@ -1,4 +1,4 @@
-"""Pairs of load balancers: HAProxy under Kagemusha, and under keepalived, the usual way."""
+"""Two-node HAProxy clusters for the takeover benchmark, managed by either Kagemusha or keepalived."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ alive || { [ "$1" = start ] && haproxy -D -p /run/haproxy.pid -f /mnt/disk/hapro
 
 
 class Kagemusha(pairs.Kagemusha):
-    """With the kit `haproxy`."""
+    """A Kagemusha cluster that runs HAProxy with the `haproxy` kit, behind a virtual IP address."""
 
     def __init__(self, preset: str) -> None:
         address = {
@@ -48,14 +48,14 @@ class Kagemusha(pairs.Kagemusha):
 
 
 class Keepalived(rivals.Keepalived):
-    """HAProxy runs on both nodes, and keepalived looks whether it does."""
+    """A keepalived cluster in which HAProxy runs on both nodes and keepalived checks that it is running."""
 
     def _build(self) -> None:
         super()._build()
         self.vpc.run("sh", "-ec", START_MEMBER)
 
     def begin(self, node: str) -> None:
-        """HAProxy is the application."""
+        """Install HAProxy as the tracked application, then start it and keepalived on `node`."""
         self._put(node, "haproxy.cfg", CONFIGURATION, 0o644)
         self._put(node, "application", SCRIPT, 0o755)
         super().begin(node)

@@ -1,4 +1,4 @@
-"""What a node's heartbeats notice of its console that is flooded with requests, hangs, or is killed."""
+"""Measure how much a node's heartbeats are delayed while its web console is flooded, hung or killed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LATER_MS = 5.0
 KILLED_EVERY_S = 5.0
 WITHIN_S = 20.0
 TURNS = 4
-CROWD = 60  # connections at a time; the console takes 64
+CROWD = 60  # The number of concurrent connections. The console accepts 64.
 FLOOD = """
 import http.client, os, signal, sys, threading
 port, token, begun = int(sys.argv[1]), sys.argv[2], threading.Event()
@@ -48,9 +48,9 @@ os._exit(0)
 
 
 def heartbeats(seconds: float) -> Iterator[Figure]:
-    """How much later they are than without a console; the 99th of a hundred.
+    """Measure how much each console fault increases the 99th percentile of the heartbeat delay.
 
-    Both are measured by turns, for whatever else the machine does changes meanwhile.
+    Measurements with and without the fault alternate, because the load on the host changes over time.
     """
     with ClusterLab() as lab:
         lab.start()
@@ -64,14 +64,14 @@ def heartbeats(seconds: float) -> Iterator[Figure]:
         with Consoles(lab) as consoles:
             settings = AgentClient(lab.machines["db-01"].path("/run/kagemusha/agent.sock")).console()
             token = tokens.write(tokens.make("session", "bench", "guest"), bytes.fromhex(settings.secrets[0]))
-            for what, case in cases.items():
-                without, late = list[float](), list[float]()
+            for label, case in cases.items():
+                baseline, disturbed = list[float](), list[float]()
                 for _ in range(TURNS):
-                    without += _late_ms(lab, seconds / TURNS, nullcontext())
-                    late += _late_ms(lab, seconds / TURNS, case(consoles, token))
-                yield Figure("heartbeat late by, without a console, p99", "ms", (_p99(without),))
-                later_ms = _p99(late) - _p99(without)
-                yield Figure(f"heartbeats later, with a console {what}", "ms", (later_ms,), LATER_MS)
+                    baseline += _late_ms(lab, seconds / TURNS, nullcontext())
+                    disturbed += _late_ms(lab, seconds / TURNS, case(consoles, token))
+                yield Figure("heartbeat late by, without a console, p99", "ms", (_p99(baseline),))
+                increase_ms = _p99(disturbed) - _p99(baseline)
+                yield Figure(f"heartbeats later, with a console {label}", "ms", (increase_ms,), LATER_MS)
 
 
 def _p99(late_ms: list[float]) -> float:
@@ -79,10 +79,10 @@ def _p99(late_ms: list[float]) -> float:
 
 
 def _late_ms(lab: ClusterLab, seconds: float, beside: AbstractContextManager[None]) -> list[float]:
-    seen = lab.directory / f"heartbeats-{time.monotonic_ns()}"
-    with beside, watched(lab, seen):
+    capture_file = lab.directory / f"heartbeats-{time.monotonic_ns()}"
+    with beside, watched(lab, capture_file):
         time.sleep(seconds)
-        return read(seen, INTERVAL_MS["balanced"])[0]
+        return read(capture_file, INTERVAL_MS["balanced"])[0]
 
 
 @contextmanager
@@ -98,10 +98,11 @@ def _flooded(consoles: Consoles, token: str) -> Iterator[None]:
         f"Bearer {token}",
         str(CROWD),
     )
-    flood = subprocess.Popen(argv, stdout=subprocess.PIPE, text=True)  # it stands for other machines
+    # This process simulates clients on other hosts.
+    flood = subprocess.Popen(argv, stdout=subprocess.PIPE, text=True)
     assert flood.stdout is not None
     try:
-        assert flood.stdout.readline() == "begun\n", "the console is reached"
+        assert flood.stdout.readline() == "begun\n", "the flood did not reach the console"
         yield
     finally:
         flood.terminate()
@@ -110,7 +111,7 @@ def _flooded(consoles: Consoles, token: str) -> Iterator[None]:
 
 @contextmanager
 def _hanging(consoles: Consoles, token: str) -> Iterator[None]:
-    """In the middle of what it asks the agent."""
+    """Suspend the console with SIGSTOP while it has requests to the agent in flight."""
     with _flooded(consoles, token):
         time.sleep(1)
         consoles.signal("db-01", signal.SIGSTOP)
@@ -122,11 +123,11 @@ def _hanging(consoles: Consoles, token: str) -> Iterator[None]:
 
 @contextmanager
 def _killed(consoles: Consoles, _token: str) -> Iterator[None]:
-    """systemd waits for as long before it starts it again."""
-    over = Event()
+    """Kill and restart the console every 5 s, which is the delay with which systemd would restart it."""
+    stop = Event()
 
     def kill() -> None:
-        while not over.wait(KILLED_EVERY_S):
+        while not stop.wait(KILLED_EVERY_S):
             consoles.end("db-01")
             consoles.start("db-01")
 
@@ -135,5 +136,5 @@ def _killed(consoles: Consoles, _token: str) -> Iterator[None]:
     try:
         yield
     finally:
-        over.set()
+        stop.set()
         killer.join()

@@ -1,4 +1,6 @@
-"""What an agent costs, and how soon one that crashed speaks again."""
+"""Measure an idle agent's CPU and memory use, the latency of `kage status`, and the restart time after a
+crash.
+"""
 
 from __future__ import annotations
 
@@ -28,32 +30,32 @@ WITHOUT_AWS: Settings = {
 
 
 def idle(seconds: float) -> Iterator[Figure]:
-    """Agents of a cluster in which nothing happens, at the default check intervals."""
+    """Measure the CPU and memory use of the agents of an idle cluster, at the default check intervals."""
     with ClusterLab(DEFAULT_CHECKS) as lab:
         _settle(lab)
         before = {node: _cpu_s(lab, node) for node in NODES}
-        begun = time.monotonic()
+        started_at = time.monotonic()
         time.sleep(seconds)
-        took = time.monotonic() - begun
-        own, with_scripts = [], []
+        elapsed_s = time.monotonic() - started_at
+        agent_only, with_scripts = [], []
         for node in NODES:
             agent, scripts = (now - then for now, then in zip(_cpu_s(lab, node), before[node], strict=True))
-            own.append(100 * agent / took)
-            with_scripts.append(100 * (agent + scripts) / took)
-        yield Figure("idle agent, both nodes: CPU", "% of a core", tuple(own), 1.0)
+            agent_only.append(100 * agent / elapsed_s)
+            with_scripts.append(100 * (agent + scripts) / elapsed_s)
+        yield Figure("idle agent, both nodes: CPU", "% of a core", tuple(agent_only), 1.0)
         yield Figure("idle agent and the commands it runs: CPU", "% of a core", tuple(with_scripts))
         yield Figure("idle agent with AWS clients: memory (RSS)", "MB", _rss_mb(lab), 70)
 
 
 def memory_without_aws() -> Iterator[Figure]:
-    """Agents of a cluster that needs no AWS."""
+    """Measure the memory use of idle agents in a cluster that does not use AWS."""
     with ClusterLab(WITHOUT_AWS) as lab:
         _settle(lab)
         yield Figure("idle agent without AWS clients: memory (RSS)", "MB", _rss_mb(lab), 60)
 
 
 def status(times: int) -> Iterator[Figure]:
-    """What an operator waits for `kage status`, from its start to its end."""
+    """Measure the wall-clock time of `kage status`, including the start of the process."""
     with ClusterLab() as lab:
         _settle(lab)
         socket = lab.machines["db-01"].path(f"{RUNTIME}/agent.sock")
@@ -61,15 +63,15 @@ def status(times: int) -> Iterator[Figure]:
 
 
 def status_ms(socket: Path) -> float:
-    """`kage status` of that agent, from its start to its end."""
-    begun = time.perf_counter()
+    """Run `kage status` against the agent at `socket` and return its wall-clock time in milliseconds."""
+    started_at = time.perf_counter()
     kage = Path(sys.executable).with_name("kage")
     subprocess.run([kage, "--socket", socket, "status"], check=True, capture_output=True, timeout=30)
-    return 1_000 * (time.perf_counter() - begun)
+    return 1_000 * (time.perf_counter() - started_at)
 
 
 def crashes(times: int) -> Iterator[Figure]:
-    """`kill -9` of the active's agent until its peer hears the next one."""
+    """Measure the time from `kill -9` of the active node's agent until its peer receives heartbeats again."""
     with ClusterLab() as lab:
         _settle(lab)
         yield Figure(
@@ -84,14 +86,16 @@ def crashes(times: int) -> Iterator[Figure]:
 
 def _crash(lab: ClusterLab) -> float:
     lab.agents["db-01"].signal(signal.SIGKILL)
-    killed = time.monotonic()
-    time.sleep(0.05)  # what was on its way has arrived
-    heard = lab.status("db-02").counters.heartbeats_heard
-    lab.wait_until(lambda: lab.status("db-02").counters.heartbeats_heard > heard, 10, "heartbeats are back")
-    took = time.monotonic() - killed
+    killed_at = time.monotonic()
+    time.sleep(0.05)  # Let the heartbeats that are in flight arrive.
+    received = lab.status("db-02").counters.heartbeats_heard
+    lab.wait_until(
+        lambda: lab.status("db-02").counters.heartbeats_heard > received, 10, "heartbeats are back"
+    )
+    elapsed_s = time.monotonic() - killed_at
     lab.wait_in_service("db-01")
     _settle(lab, start=False)
-    return took
+    return elapsed_s
 
 
 def _settle(lab: ClusterLab, *, start: bool = True) -> None:
@@ -99,15 +103,15 @@ def _settle(lab: ClusterLab, *, start: bool = True) -> None:
         lab.start()
     lab.wait_in_service("db-01")
     lab.wait_until(
-        lambda: all(each.comm == "up" for node in NODES for each in lab.status(node).nodes),
+        lambda: all(peer.comm == "up" for node in NODES for peer in lab.status(node).nodes),
         20,
         "every comm path is up",
     )
-    time.sleep(2)  # whatever an agent does only once, it has done
+    time.sleep(2)  # Let the agents finish their one-time startup work.
 
 
 def _cpu_s(lab: ClusterLab, node: str) -> tuple[float, float]:
-    """Seconds of CPU that the agent used, and that the commands it waited for used."""
+    """Return the CPU seconds used by the agent itself and by the child processes that it has reaped."""
     pid = lab.agents[node].pid()
     fields = lab.machines[node].path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     utime, stime, cutime, cstime = (int(field) / TICKS_PER_S for field in fields[11:15])

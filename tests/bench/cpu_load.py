@@ -1,4 +1,4 @@
-"""Processor load of the two guests and of their host, which shows whether a result is CPU-bound."""
+"""CPU load of the two benchmark guests and of their host, which shows whether a result is CPU-bound."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _SATURATED = 0.8
 
 @dataclass(frozen=True)
 class CpuTimes:
-    """The cumulative seconds of all processors of one machine."""
+    """The cumulative total and idle time of all CPUs of one host or guest, in seconds."""
 
     total_s: float
     idle_s: float
@@ -31,7 +31,11 @@ class CpuTimes:
 
 @dataclass(frozen=True)
 class CpuLoad:
-    """Busy fractions during one measurement. A guest that waits for a processor of the host is busy."""
+    """The fraction of time for which the source guest, the target guest and the host were busy in a
+    measurement.
+
+    A guest that is waiting for a host CPU counts as busy.
+    """
 
     source: float
     target: float
@@ -39,7 +43,9 @@ class CpuLoad:
 
     @property
     def saturated(self) -> bool:
-        """Whether processor time may have limited the result, and not the model."""
+        """Return whether CPU time, rather than the modelled disks and network, may have limited the
+        result.
+        """
         return max(self.source, self.target, self.host) >= _SATURATED
 
     def __str__(self) -> str:

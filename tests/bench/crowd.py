@@ -1,4 +1,4 @@
-"""What each agent of a larger cluster costs while nothing happens: databases, balancers and workers."""
+"""Measure idle CPU use and instance replacement in a 16-node cluster of databases, balancers and workers."""
 
 from __future__ import annotations
 
@@ -14,22 +14,25 @@ from tests.machines.machine import wait_until
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 WORKERS = 12
 BUDGET = 1.0
-REPLACED_S = 2.0  # after `dead_after`
-SETTLE_S = 15  # whatever an agent does only once, it has done
+REPLACED_S = 2.0  # The time allowed for replacing an instance, in addition to `dead_after`.
+SETTLE_S = 15  # The time that the agents get to finish their one-time startup work.
 
 
 def figures(preset: str, seconds: float) -> Iterator[Figure]:
-    """Processor time by /proc/PID/stat, which other programs on the machine lengthen little."""
+    """Measure the CPU use of each idle agent, then the time to replace the instance of a failed worker.
+
+    CPU time is read from /proc/PID/stat, so other programs on the host have little effect on it.
+    """
     with Crowd(WORKERS, spare=1, preset=preset) as crowd:
         crowd.start()
         time.sleep(SETTLE_S)
-        before, begun = {node: _cpu_s(crowd, node) for node in crowd.nodes}, time.monotonic()
+        before, started_at = {node: _cpu_s(crowd, node) for node in crowd.nodes}, time.monotonic()
         time.sleep(seconds)
-        took = time.monotonic() - begun
-        used = {node: 100 * (_cpu_s(crowd, node) - before[node]) / took for node in crowd.nodes}
-        for what, nodes in (("nodes that vote", VOTERS), ("workers", crowd.workers)):
+        elapsed_s = time.monotonic() - started_at
+        used = {node: 100 * (_cpu_s(crowd, node) - before[node]) / elapsed_s for node in crowd.nodes}
+        for group, nodes in (("nodes that vote", VOTERS), ("workers", crowd.workers)):
             values = tuple(used[node] for node in nodes)
-            yield Figure(f"idle cluster of 16, {preset}, {what}: CPU", "% of a core", values, BUDGET)
+            yield Figure(f"idle cluster of 16, {preset}, {group}: CPU", "% of a core", values, BUDGET)
         budget_s = PRESETS[preset].dead_after_ms / 1_000 + REPLACED_S
         yield Figure(
             f"{preset}: a killed worker's instance runs elsewhere", "s", (_replaced_s(crowd),), budget_s
@@ -37,19 +40,19 @@ def figures(preset: str, seconds: float) -> Iterator[Figure]:
 
 
 def _replaced_s(crowd: Crowd) -> float:
-    """From the power cut until the spare worker's application was started."""
+    """Power off a worker, and return the seconds until the application has started on the spare worker."""
 
     def runs(node: str) -> bool:
         return crowd.machines[node].path("/run/app.pid").exists()
 
     (spare,) = (node for node in crowd.workers if not runs(node))
-    begun = time.monotonic()
+    started_at = time.monotonic()
     crowd.machines[next(filter(runs, crowd.workers))].power_off()
     wait_until(lambda: runs(spare), 60, f"an instance starts on {spare}")
-    return time.monotonic() - begun
+    return time.monotonic() - started_at
 
 
 def _cpu_s(crowd: Crowd, node: str) -> float:
-    """Of the agent, without the commands that it runs."""
+    """Return the CPU seconds used by the agent of `node`, excluding its child processes."""
     stat = crowd.machines[node].path(f"/proc/{crowd.agents[node].pid()}/stat").read_text()
     return sum(map(int, stat.rpartition(")")[2].split()[11:13])) / TICKS_PER_S

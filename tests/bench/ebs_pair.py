@@ -1,7 +1,8 @@
-"""Two User-Mode Linux guests whose disks and network follow a model of EBS, in slow motion.
+"""Two User-Mode Linux guests whose disks and network follow a slowed-down model of Amazon EBS.
 
-Every delay is `scale` times longer and every limit `scale` times lower than in the model, so that latency
-limits a result and the guests' processor time does not. All rates are converted back to the model's time.
+Every delay is `scale` times longer and every throughput limit `scale` times lower than in the model, so that
+results are limited by latency and not by the guests' CPU time. All measured rates are multiplied by `scale`
+to convert them back to the model's time.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _FIO = (
     *("fio", "--name=bench", "--thread", "--direct=1", "--clocksource=clock_gettime", "--eta=never"),
     "--norandommap",
 )
-# TCP's window takes `scale` times longer to open, so it starts wide and never restarts slowly.
+# TCP slow start would take `scale` times longer, so start with large buffers and do not repeat it after idle.
 _PREPARE = """
 echo none >/sys/block/vda/queue/scheduler
 cd /proc/sys/net/ipv4
@@ -46,14 +47,14 @@ modprobe sch_netem
 
 @dataclass(frozen=True)
 class Observation:
-    """The host's view of one interval of a load."""
+    """The target's write rate and the CPU load, as measured by the host during one interval of a workload."""
 
-    target_bytes_per_s: float  # written to the target's disk, in the model's time
+    target_bytes_per_s: float  # The write rate of the target's disk, converted to the model's time.
     cpu: CpuLoad
 
 
 class EbsPair:
-    """The running guests. Their disks and network have no delay outside `modelled`."""
+    """The running source and target guests. Their disks and network are delayed only inside `modelled()`."""
 
     def __init__(self, lab: VmLab, scale: int, round_trip_s: float) -> None:
         self.lab, self.scale, self._round_trip_s = lab, scale, round_trip_s
@@ -85,12 +86,16 @@ class EbsPair:
     def measure_writes(
         self, device: str, options: str, ramp_s: int, seconds: int
     ) -> tuple[float, Observation]:
-        """Run fio for `ramp_s` and `seconds` more, and return its rate in the second interval."""
+        """Run fio for `ramp_s` plus `seconds`, and measure the interval after the ramp-up.
+
+        Return the writes per second in the model's time, and the host's observation of the same interval.
+        """
         timed = f"--time_based --runtime={ramp_s + seconds} --write_lat_log={_LOG} --per_job_logs=0"
         with ThreadPoolExecutor(1) as pool:
             fio = pool.submit(self.write, device, f"{options} {timed}")
             try:
-                observation = self.observe(self.source, ramp_s, seconds - 1)  # ends before fio does
+                # The observation must end before fio does.
+                observation = self.observe(self.source, ramp_s, seconds - 1)
             finally:
                 fio.result()
         lines = self.source.shell(f"cat {_LOG}_lat.log; rm {_LOG}_*").splitlines()
@@ -98,7 +103,9 @@ class EbsPair:
         return steady_rate(completions_s, ramp_s, ramp_s + seconds) * self.scale, observation
 
     def observe(self, written: VolumeGuest, ramp_s: float, seconds: float) -> Observation:
-        """Wait for a write to the disk of `written` and for `ramp_s` more, then observe for `seconds`."""
+        """Wait until guest `written` writes to its disk and `ramp_s` have passed, then measure for
+        `seconds`.
+        """
         before = written.data.written_bytes
         wait_until(lambda: written.data.written_bytes > before, TIMEOUT_S, f"{written.name} writes its disk")
         time.sleep(ramp_s)
@@ -116,9 +123,10 @@ class EbsPair:
 
 
 def steady_rate(completions_s: Sequence[float], start_s: float, end_s: float) -> float:
-    """Return the rate between the last completions before `start_s` and before `end_s`.
+    """Return the completions per second between the last completion before `start_s` and the last before
+    `end_s`.
 
-    In slow motion a run has few writes, and fio's own average is skewed by filling and draining the queue.
+    A slowed-down run has few writes, so fio's own average is skewed by filling and draining the queue.
     """
     first, last = (bisect_right(completions_s, time_s) - 1 for time_s in (start_s, end_s))
     assert 0 <= first < last, f"too few writes completed for a rate: {completions_s[:10]}"

@@ -1,4 +1,4 @@
-"""What was measured, set against its budget."""
+"""Benchmark results, their comparison with a performance budget, and their table and JSON formats."""
 
 from __future__ import annotations
 
@@ -12,18 +12,21 @@ HEAD = f"{'':58}{'n':>4}{'min':>9}{'median':>9}{'max':>9}{'budget':>9}"
 
 @dataclass(frozen=True)
 class Figure:
-    """One quantity, measured several times. Its budget holds if it does for all of the values."""
+    """One benchmark result: repeated measurements of a quantity, with an optional performance budget.
+
+    The result meets its budget only if every value does.
+    """
 
     what: str
-    unit: str  # such as "s", "MB", "% of a core"; "of it" for a ratio
+    unit: str  # For example "s", "MB" or "% of a core". A ratio has the unit "of it".
     values: tuple[float, ...]
-    budget: float | None = None  # None: stated for comparison only
-    where: str = ""  # where the time goes, in the middle case
-    at_least: bool = False  # the budget is the least that will do, not the most
+    budget: float | None = None  # None if the result is reported only for comparison.
+    where: str = ""  # Details for a second line, such as the median duration of each step.
+    at_least: bool = False  # Whether the budget is a lower bound instead of an upper bound.
 
     @property
     def over(self) -> bool:
-        """Whether the budget doesn't hold."""
+        """Return whether any value misses the budget."""
         if self.budget is None:
             return False
         return min(self.values) < self.budget if self.at_least else max(self.values) > self.budget
@@ -33,7 +36,7 @@ class Figure:
         return "UNDER" if self.at_least else "OVER"
 
     def line(self) -> str:
-        """One line of the table, and a second one for where the time goes."""
+        """Format the result as a table row, followed by a line of details if there are any."""
         digits = 3 if self.unit in {"s", "of it"} else 2 if self.unit.startswith("%") else 1
         numbers = "".join(
             f"{value:9.{digits}f}" for value in (min(self.values), median(self.values), max(self.values))
@@ -45,7 +48,7 @@ class Figure:
         return f"{line}\n    {self.where}" if self.where else line
 
     def as_json(self) -> dict[str, Any]:
-        """Plain values, as build/bench.json holds them."""
+        """Return the result in the format of build/bench.json."""
         return {
             "what": self.what,
             "unit": self.unit,
@@ -60,9 +63,9 @@ class Figure:
 
 
 def medians(rows: Sequence[Iterable[tuple[str, float]]]) -> str:
-    """The median of each named part over all rows, e.g. "silence 2001, ownership 3 ms"."""
-    parts: dict[str, list[float]] = {}
+    """Format the median duration of each named step over all rows, such as "silence 2001, ownership 3 ms"."""
+    durations: dict[str, list[float]] = {}
     for row in rows:
         for name, value_ms in row:
-            parts.setdefault(name, []).append(value_ms)
-    return ", ".join(f"{name} {median(values):.0f}" for name, values in parts.items()) + " ms"
+            durations.setdefault(name, []).append(value_ms)
+    return ", ".join(f"{name} {median(values):.0f}" for name, values in durations.items()) + " ms"

@@ -1,7 +1,9 @@
-"""What agents cost in clusters of more resources, hierarchies and nodes, and whether they answer at once.
+"""Measure how the cost and responsiveness of agents scale with the number of resources, hierarchies and
+nodes.
 
-Each resource is under scripts that do nothing, at the default check interval. Every node may run every
-hierarchy; more than two vote. Clusters of up to 8 nodes are real agents in namespaces, larger ones simulated.
+Every resource uses no-op scripts and the default check interval. Every node may run every hierarchy, and
+clusters of more than two nodes use majority quorum. Clusters of up to 8 nodes run real agents in namespaces;
+larger clusters are simulated.
 """
 
 from __future__ import annotations
@@ -32,21 +34,21 @@ from tests.machines.reference import RUNTIME
 from tests.machines.settings import Settings, overlay
 from tests.simulated.world import World
 
-INTERVAL_S = 10  # of checks: in so long each resource has one
-SPREAD_S = 6  # after a start the first checks wait for half an interval
+INTERVAL_S = 10  # The default check interval, in which every resource is checked once.
+SPREAD_S = 6  # After a start, the first checks are delayed by half an interval.
 ASK_EVERY_S = 0.01
-HELD_MS = 50  # budget of an answer: the event loop isn't held for longer
+HELD_MS = 50  # The budget for an API response, which bounds how long the event loop is blocked.
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 class Size(NamedTuple):
-    """Of a cluster; `resources` in all."""
+    """The dimensions of a benchmark cluster. `resources` is the total over all hierarchies."""
 
     name: str
     nodes: int = 2
     hierarchies: int = 1
     resources: int = 1
-    budget: float | None = None  # of the active agent with its scripts, % of a core
+    budget: float | None = None  # The CPU budget of the active node's agent and its scripts, in % of a core.
 
 
 QUICK = (
@@ -61,11 +63,11 @@ MORE = (
     Size("100 hierarchies", hierarchies=100, resources=100),
     Size("4 nodes", nodes=4),
 )
-SIMULATED = (8, 16, 32)  # nodes; the last takes longer than the others together, and isn't quick
+SIMULATED = (8, 16, 32)  # Node counts. `--quick` skips the last, which takes longer than the others together.
 
 
 def growth(*, quick: bool) -> Iterator[Figure]:
-    """All of it."""
+    """Measure every cluster size, real and simulated, and the rejection of an oversized configuration."""
     for size in QUICK if quick else (*QUICK, *MORE):
         with Grown(size) as cluster:
             cluster.start()
@@ -77,11 +79,13 @@ def growth(*, quick: bool) -> Iterator[Figure]:
 
 
 class Grown(PlainCluster):
-    """A cluster of that size."""
+    """A cluster of real agents with the numbers of nodes, hierarchies and resources that a `Size`
+    specifies.
+    """
 
     def __init__(self, size: Size) -> None:
         super().__init__(tuple(f"node-{number:02}" for number in range(size.nodes)))
-        self.size, self.active = size, self.nodes[0]  # where everything shall run
+        self.size, self.active = size, self.nodes[0]  # `active` is the node that should run all hierarchies.
 
     def _settings(self) -> Settings:
         quorum = "majority" if len(self.nodes) > 2 else "none"
@@ -92,17 +96,19 @@ class Grown(PlainCluster):
             hierarchies = self.api(self.active).status().hierarchies
         except ApiError:
             return False
-        return all(each.nodes[self.active].phase == "running" for each in hierarchies)
+        return all(hierarchy.nodes[self.active].phase == "running" for hierarchy in hierarchies)
 
     def move(self) -> None:
-        """Everything to the next node, at once."""
+        """Switch all hierarchies over to the second node at the same time, and wait until they are in
+        service.
+        """
         self.active = self.nodes[1]
         for number in range(self.size.hierarchies):
             self.api(self.nodes[0]).bring_in_service(f"h{number}", self.active)
         wait_until(self._is_in_service, START_S, f"everything has moved; see {self.logs}", every_s=0.5)
 
     def file_of(self, node: str) -> Callable[[str], str]:
-        """What reads the files of its agent's folder in /proc."""
+        """Return a function that reads a file from the /proc/PID directory of the agent on `node`."""
         folder = self.machines[node].path(f"/proc/{self.agents[node].pid()}")
         return lambda name: (folder / name).read_text()
 
@@ -120,27 +126,32 @@ def _hierarchies(size: Size, nodes: tuple[str, ...]) -> Settings:
 
 
 def _idle(cluster: Grown, seconds: float) -> Iterator[Figure]:
-    """Of the active agent. Questions cost too, so it is asked before its processor time is taken."""
+    """Measure the CPU use, traffic, memory and API latency of the active node's idle agent.
+
+    API requests use CPU time too, so the latency is measured before the CPU time is sampled.
+    """
     name, read = cluster.size.name, cluster.file_of(cluster.active)
-    with _asked(cluster, cluster.active) as answers_ms:
+    with _asked(cluster, cluster.active) as latencies_ms:
         time.sleep(SPREAD_S)
-    begun, (own_s, scripts_s), sent = time.monotonic(), _cpu_s(read), _sent_bytes(read)
+    started_at, (own_s, scripts_s), sent = time.monotonic(), _cpu_s(read), _sent_bytes(read)
     time.sleep(seconds)
-    took_s, (own_then_s, scripts_then_s) = time.monotonic() - begun, _cpu_s(read)
-    own, scripts = 100 * (own_then_s - own_s) / took_s, 100 * (scripts_then_s - scripts_s) / took_s
-    parts = f"the agent {own:.1f}, its scripts {scripts:.1f}"
-    yield Figure(f"{name}: CPU with the scripts", "% of a core", (own + scripts,), cluster.size.budget, parts)
+    took_s, (own_after_s, scripts_after_s) = time.monotonic() - started_at, _cpu_s(read)
+    own, scripts = 100 * (own_after_s - own_s) / took_s, 100 * (scripts_after_s - scripts_s) / took_s
+    breakdown = f"the agent {own:.1f}, its scripts {scripts:.1f}"
+    yield Figure(
+        f"{name}: CPU with the scripts", "% of a core", (own + scripts,), cluster.size.budget, breakdown
+    )
     yield Figure(f"{name}: sent", "kB a second", ((_sent_bytes(read) - sent) / took_s / 1e3,))
     yield Figure(
         f"{name}: memory (RSS)", "MB", (int(read("statm").split()[1]) * os.sysconf("SC_PAGE_SIZE") / 2**20,)
     )
-    yield Figure(f"{name}: slowest answer", "ms", (max(answers_ms),), HELD_MS)
+    yield Figure(f"{name}: slowest answer", "ms", (max(latencies_ms),), HELD_MS)
     socket = cluster.machines[cluster.active].path(f"{RUNTIME}/agent.sock")
     yield Figure(f"{name}: kage status", "ms", tuple(status_ms(socket) for _ in range(3)))
 
 
 def _moved(cluster: Grown) -> Iterator[Figure]:
-    """A switchover of everything; of the two agents together."""
+    """Measure the combined CPU time and traffic of both agents during a switchover of all hierarchies."""
     name, reads = f"{cluster.size.name}, switchover", [cluster.file_of(node) for node in cluster.nodes[:2]]
     before_s, sent = sum(_cpu_s(read)[0] for read in reads), sum(map(_sent_bytes, reads))
     cluster.move()
@@ -152,38 +163,45 @@ def _moved(cluster: Grown) -> Iterator[Figure]:
 
 @contextmanager
 def _asked(cluster: Grown, node: str) -> Iterator[list[float]]:
-    """Ask an agent again and again until the end of the block; how long each answer took, in ms."""
-    answers_ms, over, api = list[float](), Event(), cluster.api(node)
+    """Poll the API of `node` until the block exits, and yield a list that collects the response times in
+    ms.
+    """
+    latencies_ms, stop, api = list[float](), Event(), cluster.api(node)
 
     def ask() -> None:
-        while not over.wait(ASK_EVERY_S):
-            begun = time.monotonic()
+        while not stop.wait(ASK_EVERY_S):
+            started_at = time.monotonic()
             api.events(1)
-            answers_ms.append(1_000 * (time.monotonic() - begun))
+            latencies_ms.append(1_000 * (time.monotonic() - started_at))
 
     with ThreadPoolExecutor(1) as thread:
-        asking = thread.submit(ask)
+        polling = thread.submit(ask)
         try:
-            yield answers_ms
+            yield latencies_ms
         finally:
-            over.set()
-        asking.result()
+            stop.set()
+        polling.result()
 
 
 def _cpu_s(read: Callable[[str], str]) -> tuple[float, float]:
-    """Of the agent, and of the commands that it waited for."""
-    user, system, their_user, their_system = map(int, read("stat").rpartition(")")[2].split()[11:15])
-    return (user + system) / TICKS_PER_S, (their_user + their_system) / TICKS_PER_S
+    """Return the CPU seconds used by the agent itself and by the child processes that it has reaped."""
+    user, system, children_user, children_system = map(int, read("stat").rpartition(")")[2].split()[11:15])
+    return (user + system) / TICKS_PER_S, (children_user + children_system) / TICKS_PER_S
 
 
 def _sent_bytes(read: Callable[[str], str]) -> int:
-    """By its machine, on the comm paths."""
+    """Return the number of bytes that the agent's host has sent on the interfaces of the comm paths."""
     devices = (line.partition(":") for line in read("net/dev").splitlines())
     return sum(int(counts.split()[8]) for name, _, counts in devices if name.strip() in NETWORKS)
 
 
 def _simulated(count: int) -> Iterator[Figure]:
-    """Cores alone, with the simulator's own work: no datagram is sealed or sent."""
+    """Measure the per-node cost of a simulated cluster of `count` nodes at startup, when idle and in a
+    failover.
+
+    Only the agents' cores (the pure state machines) run, so no datagram is encrypted or sent. The CPU time
+    includes the simulator's own overhead.
+    """
     name, app = f"{count} nodes, simulated", HierarchyId("app")
     nodes = tuple(NodeId(f"node-{number:02}") for number in range(count))
     paths = tuple(CommPath(name=PathId(path), priority=rank) for rank, path in enumerate(NETWORKS, 1))
@@ -192,35 +210,37 @@ def _simulated(count: int) -> Iterator[Figure]:
         Cluster(name="grown", nodes=nodes, paths=paths, hierarchies=(hierarchy,), quorum=Quorum.MAJORITY),
         rules=(),
     )
-    begun_s = time.process_time()
+    cpu_start_s = time.process_time()
     world.start()
     assert world.run_until(lambda: world.in_service(app) == [nodes[0]], 60_000)
     world.run(world.grant_ms)
-    yield Figure(f"{name}: CPU of a node at the start", "s", ((time.process_time() - begun_s) / count,))
-    begun_s, heartbeats = time.process_time(), world.network.heartbeats
+    yield Figure(f"{name}: CPU of a node at the start", "s", ((time.process_time() - cpu_start_s) / count,))
+    cpu_start_s, heartbeats = time.process_time(), world.network.heartbeats
     world.run(1_000 * INTERVAL_S)
-    each = count * INTERVAL_S
-    yield Figure(f"{name}: CPU of a node", "% of a core", (100 * (time.process_time() - begun_s) / each,))
+    node_seconds = count * INTERVAL_S
     yield Figure(
-        f"{name}: heartbeats of a node", "a second", ((world.network.heartbeats - heartbeats) / each,)
+        f"{name}: CPU of a node", "% of a core", (100 * (time.process_time() - cpu_start_s) / node_seconds,)
+    )
+    yield Figure(
+        f"{name}: heartbeats of a node", "a second", ((world.network.heartbeats - heartbeats) / node_seconds,)
     )
     report = world.node(nodes[0]).state.published
     assert report is not None
     yield Figure(f"{name}: report on each", "bytes", (len(bytes(encode_report(report))),))
-    begun_s = time.process_time()
+    cpu_start_s = time.process_time()
     world.power_off(nodes[0])
     assert world.run_until(lambda: world.in_service(app) == [nodes[1]], 60_000)
-    yield Figure(f"{name}: CPU of a node in a failover", "s", ((time.process_time() - begun_s) / count,))
+    yield Figure(f"{name}: CPU of a node in a failover", "s", ((time.process_time() - cpu_start_s) / count,))
 
 
 def _refusal(size: Size) -> Figure:
-    """From the start of `kage check` to its end."""
+    """Measure how long `kage check` takes to reject a configuration that has too many resources."""
     with TemporaryDirectory() as folder:
         path = Path(folder) / "cluster.toml"
         path.write_text(overlay("", _hierarchies(size, ("a", "b"))))
         argv = [Path(sys.executable).with_name("kage"), "--config", path, "check", "--offline"]
-        begun = time.monotonic()
-        done = subprocess.run(argv, check=False, capture_output=True, text=True, timeout=60)
-        took_s = time.monotonic() - begun
-    assert "supports at most" in done.stdout + done.stderr, done
+        started_at = time.monotonic()
+        result = subprocess.run(argv, check=False, capture_output=True, text=True, timeout=60)
+        took_s = time.monotonic() - started_at
+    assert "supports at most" in result.stdout + result.stderr, result
     return Figure(f"{size.name}: refused by kage check", "s", (took_s,), 1.0)

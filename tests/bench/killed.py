@@ -1,7 +1,7 @@
-"""How long an application of ours is away that is killed.
+"""Measure how long an application that Kagemusha protects is unavailable after it is killed.
 
-The kernel tells of killed processes in the machine's first namespaces alone. So this agent runs there, on
-loopback, with control groups of its own as systemd gives them.
+The kernel reports process exits only to listeners in the host's initial namespaces. The agent therefore runs
+in those namespaces, on the loopback interface, with its own control groups as it would have under systemd.
 """
 
 from __future__ import annotations
@@ -34,25 +34,28 @@ check_interval = "{check_interval}"
 
 
 def repair_times(preset: str, check_interval: str, times: int) -> tuple[float, ...]:
-    """Seconds from the kill until the application answers again."""
+    """Kill the application `times` times, and return the seconds until it responded again after each kill."""
     with _reaping_orphans(), control_group() as groups, TemporaryDirectory() as home:
-        own = groups / "agent/cgroup.procs"
-        own.parent.mkdir()
+        agent_procs = groups / "agent/cgroup.procs"
+        agent_procs.parent.mkdir()
         with loopback(Path(home), grace="1s") as cluster:
             port = free_port()
             _configure(cluster, preset, check_interval, port)
-            program = ("sh", "-ec", 'echo $$ >"$0"; exec "$@"', f"{own}", *KAGE)
+            program = ("sh", "-ec", 'echo $$ >"$0"; exec "$@"', f"{agent_procs}", *KAGE)
             agent = cluster.start("a", program=program, **{VARIABLE: f"{groups}"})
             wait_until(lambda: agent.sees("a", "ISP"))
 
             seconds = tuple(_repair_s(cluster, port) for _ in range(times))
-        wait_until(lambda: not any(each.read_text() for each in groups.glob("**/cgroup.procs")))
+        wait_until(lambda: not any(procs.read_text() for procs in groups.glob("**/cgroup.procs")))
     return seconds
 
 
 @contextmanager
 def _reaping_orphans() -> Iterator[None]:
-    """As systemd does, at once; the first process of a container may take seconds."""
+    """Make this process a child subreaper, so that it can reap a killed application at once, as systemd does.
+
+    The init process of a container may take seconds to reap an orphan.
+    """
     kernel = ctypes.CDLL(None)
     kernel.prctl(SET_CHILD_SUBREAPER, 1)
     try:
@@ -62,7 +65,7 @@ def _reaping_orphans() -> Iterator[None]:
 
 
 def _configure(cluster: Loopback, preset: str, check_interval: str, port: int) -> None:
-    """One application, which keeps its number where `cluster` looks for those to end."""
+    """Configure a single application, whose pid file is where `cluster` looks for processes to clean up."""
     script = cluster.home / "script"
     script.write_text(application_script(port, cluster.home / "a.db"))
     text = (cluster.home / "cluster.toml").read_text().partition("[hierarchy.app.resource.db]")[0]
@@ -76,12 +79,12 @@ def _configure(cluster: Loopback, preset: str, check_interval: str, port: int) -
 
 def _repair_s(cluster: Loopback, port: int) -> float:
     wait_until(lambda: _answers(port))
-    time.sleep(1)  # the agent has looked at whom it started
-    begun, pid = time.monotonic(), cluster.daemon("a")
+    time.sleep(1)  # Give the agent time to find the process that it started.
+    started_at, pid = time.monotonic(), cluster.daemon("a")
     os.kill(pid, signal.SIGKILL)
     os.waitpid(pid, 0)
     wait_until(lambda: _answers(port))
-    return time.monotonic() - begun
+    return time.monotonic() - started_at
 
 
 def _answers(port: int) -> bool:

@@ -1,4 +1,4 @@
-"""How soon a load balancer acts on what becomes of its members."""
+"""Measure how quickly a load balancer reacts when its backends fail, hang or slow down."""
 
 from __future__ import annotations
 
@@ -31,39 +31,47 @@ from tests.kits.haproxy.conftest import Member, running
 from tests.machines.balanced import BALANCED, Members
 from tests.machines.machine import PATH, wait_until
 
-CHECK_S = 2.0  # between two of HAProxy's checks
+CHECK_S = 2.0  # The interval between HAProxy's health checks.
 WITHIN_S = 30.0
-ADAPTS_S = 120.0  # until a slow member has the least weight
+ADAPTS_S = 120.0  # The time that a slow backend needs to reach the minimum weight.
 
 
 def figures(times: int) -> Iterator[Figure]:
-    """With Debian's HAProxy, and members on loopback; the last one in the reference cluster."""
+    """Measure the load balancer's reaction to each kind of backend fault, using Debian's HAProxy.
+
+    The backends listen on the loopback interface, except in the last measurement, which uses the reference
+    cluster.
+    """
     if os.geteuid() != 0 or shutil.which("haproxy", path=PATH) is None:
-        print("members: left out; it needs root, and haproxy: `make setup-bench` as root")
+        print("members: skipped, because it requires root and haproxy. Run `make setup-bench` as root.")
         return
     with tempfile.TemporaryDirectory(prefix="kage-lb-") as name:
         folder = Path(name)
         site = Site(cluster="bench", state_dir=folder, runtime_dir=folder)
         tools = replace(usual(Runner(folder / "output")), site=site)
-        for what, measure, budget_s in (
+        for label, measure, budget_s in (
             ("a member's health page is wrong: out after", _wrong_page, 4.0),
             ("a member hangs: out after", _hang, 6.0),
             ("the last member is killed: sorry page after", _sorry, 7.0),
             ("a member is out: its idle TCP client is told after", _idle_client, 1.0),
         ):
-            yield Figure(what, "s", tuple(measure(tools) for _ in range(times)), budget_s)
+            yield Figure(label, "s", tuple(measure(tools) for _ in range(times)), budget_s)
         yield Figure("one slow member of three: p95 with dynamic weights", "of it", (_weights(tools),), 0.5)
     yield Figure("only the active balancer loses its members: moved after", "s", (_reach(),), 12.0)
 
 
 def _after(tools: Tools, fault: Callable[[], object], over: Callable[[], object] | None = None) -> float:
-    """From a fault at any moment between two checks until the member is out, or that is so."""
-    wait_until(lambda: seen(tools).members[0].answers, WITHIN_S, "the member is checked")
+    """Inject `fault` at a random time between two health checks, and return the seconds until it is detected.
+
+    The fault counts as detected when `detected()` is true or, by default, when the first backend is marked
+    down.
+    """
+    wait_until(lambda: seen(tools).members[0].answers, WITHIN_S, "the backend passes a health check")
     time.sleep(random.uniform(0, CHECK_S))
-    begun = time.monotonic()
+    started_at = time.monotonic()
     fault()
-    wait_until(over or (lambda: seen(tools).members[0].state == "down"), WITHIN_S, "it is noticed")
-    return time.monotonic() - begun
+    wait_until(over or (lambda: seen(tools).members[0].state == "down"), WITHIN_S, "the fault is detected")
+    return time.monotonic() - started_at
 
 
 def _wrong_page(tools: Tools) -> float:
@@ -96,38 +104,41 @@ def _idle_client(tools: Tools) -> float:
             socket.create_connection((at.host, at.port), timeout=WITHIN_S) as client,
         ):
             client.sendall(b"hello")
-            while (taken := member.accept()[0]).recv(5) != b"hello":
-                taken.close()  # a check
-            with closing(taken):
+            while (accepted := member.accept()[0]).recv(5) != b"hello":
+                accepted.close()  # This connection was a health check.
+            with closing(accepted):
                 _after(tools, member.close)
-                out = time.monotonic()
+                down_at = time.monotonic()
                 client.recv(1)
-                return time.monotonic() - out
+                return time.monotonic() - down_at
 
 
 def _weights(tools: Tools) -> float:
-    """Of the same with equal weights, by round-robin."""
+    """Return the p95 latency with dynamic weights divided by the p95 latency with equal round-robin weights.
+
+    One of the three backends takes 200 ms per request, and the others take 10 ms.
+    """
 
     def p95_s(at: HostPort, requests: int) -> float:
-        took = list[float]()
+        latencies_s = list[float]()
         for _ in range(requests):
-            begun = time.monotonic()
+            started_at = time.monotonic()
             ask(at)
-            took.append(time.monotonic() - begun)
-        return sorted(took)[requests * 95 // 100]
+            latencies_s.append(time.monotonic() - started_at)
+        return sorted(latencies_s)[requests * 95 // 100]
 
     async def measure(kit: HaproxyKit, at: HostPort) -> float:
         await kit.restore()
-        before_s, ends = await asyncio.to_thread(p95_s, at, 60), time.monotonic() + ADAPTS_S
-        attends = asyncio.create_task(kit.attend())
-        while time.monotonic() < ends:
+        before_s, deadline = await asyncio.to_thread(p95_s, at, 60), time.monotonic() + ADAPTS_S
+        background_task = asyncio.create_task(kit.attend())
+        while time.monotonic() < deadline:
             await asyncio.to_thread(p95_s, at, 30)
         after_s = await asyncio.to_thread(p95_s, at, 1_050)
-        attends.cancel()
+        background_task.cancel()
         return after_s / before_s
 
     with ExitStack() as stack:
-        members = tuple(str(stack.enter_context(_process(each))[0]) for each in (200, 10, 10))
+        members = tuple(str(stack.enter_context(_process(delay_ms))[0]) for delay_ms in (200, 10, 10))
         table = PoolTable(members=members, balance="round-robin", weights="dynamic", check="tcp")
         at = free_place()
         kit = HaproxyKit(HaproxyParameters(listen=(at,), pool=Pool("shop", table)), tools)
@@ -148,7 +159,9 @@ def _reach() -> float:
 
 @contextmanager
 def _process(takes_ms: int = 0) -> Iterator[tuple[HostPort, subprocess.Popen[bytes]]]:
-    """A member that answers."""
+    """Run an HTTP backend that takes `takes_ms` per request, and yield its address and process once it
+    responds.
+    """
 
     def answers() -> bool:
         with suppress(OSError):
@@ -159,7 +172,7 @@ def _process(takes_ms: int = 0) -> Iterator[tuple[HostPort, subprocess.Popen[byt
     argv = (sys.executable, "-m", "tests.machines.member", "app", at.host, str(at.port), "1000")
     with subprocess.Popen([*argv, str(takes_ms)]) as process:
         try:
-            wait_until(answers, WITHIN_S, "the member answers")
+            wait_until(answers, WITHIN_S, "the backend responds")
             yield at, process
         finally:
             process.kill()

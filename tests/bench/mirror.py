@@ -1,6 +1,6 @@
-"""The mirror's speed beside DRBD protocol C and the bare disk, on a model of EBS.
+"""Compare the write performance of the mirror with DRBD protocol C and the bare disk, on a model of EBS.
 
-docs/benchmarks.md describes the method. Each device is measured in new guests, one pair at a time.
+docs/benchmarks.md describes the method. Each device is measured in a new pair of guests, one pair at a time.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ ASYNC_SCALE, ASYNC_ROUND_TRIP_S, ASYNC_MIN_RATIO = 10, 0.010, 3.0
 SMALL_GIB, WORKING_SET_GIB, LARGE_GIB = 20, 19, 1024
 SCATTERED_WRITES, SEQUENTIAL_MIB = 1_000, 250
 BLOCK_BYTES = 4_096
-RAMP_S = 2  # for queues to fill and TCP to open its window
-BACKLOG_RAMP_S = 10  # twice the default `lag_within`
+RAMP_S = 2  # The time for queues to fill and for TCP to open its window.
+BACKLOG_RAMP_S = 10  # Twice the default `max_lag_time`.
 _RANDOM = "--rw=randwrite --bs=4k --randrepeat=0"
 _QD1, _QD32 = "--ioengine=psync", "--ioengine=libaio --iodepth=32"
 _COMMIT = f"--rw=write --bs=4k {_QD1} --fdatasync=1 --size=1g"
@@ -34,18 +34,21 @@ Device = BareDisk | Drbd | Mirror
 
 @dataclass(frozen=True)
 class Workload:
-    """A row that compares the mirror with DRBD."""
+    """A write workload on which the mirror is compared with DRBD. Each workload is one row of the result
+    table.
+    """
 
     title: str
-    fio: str | None  # None: a full copy
+    fio: str | None  # The fio options, or None to measure a full resync.
     min_ratio: float | None = None
     disk_gib: int = SMALL_GIB
     unit: str = "1/s"
-    per_write: float = 1.0  # in that unit
+    per_write: float = 1.0  # The amount of `unit` that one write per second equals.
     ramp_s: int = RAMP_S
 
 
-WORKLOADS = {  # in the order of measurement: the full copy leaves the target out of sync
+# These are measured in order, and the order matters: the full resync leaves the target out of sync.
+WORKLOADS = {
     "qd1": Workload("4 KiB random, QD1, 19 GiB", f"{_RANDOM} {_QD1} {_WORKING_SET}"),
     "qd32": Workload("4 KiB random, QD32, 19 GiB", f"{_RANDOM} {_QD32} {_WORKING_SET}", 0.8),
     "commit": Workload("append + fdatasync", _COMMIT, 0.85),
@@ -53,7 +56,7 @@ WORKLOADS = {  # in the order of measurement: the full copy leaves the target ou
         "sequential, 1 MiB, QD4", f"{_SEQUENTIAL} {_WORKING_SET}", 0.6, unit="MB/s", per_write=1.048576
     ),
     "full-copy": Workload("full copy", None, 0.4, unit="MB/s"),
-    # md blocks the submitter for a bitmap write each time, so the queue takes long to fill.
+    # md blocks the submitter for a bitmap update before each write, so the queue fills slowly.
     "cold-qd32": Workload(
         "cold 1 TiB, one submitter, QD32", f"{_RANDOM} {_QD32}", None, LARGE_GIB, ramp_s=15
     ),
@@ -63,7 +66,7 @@ ROWS = (*WORKLOADS, "async", "rejoin")
 
 
 def figures(rows: Sequence[str], seconds: int) -> Iterator[Figure]:
-    """Measure the named rows, each cell for `seconds`."""
+    """Measure the named rows of the result table, running each workload on each device for `seconds`."""
     try:
         _require_tools()
     except image.NotBuilt as reason:
@@ -100,8 +103,8 @@ def _compare_devices(workloads: Sequence[Workload], disk_gib: int, seconds: int)
                 _warm_up(device)
             for workload in workloads:
                 if workload.fio is not None:
-                    rate, seen = _measure_writes(device, workload.fio, workload.ramp_s, seconds)
-                    cells[workload][device.name] = Cell(rate * workload.per_write, seen.cpu)
+                    rate, observation = _measure_writes(device, workload.fio, workload.ramp_s, seconds)
+                    cells[workload][device.name] = Cell(rate * workload.per_write, observation.cpu)
                 elif not isinstance(device, BareDisk):
                     cells[workload][device.name] = _measure_copy(device, seconds)
     return [
@@ -111,7 +114,9 @@ def _compare_devices(workloads: Sequence[Workload], disk_gib: int, seconds: int)
 
 
 def _warm_up(device: Device) -> None:
-    """Write to each tracked region of the working set: a steady load keeps all of them active."""
+    """Write once to each region of the working set that `device` tracks, to activate it as a steady load
+    would.
+    """
     if device.region_bytes:
         regions = -(-(WORKING_SET_GIB << 30) // device.region_bytes)
         stride = f"--rw=write:{device.region_bytes - BLOCK_BYTES} --io_size={regions * BLOCK_BYTES}"
@@ -127,24 +132,31 @@ def _measure_writes(device: Device, options: str, ramp_s: int, seconds: int) -> 
 
 def _measure_copy(device: Drbd | Mirror, seconds: int) -> Cell:
     with device.full_copy():
-        seen = device.pair.observe(device.pair.target, 2 * RAMP_S, 2 * seconds)  # a copy comes in bursts
-    return Cell(seen.target_bytes_per_s / 1e6, seen.cpu)
+        # A resync writes in bursts, so observe it for twice as long.
+        observation = device.pair.observe(device.pair.target, 2 * RAMP_S, 2 * seconds)
+    return Cell(observation.target_bytes_per_s / 1e6, observation.cpu)
 
 
 def _compare_modes(seconds: int) -> Comparison:
     cells = {}
     for mode, ramp_s in (("sync", RAMP_S), ("async", BACKLOG_RAMP_S)):
         with ebs_pair(SMALL_GIB, ASYNC_SCALE, ASYNC_ROUND_TRIP_S) as pair:
-            acknowledged, seen = _measure_writes(Mirror(pair, mode=mode), _COMMIT, ramp_s, seconds)
-        # A backlog that still grows must not count as speed.
-        replicated = seen.target_bytes_per_s / BLOCK_BYTES
-        cells[mode] = Cell(min(acknowledged, replicated) if mode == "async" else acknowledged, seen.cpu)
+            acknowledged, observation = _measure_writes(Mirror(pair, mode=mode), _COMMIT, ramp_s, seconds)
+        # Writes that only add to the backlog must not count as throughput.
+        replicated = observation.target_bytes_per_s / BLOCK_BYTES
+        cells[mode] = Cell(
+            min(acknowledged, replicated) if mode == "async" else acknowledged, observation.cpu
+        )
     title = f"append + fdatasync, {ASYNC_ROUND_TRIP_S * 1e3:.0f} ms round trip"
     return Comparison(title, "1/s", cells, "async", "sync", ASYNC_MIN_RATIO)
 
 
 def _rejoin_cost(**parameters: int) -> Iterator[Figure]:
-    """Write without the target to two separate areas, and report by how much each enlarges the rejoin."""
+    """Measure how much data sequential and scattered writes add to the next resync while the target is
+    paused.
+
+    The two write patterns use separate areas of the disk.
+    """
     sequential = f"{_SEQUENTIAL} --offset={WORKING_SET_GIB}g --size={SEQUENTIAL_MIB}m"
     scattered = f"--rw=randwrite --bs=4k {_QD32} {_WORKING_SET} --io_size={SCATTERED_WRITES * BLOCK_BYTES}"
     patterns = {

@@ -1,4 +1,4 @@
-"""The results of the mirror's benchmark, as figures and as a Markdown table for docs/benchmarks.md."""
+"""Results of the mirror benchmark, as `Figure` objects and as a Markdown table for docs/benchmarks.md."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ class Cell:
 
 @dataclass(frozen=True)
 class Comparison:
-    """One workload on several devices. `subject` and `baseline` are keys of `cells`."""
+    """The rates of one workload on several devices. `subject` and `baseline` are the keys of `cells` to
+    compare.
+    """
 
     title: str
     unit: str
@@ -33,7 +35,7 @@ class Comparison:
 
     @property
     def ratio(self) -> float:
-        """The subject's rate as a multiple of the baseline's."""
+        """Return the subject's rate divided by the baseline's rate."""
         return self.cells[self.subject].rate / self.cells[self.baseline].rate
 
     def figures(self) -> Iterator[Figure]:
@@ -45,7 +47,7 @@ class Comparison:
 
 
 def markdown(rows: Sequence[Comparison]) -> str:
-    """Format comparisons that have the same subject and baseline."""
+    """Format comparisons as a Markdown table. All of them must have the same subject and baseline."""
     names = list(dict.fromkeys(name for row in rows for name in row.cells))
     head = ["workload", "unit", *names, f"{rows[0].subject} / {rows[0].baseline}", "budget"]
     lines = [head, ["---"] * len(head)]

@@ -1,4 +1,4 @@
-"""What a client sees when the active node dies, and when an operator moves the service."""
+"""Measure the outage that a client observes during a failover and during a switchover."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from tests.machines.client import Client, now_s
 from tests.machines.lab import EXAMPLE, HIERARCHY, NODES, PORT, ClusterLab
 from tests.machines.settings import Settings
 
-CALM_S = 0.5  # how long the client must have been served before and after a measurement
+CALM_S = 0.5  # How long the client must be served before and after each measurement.
 WITHIN_S = 30.0
-VOTES_AGAIN_S = 3.0  # until a node that is back does, the owner counts as alone: see `arbiter_silence`
+# The time for a restarted node to vote again. Until then the owner counts as alone; see `arbiter_silence`.
+VOTES_AGAIN_S = 3.0
 RESOURCE = f"hierarchy.{HIERARCHY}.resource"
 ADDRESS_AND_ROUTE: Settings = {
     f"{RESOURCE}.cyss_cbgrn": None,
@@ -25,33 +26,44 @@ ENGINE = ("python3", "-BES", str(EXAMPLE / "apps/cyde.py"), "start", str(PORT), 
 
 
 def outages(preset: str, times: int) -> Iterator[Figure]:
-    """The demo's hierarchy, each move from whichever node is active to the other."""
+    """Measure switchovers and failovers of the demo's hierarchy, each from the active node to the other
+    one.
+    """
     with ClusterLab({"cluster.preset": preset}) as lab:
         client = _started(lab)
-        seen = [_switchover(lab, client) for _ in range(times)]
-        yield _figure(f"switchover, {preset}", seen, 0.3)
-        seen = [_failover(lab, client) for _ in range(times)]
-        yield _figure(f"failover after a power cut, {preset}", seen, {"balanced": 2.4, "fast": 0.6}[preset])
+        samples = [_switchover(lab, client) for _ in range(times)]
+        yield _figure(f"switchover, {preset}", samples, 0.3)
+        samples = [_failover(lab, client) for _ in range(times)]
+        yield _figure(
+            f"failover after a power cut, {preset}", samples, {"balanced": 2.4, "fast": 0.6}[preset]
+        )
 
 
 def address_and_route(times: int) -> Iterator[Figure]:
-    """Switchovers of an address and a route alone; an application runs on both nodes all the time."""
+    """Measure switchovers of only an IP address and a route, with the application always running on both
+    nodes.
+    """
     with ClusterLab(ADDRESS_AND_ROUTE) as lab:
         client = _started(lab, ENGINE)
-        seen = [_switchover(lab, client) for _ in range(times)]
-        yield _figure("switchover of address and route only, balanced", seen, 0.05)
+        samples = [_switchover(lab, client) for _ in range(times)]
+        yield _figure("switchover of address and route only, balanced", samples, 0.05)
 
 
 def address_beside_route(times: int) -> Iterator[Figure]:
-    """The same, when neither of the two waits for the other; for comparison."""
+    """Measure switchovers of an IP address and a route that do not depend on each other.
+
+    The result has no budget. It is reported for comparison with `address_and_route`.
+    """
     with ClusterLab({**ADDRESS_AND_ROUTE, f"{RESOURCE}.ip-vip.depends_on": []}) as lab:
         client = _started(lab, ENGINE)
-        seen = [_switchover(lab, client) for _ in range(times)]
-        yield _figure("the same, address beside route", seen, None)
+        samples = [_switchover(lab, client) for _ in range(times)]
+        yield _figure("the same, address beside route", samples, None)
 
 
 def removal(times: int) -> Iterator[Figure]:
-    """How long `remove` of address and route takes on a node without any network."""
+    """Measure how long it takes to remove an IP address and a route on a node that has no network
+    connectivity.
+    """
     with ClusterLab({**ADDRESS_AND_ROUTE, "cluster.startup_grace": "1s"}) as lab:
         lab.start("db-01")
         seconds = []
@@ -78,45 +90,49 @@ def _started(lab: ClusterLab, application: tuple[str, ...] | None = None) -> Cli
 
 
 def _ready(lab: ClusterLab, client: Client) -> None:
-    """Both nodes could take it, and the client is served."""
+    """Wait until both nodes are eligible, all comm paths are up and the client is being served."""
     lab.wait_until(
         lambda: (
-            all(on.eligible for node in NODES for on in lab.hierarchy(node).nodes.values())
-            and all(each.comm == "up" for node in NODES for each in lab.status(node).nodes)
+            all(status.eligible for node in NODES for status in lab.hierarchy(node).nodes.values())
+            and all(peer.comm == "up" for node in NODES for peer in lab.status(node).nodes)
         ),
         WITHIN_S,
-        "both nodes are fit to run it",
+        "both nodes are eligible to run the hierarchy",
     )
-    calm = now_s() + CALM_S
-    lab.wait_until(lambda: client.working_since(calm), WITHIN_S, "the client is served")
+    stable_at = now_s() + CALM_S
+    lab.wait_until(lambda: client.working_since(stable_at), WITHIN_S, "the client is served")
 
 
 def _failover(lab: ClusterLab, client: Client) -> tuple[float, TimelineReport]:
     active, standby = _roles(lab)
     since = now_s()
     lab.power_off(active)
-    seen = _after(lab, client, since, standby)
+    sample = _after(lab, client, since, standby)
     lab.start(active)
     _ready(lab, client)
     time.sleep(VOTES_AGAIN_S)
-    return seen
+    return sample
 
 
 def _switchover(lab: ClusterLab, client: Client) -> tuple[float, TimelineReport]:
     active, standby = _roles(lab)
     since = now_s()
     lab.api(active).bring_in_service(HIERARCHY, standby)
-    seen = _after(lab, client, since, standby)
+    sample = _after(lab, client, since, standby)
     _ready(lab, client)
-    return seen
+    return sample
 
 
 def _after(lab: ClusterLab, client: Client, since: float, new: str) -> tuple[float, TimelineReport]:
-    """The longest gap from `since` until the client has been served for a while."""
+    """Wait until node `new_owner` serves the client steadily, and return the longest outage and the move's
+    timeline.
+
+    Only outages after the time `since` count.
+    """
     lab.wait_in_service(new)
-    calm = now_s() + CALM_S
-    lab.wait_until(lambda: client.working_since(calm), WITHIN_S, "the client is served again")
-    return client.outage_s(since, calm), lab.timelines(new)[0]
+    stable_at = now_s() + CALM_S
+    lab.wait_until(lambda: client.working_since(stable_at), WITHIN_S, "the client is served again")
+    return client.outage_s(since, stable_at), lab.timelines(new)[0]
 
 
 def _roles(lab: ClusterLab) -> tuple[str, str]:

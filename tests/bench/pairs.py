@@ -1,7 +1,8 @@
-"""Two nodes that share an address and an application, whichever cluster manages them.
+"""Two-node clusters with a virtual IP address and an application, for comparing cluster managers.
 
-The nodes of the lab get a third network, on which the client is. Two engines answer there: one runs on both
-nodes whatever the cluster does, and shows where the address is; the other is the protected application.
+The lab's nodes get a third network, which the client uses. Two instances of the demo's database engine listen
+on it. One always runs on both nodes, so it shows which node has the address. The other is the protected
+application.
 """
 
 from __future__ import annotations
@@ -20,18 +21,19 @@ from tests.machines.settings import Settings
 
 ADDRESS, DEVICE, CLIENT = f"{VIRTUAL_ADDRESS}/24", "eth2", "10.1.0.1"
 ADDRESS_PORT, APPLICATION_PORT = 3771, 3770
-APPLICATION = (
-    "/mnt/disk/application"  # its script: for the kit `generic`, for keepalived, and as an init script
-)
+# The application's control script, used by the `generic` kit, by keepalived and as an LSB init script.
+APPLICATION = "/mnt/disk/application"
 ENGINE = f"python3 -BES {EXAMPLE}/apps/cyde.py start"
-RUNNING = Path("/run/application")  # its process number
-ITS_OWN = {"python3", "sh"}  # what runs on a node for the bench: engines, and what stands for systemd
+RUNNING = Path("/run/application")  # The application's pid file.
+ITS_OWN = {"python3", "sh"}  # Processes of the benchmark itself: the engines and the substitute for systemd.
 CALM_S, WITHIN_S = 0.5, 60.0
 TICKS_PER_S, PAGE_BYTES = os.sysconf("SC_CLK_TCK"), os.sysconf("SC_PAGE_SIZE")
 
 
 def application_script(port: int, running: Path) -> str:
-    """Starts, stops and checks the application, whose process number is in the file `running`."""
+    """Return a shell script that starts, stops and checks the application, whose pid is stored in
+    `pid_file`.
+    """
     return f"""#!/bin/sh
 alive() {{ read -r pid <{running} && kill -0 "$pid"; }} 2>/dev/null
 case ${{KAGE_ACTION:-$1}} in
@@ -45,12 +47,14 @@ esac
 
 
 def protected(check_interval: str | None) -> Settings:
-    """The resources of ours: the address, and the application on it."""
+    """Return Kagemusha's resource settings for the virtual IP address and the application that depends on
+    it.
+    """
     application = {
         "kit": "generic",
         "id": "application",
         "depends_on": ["address"],
-        "max_recoveries": 1_000,  # the bench ends it more often than the default lets pass
+        "max_recoveries": 1_000,  # The benchmark kills the application more often than the default allows.
         **dict.fromkeys(("restore", "remove", "quick_check", "recover"), APPLICATION),
         **({"check_interval": check_interval} if check_interval else {}),
     }
@@ -59,30 +63,30 @@ def protected(check_interval: str | None) -> Settings:
 
 
 class Pair(ClusterLab):
-    """A cluster of two nodes, by its name and its setting."""
+    """Base class for a two-node cluster under one cluster manager. `name` and `setting` label its results."""
 
     def __init__(self, name: str, setting: str, settings: Settings | None = None) -> None:
         super().__init__(settings)
         self.title = f"{name}, {setting}"
 
-    # What each cluster does in its own way
+    # Operations that each cluster manager implements differently
 
     @abstractmethod
     def begin(self, node: str) -> None:
-        """Start its daemons on a node that has just booted."""
+        """Start the cluster manager's daemons on a node that has just booted."""
 
     @abstractmethod
     def whole(self, active: str, standby: str) -> bool:
-        """Whether the standby could take over at once."""
+        """Return whether the standby could take over immediately."""
 
     @abstractmethod
     def move(self, active: str, standby: str) -> None:
-        """Have the address and the application on the standby."""
+        """Switch the address and the application over from the active node to the standby."""
 
     def mend(self, node: str) -> None:
-        """Make a node that lives fit again, after a move or the application's end."""
+        """Make a running node eligible again after a switchover or after its application was killed."""
 
-    # What is the same for all
+    # Operations that all cluster managers share
 
     def _build(self) -> None:
         super()._build()
@@ -91,7 +95,9 @@ class Pair(ClusterLab):
         self.vpc.run("ip", "link", "set", "lan", "up")
 
     def start(self, *nodes: str) -> None:
-        """Boot machines with all that runs there."""
+        """Boot the nodes, connect them to the client's network, and start the address probe and the cluster
+        manager.
+        """
         self.boot(*nodes)
         for number, name in enumerate(NODES, start=11):
             if name in (nodes or NODES):
@@ -107,51 +113,60 @@ class Pair(ClusterLab):
                 self.begin(name)
 
     def start_anew(self, node: str) -> None:
-        """Cut its power, and start it."""
+        """Power off `node` and start it again."""
         self.power_off(node)
         self.start(node)
 
     def roles(self) -> tuple[str, str]:
-        """The active node and the standby, once all is well."""
+        """Wait until the cluster is healthy, and return the active node and the standby.
+
+        A node that has self-fenced is restarted.
+        """
         found = list[tuple[str, str]]()
 
         def settled() -> bool:
             for node in NODES:
                 if not self.machines[node].on:
-                    print(f"    {self.title}: {node} ended itself, and starts again", flush=True)
+                    print(f"    {self.title}: {node} self-fenced; restarting it", flush=True)
                     self.start_anew(node)
-            found[:] = [each for each in (NODES, NODES[::-1]) if self.has_address(each[0])]
+            found[:] = [order for order in (NODES, NODES[::-1]) if self.has_address(order[0])]
             return len(found) == 1 and self.whole(*found[0])
 
-        self.wait_until(settled, 2 * WITHIN_S, f"{self.title}: both nodes are fit")
+        self.wait_until(settled, 2 * WITHIN_S, f"{self.title}: both nodes are healthy")
         return found[0]
 
     def has_address(self, node: str) -> bool:
-        """Whether a node, dead or alive, has the shared address."""
-        told = self.machines[node].run("ip", "address", "show", "dev", DEVICE, check=False)
-        return VIRTUAL_ADDRESS in told
+        """Return whether the virtual IP address is configured on `node`, even if the node has failed."""
+        output = self.machines[node].run("ip", "address", "show", "dev", DEVICE, check=False)
+        return VIRTUAL_ADDRESS in output
 
     def cut_off(self, active: str, _standby: str) -> None:
-        """Pull all cables of the active node."""
+        """Disconnect the active node from all networks."""
         ports = (f"{active}-eth0.p", f"{active}-eth1.p", f"{active}-lan")
         self.vpc.run("ip", "-batch", "-", stdin="".join(f"link set {port} down\n" for port in ports))
 
     def kill_all(self, active: str, _standby: str) -> None:
-        """End all processes of the active node; its kernel goes on, and answers for the address."""
-        self.machines[active].freeze()  # so that none sees another end, and says goodbye
+        """Kill all processes of the active node. Its kernel keeps running and still responds on the
+        address.
+        """
+        # Freeze first, so that no process sees another one exit and notifies the peer.
+        self.machines[active].freeze()
         for pid in self.machines[active].processes():
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 
     def kill_application(self, active: str, _standby: str) -> None:
-        """End the application alone."""
+        """Kill only the application on the active node."""
         self.machines[active].run("sh", "-c", f"kill -9 $(cat {RUNNING})")
 
     def costs(self, node: str) -> tuple[float, float]:
-        """Of the cluster's processes there: seconds of CPU, with their commands', and MB of memory (RSS)."""
+        """Return the CPU seconds and the resident memory in MB of the cluster manager's processes on `node`.
+
+        The CPU time includes the child processes that they have reaped.
+        """
         cpu_s = memory_mb = 0.0
         for pid in self.machines[node].processes():
-            with suppress(FileNotFoundError, ProcessLookupError):  # it has ended
+            with suppress(FileNotFoundError, ProcessLookupError):  # The process may have exited.
                 name, _, rest = Path(f"/proc/{pid}/stat").read_text().partition("(")[2].rpartition(")")
                 if name not in ITS_OWN:
                     fields = rest.split()
@@ -160,7 +175,9 @@ class Pair(ClusterLab):
         return cpu_s, memory_mb
 
     def outage_s(self, port: int, harm: Callable[[str, str], None]) -> float:
-        """The longest time for which a client isn't answered, from the harm until it is served steadily."""
+        """Inject `fault`, and return the longest time without a response on `port` until service is stable
+        again.
+        """
         active, standby = self.roles()
         client = Client(self.vpc, VIRTUAL_ADDRESS, port, (CLIENT,))
         self._served(client)
@@ -173,18 +190,20 @@ class Pair(ClusterLab):
         return outage
 
     def _served(self, client: Client) -> float:
-        """Until when the client was answered for a while."""
-        begun = now_s()
-        wait_until(lambda: client.working_since(begun), WITHIN_S, f"{self.title}: the client is served")
-        calm = now_s() + CALM_S
+        """Wait until the client has been served for `STABLE_S`, and return the time at which that period
+        ended.
+        """
+        started_at = now_s()
+        wait_until(lambda: client.working_since(started_at), WITHIN_S, f"{self.title}: the client is served")
+        stable_at = now_s() + CALM_S
         wait_until(
-            lambda: client.working_since(calm), WITHIN_S, f"{self.title}: the client is served steadily"
+            lambda: client.working_since(stable_at), WITHIN_S, f"{self.title}: the client is served steadily"
         )
-        return calm
+        return stable_at
 
 
 class Kagemusha(Pair):
-    """Ours, with an arbiter as the third vote."""
+    """A two-node Kagemusha cluster with an arbiter as the third vote."""
 
     def __init__(self, preset: str, resources: Settings, more: Settings | None = None) -> None:
         hierarchy = {f"hierarchy.{HIERARCHY}.resource": resources}
@@ -192,22 +211,25 @@ class Kagemusha(Pair):
 
     def _build(self) -> None:
         super()._build()
-        for pid in self.vpc.processes():  # AWS isn't slower because this machine is busy
+        # Use real-time priority, so that load on the host does not slow down the AWS test server.
+        for pid in self.vpc.processes():
             for thread in Path(f"/proc/{pid}/task").iterdir():
                 os.sched_setscheduler(int(thread.name), os.SCHED_RR, os.sched_param(20))
 
     def begin(self, node: str) -> None:
-        """Its agent, which can't reset this machine."""
+        """Start the agent on `node`. The agent cannot reset the host that runs the benchmark."""
         self.agents[node].start()
 
     def whole(self, active: str, standby: str) -> bool:
-        """As both see it."""
+        """Return whether the hierarchy is in service, and both nodes see an eligible standby and all comm
+        paths up.
+        """
         return (
             self.in_service(active)
             and all(self.hierarchy(node).nodes[standby].eligible for node in NODES)
-            and all(each.comm == "up" for node in NODES for each in self.status(node).nodes)
+            and all(peer.comm == "up" for node in NODES for peer in self.status(node).nodes)
         )
 
     def move(self, active: str, standby: str) -> None:
-        """`kage in-service`."""
+        """Request a switchover to the standby, as `kage in-service` does."""
         self.api(active).bring_in_service(HIERARCHY, standby)

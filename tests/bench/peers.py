@@ -1,6 +1,6 @@
-"""Kagemusha beside keepalived and Pacemaker: the same is done to each in turn, and the same client looks on.
+"""Compare Kagemusha with keepalived and Pacemaker, using the same faults and the same client for each.
 
-While one is measured nothing happens to the others: nodes start again between the rounds.
+The clusters are measured one at a time while the others are idle. Failed nodes are restarted between rounds.
 """
 
 from __future__ import annotations
@@ -20,12 +20,14 @@ from tests.docs import beside
 from tests.machines.lab import NODES
 from tests.machines.machine import PATH, PROJECT
 
-SETTLE_S = 3.0  # by then ours has told the arbiter that it needs its vote no more
+SETTLE_S = 3.0  # The time that Kagemusha needs to report to the arbiter that its vote is no longer required.
 
 
 @dataclass(frozen=True)
 class Harm:
-    """What is done to the active node, and which of its two services the client asks."""
+    """A fault or switchover to inject on the active node, and the port on which the client measures the
+    outage.
+    """
 
     what: str
     done_by: Callable[[Pair], Callable[[str, str], None]]
@@ -44,34 +46,34 @@ HARMS = (
 
 
 def figures(times: int, idle_s: float) -> Iterator[Figure]:
-    """Each cluster at its default and at its fastest sane setting."""
-    lacking = [each for each in PROGRAMS if shutil.which(each, path=PATH) is None]
-    if os.geteuid() != 0 or lacking:
-        print(f"peers: left out; it needs root, and {', '.join(PROGRAMS)}: `make setup-bench` as root")
+    """Measure each cluster manager with its default timing and with its fastest practical timing."""
+    missing = [program for program in PROGRAMS if shutil.which(program, path=PATH) is None]
+    if os.geteuid() != 0 or missing:
+        print(f"peers: skipped; it requires root and {', '.join(PROGRAMS)}. Run `make setup-bench` as root.")
         return
-    seen = list[Figure]()
+    results = list[Figure]()
     for figure in _figures(times, idle_s):
-        seen.append(figure)
+        results.append(figure)
         yield figure
     (PROJECT / "build").mkdir(exist_ok=True)
-    (PROJECT / "build/peers.svg").write_text(beside.draw(seen))
-    print(f"\nFor docs/comparison.md, with build/peers.svg as docs/peers.svg:\n\n{beside.table(seen)}\n")
+    (PROJECT / "build/peers.svg").write_text(beside.draw(results))
+    print(f"\nFor docs/comparison.md, with build/peers.svg as docs/peers.svg:\n\n{beside.table(results)}\n")
 
 
 def _figures(times: int, idle_s: float) -> Iterator[Figure]:
     with ExitStack() as stack:
-        pairs = [stack.enter_context(each) for each in _pairs()]
+        pairs = [stack.enter_context(pair) for pair in _pairs()]
         for pair in pairs:
             pair.start()
             pair.roles()
         time.sleep(SETTLE_S)
         yield from _idle(pairs, idle_s)
-        for harm in HARMS:
-            # In namespaces the kernel doesn't tell our agent of killed processes: see `repair_times`.
-            sufferers = [each for each in pairs if harm.what != KILLED or not isinstance(each, Kagemusha)]
-            outages_s = [_round(sufferers, harm) for _ in range(times)]
-            for pair, values in zip(sufferers, zip(*outages_s, strict=True), strict=True):
-                yield Figure(f"{pair.title}: {harm.what}", "s", values)
+        for scenario in HARMS:
+            # Inside namespaces the agent receives no process exit events, so `recovery_times` measures that.
+            affected = [pair for pair in pairs if scenario.what != KILLED or not isinstance(pair, Kagemusha)]
+            outages_s = [_round(affected, scenario) for _ in range(times)]
+            for pair, values in zip(affected, zip(*outages_s, strict=True), strict=True):
+                yield Figure(f"{pair.title}: {scenario.what}", "s", values)
     for preset, check_interval in (("balanced", "10s"), ("fast", "1s")):
         yield Figure(f"Kagemusha, {preset}: {KILLED}", "s", repair_times(preset, check_interval, times))
 
@@ -86,7 +88,9 @@ def _pairs() -> Iterator[Pair]:
 
 
 def _round(pairs: list[Pair], harm: Harm) -> list[float]:
-    """The outage of each, one after the other; then all are made whole."""
+    """Inject `scenario` into each cluster in turn, restore all clusters to health, and return their
+    outages.
+    """
     actives, outages_s = [], []
     for pair in pairs:
         actives.append(pair.roles()[0])
@@ -97,7 +101,7 @@ def _round(pairs: list[Pair], harm: Harm) -> list[float]:
         else:
             pair.mend(node)
         if isinstance(pair, Kagemusha):
-            pair.roles()  # before the others need the processors
+            pair.roles()  # Let Kagemusha settle before the other clusters compete for CPU time.
     for pair in pairs:
         pair.roles()
     time.sleep(SETTLE_S)
@@ -105,11 +109,13 @@ def _round(pairs: list[Pair], harm: Harm) -> list[float]:
 
 
 def _idle(pairs: list[Pair], seconds: float) -> Iterator[Figure]:
-    """What each costs both its nodes while nothing happens; no client asks."""
-    begun, before = time.monotonic(), [[pair.costs(node) for node in NODES] for pair in pairs]
+    """Measure the CPU and memory use of each cluster manager on both nodes, without faults or client
+    requests.
+    """
+    started_at, before = time.monotonic(), [[pair.costs(node) for node in NODES] for pair in pairs]
     time.sleep(seconds)
     for pair, nodes in zip(pairs, before, strict=True):
-        after, passed_s = [pair.costs(node) for node in NODES], time.monotonic() - begun
-        cpu = (100 * (now[0] - then[0]) / passed_s for now, then in zip(after, nodes, strict=True))
+        after, elapsed_s = [pair.costs(node) for node in NODES], time.monotonic() - started_at
+        cpu = (100 * (now[0] - then[0]) / elapsed_s for now, then in zip(after, nodes, strict=True))
         yield Figure(f"{pair.title}: CPU when idle", "% of a core", tuple(cpu))
         yield Figure(f"{pair.title}: memory", "MB", tuple(memory_mb for _, memory_mb in after))

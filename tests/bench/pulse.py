@@ -1,8 +1,9 @@
-"""Writes down when heartbeats pass by: `python -m tests.bench.pulse FILE INTERFACE PORT`, until it is ended.
+"""Record heartbeat timestamps until terminated: `python -m tests.bench.pulse FILE INTERFACE PORT`.
 
-One line for each datagram that comes in from the machine behind INTERFACE: the kernel's own timestamp in
-nanoseconds, so that a reader that is kept from its core adds nothing; and one line `stall NS MS` whenever
-this process, which asks for real-time priority, itself slept STALL_MS longer than it wanted to.
+For each UDP datagram to PORT that arrives on INTERFACE, one line with the kernel's timestamp in nanoseconds
+is appended to FILE. Using the kernel's timestamp keeps this process's own scheduling delays out of the
+result. The process requests real-time priority, and appends a line `stall NS MS` whenever it wakes up more
+than `STALL_MS` late.
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ NAP_S, STALL_MS = 0.01, 50
 
 
 def main() -> None:
-    """Until it is killed; each line is written at once."""
+    """Capture heartbeats until the process is killed. The output is line-buffered, so a kill loses
+    nothing.
+    """
     path, interface, port = Path(sys.argv[1]), sys.argv[2], int(sys.argv[3])
     with suppress(PermissionError):
         os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(2))
@@ -34,9 +37,9 @@ def main() -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8 << 20)
         sock.setsockopt(socket.SOL_SOCKET, _TIMESTAMPNS, 1)
         while True:
-            begun = time.monotonic()
+            started_at = time.monotonic()
             readable, _, _ = select.select([sock], [], [], NAP_S)
-            late_ms = (time.monotonic() - begun - NAP_S) * 1_000
+            late_ms = (time.monotonic() - started_at - NAP_S) * 1_000
             if late_ms > STALL_MS:
                 out.write(f"stall {time.time_ns()} {late_ms:.0f}\n")
             if readable:
@@ -51,8 +54,8 @@ def _read(sock: socket.socket, port: int, write: object) -> None:
         return
     if int.from_bytes(packet[header_bytes + 2 : header_bytes + 4], "big") != port:
         return
-    for level, what, data in ancillary:
-        if (level, what) == (socket.SOL_SOCKET, _TIMESTAMPNS):
+    for level, kind, data in ancillary:
+        if (level, kind) == (socket.SOL_SOCKET, _TIMESTAMPNS):
             seconds, nanoseconds = struct.unpack("qq", data)
             assert callable(write)
             write(f"{seconds * 1_000_000_000 + nanoseconds}\n")

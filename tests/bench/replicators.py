@@ -11,9 +11,9 @@ from tests.lab.lab import ADDRESSES, NODES
 from tests.lab.leg_images import read_image
 from tests.lab.mirror_lab import MirrorLab
 
-_DEAD_AFTER_MS = 2_000  # of the default preset
-_SAFE_MODE_DELAY_S = 0.2  # after this idle time md marks the array as clean
-# The largest activity log, no limit on the resync rate, and timeouts that outlast the slow motion.
+_DEAD_AFTER_MS = 2_000  # The value of the default preset.
+_SAFE_MODE_DELAY_S = 0.2  # The idle time after which md marks the array as clean.
+# Use the largest activity log, no resync rate limit, and timeouts long enough for the slowed-down model.
 _DRBD_CONF = f"""
 global {{ usage-count no; }}
 resource bench {{
@@ -32,7 +32,7 @@ class BareDisk:
     """The source's disk without replication."""
 
     name, device = "bare disk", DISK
-    region_bytes = 0  # the unit in which writes are tracked; 0: they are not
+    region_bytes = 0  # The granularity at which writes are tracked, or 0 if they are not tracked.
 
     def __init__(self, pair: EbsPair) -> None:
         self.pair = pair
@@ -45,7 +45,7 @@ class Drbd:
     """The kernel's DRBD with protocol C, unencrypted."""
 
     name, device = "DRBD", "/dev/drbd0"
-    region_bytes = 4 << 20  # an extent of the activity log
+    region_bytes = 4 << 20  # The size of one extent of the activity log.
 
     def __init__(self, pair: EbsPair) -> None:
         self.pair = pair
@@ -63,7 +63,7 @@ class Drbd:
 
     @contextmanager
     def full_copy(self) -> Iterator[None]:
-        """Copy the whole disk to the target under the model."""
+        """Start a full resync to the target, and apply the EBS model for the duration of the block."""
         with self.pair.modelled():
             self.pair.source.run("drbdadm", "invalidate-remote", "bench", within_s=TIMEOUT_S)
             yield
@@ -90,15 +90,16 @@ class Mirror:
 
     @contextmanager
     def full_copy(self) -> Iterator[None]:
-        """Copy the whole disk to the target under the model, with the kit's speed limits scaled.
+        """Start a full resync to the target, and apply the EBS model and scaled speed limits during the
+        block.
 
-        The copy starts without the model, because the handshake's timeouts cannot be scaled. It is then
-        interrupted once, so that md's throttle forgets the speed of that start.
+        The resync starts without the model, because the handshake's timeouts cannot be scaled. It is then
+        interrupted once, so that md's throttle discards the speed that it measured at the start.
         """
         self.kit.control(SOURCE, "full-resync", node=TARGET)
         self.kit.wait_leg(SOURCE, "copying")
         self._in_sysfs("echo frozen >sync_action")
-        self._scale_timers()  # a full copy has a new bitmap
+        self._scale_timers()  # A full resync creates a new bitmap, whose timers are not scaled yet.
         for limit in ("sync_speed_min", "sync_speed_max"):
             kib_per_s = int(self._in_sysfs(f"cat {limit}").split()[0])
             self._in_sysfs(f"echo {max(1, kib_per_s // self.pair.scale)} >{limit}")
@@ -112,7 +113,9 @@ class Mirror:
         self.kit.wait_leg(SOURCE, "paused")
 
     def dirty_bytes(self) -> int:
-        """Return the size of the chunks that the source's bitmap marks, which a rejoin copies."""
+        """Return the total size of the dirty chunks in the source's bitmap, which the next resync would
+        copy.
+        """
         leg = read_image(self.pair.source.data.image)
         assert leg.bitmap is not None, leg.why
         return len(leg.bitmap.dirty) * leg.bitmap.header.chunk_bytes

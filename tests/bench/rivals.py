@@ -1,4 +1,7 @@
-"""keepalived, and Corosync with Pacemaker, as Debian has them; neither fences, so none resets a machine."""
+"""Two-node clusters of Debian's keepalived and of Corosync with Pacemaker, for comparison with Kagemusha.
+
+Neither is configured for fencing, so neither resets a host.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +73,7 @@ nodelist {{
     }}
 }}
 """
-# With so short a token knet's own times must be set: those that follow from it have the links come and go.
+# With such a short token timeout, knet's timers must be set explicitly: the derived values make links flap.
 FAST_TOTEM = """token: 300
     consensus: 100
     link_mode: active
@@ -84,7 +87,7 @@ FAST_TOTEM = """token: 300
         knet_ping_interval: 200
         knet_ping_timeout: 1000
     }"""
-# dc-deadtime shortens the cluster's first start alone.
+# dc-deadtime only shortens the first start of the cluster.
 RESOURCES = """
 <cib crm_feature_set="3.0.14" validate-with="pacemaker-3.0" epoch="1" num_updates="0" admin_epoch="1">
   <configuration>
@@ -114,7 +117,7 @@ RESOURCES = """
   <status/>
 </cib>
 """
-# What a node of Pacemaker's writes to is its own, and new after each boot.
+# Give each Pacemaker node private tmpfs mounts for the directories that it writes, empty after each boot.
 OWN_PLACES = """
 for place in /etc/corosync /etc/init.d /var/lib/corosync /var/lib/pacemaker /var/log /dev/shm; do
     mount -t tmpfs tmpfs $place
@@ -130,7 +133,9 @@ install -o hacluster -g haclient -m 600 /mnt/disk/cib.xml /var/lib/pacemaker/cib
 
 
 class Keepalived(Pair):
-    """The address moves; the application runs on both nodes, and is looked at every second."""
+    """A keepalived cluster. Only the address moves; the application runs on both nodes and is checked every
+    second.
+    """
 
     def __init__(self, setting: str, *, version: int, priority: int) -> None:
         super().__init__("keepalived", setting)
@@ -144,7 +149,7 @@ class Keepalived(Pair):
         )
 
     def begin(self, node: str) -> None:
-        """The application, then the daemon."""
+        """Start the application and then keepalived on `node`."""
         self._put(node, "keepalived.conf", self._text, 0o600)
         (self.logs / f"{node}.keepalived.log").unlink(missing_ok=True)
         self.mend(node)
@@ -159,7 +164,7 @@ class Keepalived(Pair):
         self.machines[node].spawn(*argv, log=f"{node}.keepalived.log")
 
     def whole(self, active: str, standby: str) -> bool:
-        """As their logs say."""
+        """Return whether the logs show the active node in state MASTER and the standby in state BACKUP."""
         states = [
             re.findall(r"Entering (\w+) STATE", (self.logs / f"{node}.keepalived.log").read_text())[-1:]
             for node in (active, standby)
@@ -167,16 +172,16 @@ class Keepalived(Pair):
         return states == [["MASTER"], ["BACKUP"]]
 
     def move(self, active: str, standby: str) -> None:
-        """Its priority falls below the other's."""
+        """Lower the VRRP priority of the active node below that of the standby."""
         self.machines[active].run("sh", "-c", "echo -50 >/run/steer")
 
     def mend(self, node: str) -> None:
-        """Nothing but this test starts the application again."""
+        """Restore the node's VRRP priority and start the application, which keepalived does not restart."""
         self.machines[node].run("sh", "-ec", f"echo 0 >/run/steer; {APPLICATION} start")
 
 
 class Pacemaker(Pair):
-    """A group of the address and the application."""
+    """A Pacemaker cluster with one resource group that contains the address and the application."""
 
     def __init__(self, setting: str, *, totem: str, check_interval: str) -> None:
         super().__init__("Pacemaker", setting)
@@ -186,7 +191,7 @@ class Pacemaker(Pair):
         )
 
     def begin(self, node: str) -> None:
-        """Corosync, then Pacemaker."""
+        """Start Corosync and then Pacemaker on `node`."""
         self._put(node, "corosync.conf", self._corosync, 0o644)
         self._put(node, "cib.xml", self._resources, 0o600)
         machine = self.machines[node]
@@ -201,22 +206,23 @@ class Pacemaker(Pair):
         machine.spawn("pacemakerd", log=f"{node}.pacemaker.log", env={"PCMK_logfacility": "none"})
 
     def whole(self, active: str, standby: str) -> bool:
-        """As both see it, with nothing left to do."""
-        seen = [
+        """Return whether the DC is idle, and both nodes report two online nodes and two started resources."""
+        statuses = [
             self.machines[node].run("crm_mon", "-1", "--output-as=xml", check=False)
             for node in (active, standby)
         ]
         online = r'<node name="db-\d+"[^>]* online="true" standby="false"[^>]* pending="false"'
-        leader = self.machines[active].run("sh", "-c", "crmadmin -S $(crmadmin -D -q)", check=False)
-        return "S_IDLE" in leader and all(
-            len(re.findall(online, each)) == len(NODES) and each.count('role="Started"') == 2 for each in seen
+        dc_state = self.machines[active].run("sh", "-c", "crmadmin -S $(crmadmin -D -q)", check=False)
+        return "S_IDLE" in dc_state and all(
+            len(re.findall(online, status)) == len(NODES) and status.count('role="Started"') == 2
+            for status in statuses
         )
 
     def move(self, active: str, standby: str) -> None:
-        """`crm_standby`."""
+        """Put the active node into standby mode with `crm_standby`."""
         self.machines[active].run("crm_standby", "-N", active, "-v", "on")
 
     def mend(self, node: str) -> None:
-        """No standby any more, and no failure that counts."""
+        """Take `node` out of standby mode and clear the resources' fail counts."""
         self.machines[node].run("crm_standby", "-N", node, "-D")
         self.machines[node].run("crm_resource", "--cleanup")

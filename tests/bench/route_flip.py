@@ -1,7 +1,8 @@
-"""How long the route kit takes to lead 1, 2, 6 and 10 tables to another node, the API being slow or slower.
+"""Measure how long the `route` kit takes to point 1, 2, 6 and 10 route tables at another node.
 
-Times whole `restore` actions, reading back included, against the test server in a process of its own;
-each in an agent's session of its own, as a standby's: its EC2 client is loaded, and has asked one question.
+Each sample is a complete `restore` action, including the verifying read, against the AWS test server in a
+separate process with an injected API latency. Each sample uses a new AWS session in the state that it has on
+a standby: the EC2 client is loaded and has made one request.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from tests.aws_server import REGION, Control, latency
 from tests.bench.figures import Figure
 
 TABLES = (1, 2, 6, 10)
-BUDGETS_S = {0.2: 0.8, 1.0: 2.5}  # by the API's latency
+BUDGETS_S = {0.2: 0.8, 1.0: 2.5}  # Maps the API latency to the budget, both in seconds.
 DESTINATION = ip_network("10.1.0.10/32")
 BY_TAG = "tag:bench=found"
 START_LIMIT_S = 30
@@ -38,7 +39,7 @@ CREDENTIALS = {"AWS_ACCESS_KEY_ID": "AKIABENCH", "AWS_SECRET_ACCESS_KEY": "secre
 
 @contextmanager
 def running_server() -> Iterator[dict[str, Any]]:
-    """The test server with the reference cluster; yields what it says of itself."""
+    """Run the AWS test server with the reference cluster, and yield the JSON description that it prints."""
     command = [sys.executable, "-m", "tests.aws_server", "--seed"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
         try:
@@ -50,37 +51,44 @@ def running_server() -> Iterator[dict[str, Any]]:
 
 
 def make_tables(url: str, vpc: str, interface: str, count: int) -> tuple[str, ...]:
-    """So many route tables, tagged, which lead the virtual IP to `interface`."""
+    """Create `count` tagged route tables that route the virtual IP address to `interface`, and return their
+    ids.
+    """
     key, _, value = BY_TAG.removeprefix("tag:").partition("=")
     with closing(boto3.client("ec2", endpoint_url=url, region_name=REGION)) as client:
-        made = [client.create_route_table(VpcId=vpc)["RouteTable"]["RouteTableId"] for _ in range(count)]
-        client.create_tags(Resources=made, Tags=[{"Key": key, "Value": value}])
-        for table in made:
+        tables = [client.create_route_table(VpcId=vpc)["RouteTable"]["RouteTableId"] for _ in range(count)]
+        client.create_tags(Resources=tables, Tags=[{"Key": key, "Value": value}])
+        for table in tables:
             client.create_route(
                 RouteTableId=table, DestinationCidrBlock=str(DESTINATION), NetworkInterfaceId=interface
             )
-    return tuple(made)
+    return tuple(tables)
 
 
 async def no_command(*argv: str, env: object = None, log: object = None) -> NoReturn:
-    """The kit runs no commands."""
+    """Fail if the `route` kit tries to run a command, which it must never do."""
     raise AssertionError(argv)
 
 
 async def flip(interface: str, **which: Any) -> float:
-    """The seconds of one restore by an agent that has done nothing yet but look at the routes."""
+    """Return the duration in seconds of one `restore` by a new kit instance that has only run one quick
+    check.
+    """
     parameters = RouteParameters(destination=DESTINATION, interface=interface, **which)
     with tempfile.TemporaryDirectory() as state_dir, closing(AwsSession(REGION)) as aws:
         site = Site(state_dir=Path(state_dir))
         kit = RouteKit(parameters, Tools(tag="route", node="bench", run=no_command, aws=aws, site=site))
         await kit.quick_check()
-        begin = time.perf_counter()
+        started_at = time.perf_counter()
         await kit.restore()
-        return time.perf_counter() - begin
+        return time.perf_counter() - started_at
 
 
 async def measure(server: dict[str, Any], flips: int) -> AsyncIterator[Figure]:
-    """One figure for each latency and number of tables; the largest number once more, found by a tag."""
+    """Yield one result for each API latency and number of route tables.
+
+    The largest number of tables is measured a second time, with the tables selected by tag instead of by id.
+    """
     world = server["world"]
     interfaces = [node["interfaces"][0]["id"] for node in world["nodes"]]
     tables = make_tables(server["url"], world["vpc_id"], interfaces[-1], max(TABLES))
@@ -88,15 +96,17 @@ async def measure(server: dict[str, Any], flips: int) -> AsyncIterator[Figure]:
     choices[f"{len(tables)} found"] = {"route_tables_by": BY_TAG}
     for latency_s, budget_s in BUDGETS_S.items():
         Control(server["url"]).set_faults(latency(latency_s))
-        for which, choice in choices.items():
-            turns = itertools.islice(itertools.cycle(interfaces), flips)
-            seconds = tuple([await flip(each, **choice) for each in turns])
-            what = f"API latency {latency_s * 1_000:.0f} ms: flip of route tables, {which}"
-            yield Figure(what, "s", seconds, budget_s)
+        for variant, choice in choices.items():
+            targets = itertools.islice(itertools.cycle(interfaces), flips)
+            seconds = tuple([await flip(interface, **choice) for interface in targets])
+            label = f"API latency {latency_s * 1_000:.0f} ms: flip of route tables, {variant}"
+            yield Figure(label, "s", seconds, budget_s)
 
 
 def figures(flips: int) -> Iterator[Figure]:
-    """Whole `restore` actions of the kit, reading back included."""
+    """Start the AWS test server, and time `flips` complete `restore` actions of the `route` kit in each
+    variant.
+    """
     with running_server() as server, asyncio.Runner() as runner:
         os.environ.update(CREDENTIALS, AWS_ENDPOINT_URL=server["url"])
         measuring = measure(server, flips)

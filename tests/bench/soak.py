@@ -1,6 +1,7 @@
-"""Random faults on the reference cluster, for hours: what an agent and its node hold must not grow.
+"""Soak test that injects random faults into the reference cluster for hours and checks for resource leaks.
 
-`python -m tests.bench.soak --hours 8`. Exit code 1, with what grew or never came back, else 0.
+Run it with `python -m tests.bench.soak --hours 8`. The exit code is 1 if memory, file descriptors or
+processes grew, if the cluster did not recover, or if no agent ran long enough to be evaluated.
 """
 
 from __future__ import annotations
@@ -22,107 +23,118 @@ from tests.machines.lab import HIERARCHY, NODES, ClusterLab
 from tests.machines.machine import TimedOut
 from tests.machines.network import Fault
 
-# Between the second and the last quarter of an agent's life: by what share, and by how much, it may grow.
+# Allowed growth between the second and the last quarter of an agent's run, as (fraction, absolute amount).
 MAY_GROW = {"memory, MB": (0.1, 2.0), "descriptors": (0.0, 2.0), "processes of both nodes": (0.0, 1.0)}
-LEAST_LOOKS = 8  # of a life that is judged
-LOOKS, LOOK_EVERY_S = 5, 0.1  # the least of so many counts: checks come and go
+LEAST_LOOKS = 8  # An agent run with fewer samples is not evaluated.
+# A sample is the minimum of several readings, because checks briefly add processes and descriptors.
+LOOKS, LOOK_EVERY_S = 5, 0.1
 WITHIN_S = 90.0
 
-Held = dict[str, float]  # by the names in MAY_GROW
+Held = dict[str, float]  # The keys are those of `ALLOWED_GROWTH`.
 Do = Callable[[ClusterLab, str], object]
 
-# Those that an agent lives through come often, so that lives are long.
+# Faults that an agent survives are injected most often, so that agents run for a long time.
 LIVED_THROUGH: dict[str, Do] = {
-    "one network is cut": lambda lab, node: lab.network.cut(node, "eth0"),
-    "half of its packets are lost": lambda lab, node: lab.network.set_faults(
+    "one network disconnected": lambda lab, node: lab.network.cut(node, "eth0"),
+    "50% packet loss": lambda lab, node: lab.network.set_faults(
         *(Fault(node, device, loss_percent=50) for device in ("eth0", "eth1"))
     ),
-    "the nodes don't hear each other": lambda lab, _node: lab.network.part(*NODES),
-    "AWS doesn't answer": lambda lab, _node: lab.cloud.set_faults(Rule(operation="*", fault="hang")),
-    "its machine stands still": lambda lab, node: lab.machines[node].freeze(),
-    "an operator moves the service": lambda lab, node: lab.api(node).bring_in_service(HIERARCHY, node),
-    "its applications are killed": lambda lab, node: lab.machines[node].run(
+    "network partition": lambda lab, _node: lab.network.part(*NODES),
+    "AWS API unresponsive": lambda lab, _node: lab.cloud.set_faults(Rule(operation="*", fault="hang")),
+    "host frozen": lambda lab, node: lab.machines[node].freeze(),
+    "switchover": lambda lab, node: lab.api(node).bring_in_service(HIERARCHY, node),
+    "applications killed": lambda lab, node: lab.machines[node].run(
         "sh", "-c", "kill -9 $(cat /run/cyde.lock /run/cyss.lock)", check=False
     ),
 }
 DEADLY: dict[str, Do] = {
-    "its agent is killed": lambda lab, node: lab.agents[node].signal(signal.SIGKILL),
-    "it is cut off": lambda lab, node: lab.network.cut(node),
-    "its power is cut": lambda lab, node: lab.power_off(node),
+    "agent killed": lambda lab, node: lab.agents[node].signal(signal.SIGKILL),
+    "all networks disconnected": lambda lab, node: lab.network.cut(node),
+    "power cut": lambda lab, node: lab.power_off(node),
 }
 DEADLY_SHARE = 0.05
-MORTAL = NODES[0]  # deadly faults strike it alone: a slow leak shows only in an agent that lives for hours
+# Fatal faults hit only this node, because a slow leak shows only in an agent that runs for hours.
+MORTAL = NODES[0]
 
 
 @dataclass
 class Life:
-    """One agent, from its start to its end."""
+    """The resource usage samples of one agent process, from its start to its exit."""
 
     node: str
     pid: int
     looks: list[Held] = field(default_factory=list)
 
     def held(self, what: str) -> tuple[float, float]:
-        """How much of it once it was warm, and at its end."""
+        """Return the median of `metric` in the second quarter of the samples (after warm-up) and in the last
+        quarter.
+        """
         quarter = max(len(self.looks) // 4, 1)
         early, late = self.looks[: 2 * quarter][-quarter:], self.looks[-quarter:]
-        return median(look[what] for look in early), median(look[what] for look in late)
+        return median(sample[what] for sample in early), median(sample[what] for sample in late)
 
     def grown(self) -> list[str]:
-        """What it holds more of at its end."""
+        """Describe each metric that grew by more than is allowed. Return nothing if there are too few
+        samples.
+        """
         if len(self.looks) < LEAST_LOOKS:
             return []
         found = []
-        for what, (share, amount) in MAY_GROW.items():
-            early, late = self.held(what)
-            if late > early * (1 + share) + amount:
-                found.append(f"{self.node}, agent {self.pid}: {what} from {early:.0f} to {late:.0f}")
+        for metric, (fraction, amount) in MAY_GROW.items():
+            early, late = self.held(metric)
+            if late > early * (1 + fraction) + amount:
+                found.append(f"{self.node}, agent {self.pid}: {metric} from {early:.0f} to {late:.0f}")
         return found
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Go on for so long, or until the cluster doesn't recover."""
+    """Run the soak test for `--hours` or until the cluster fails to recover, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.soak", description=__doc__)
     parser.add_argument("--hours", type=float, default=1.0)
     parser.add_argument(
-        "--seed", type=int, default=random.randrange(10**6), help="repeats the order of faults"
+        "--seed",
+        type=int,
+        default=random.randrange(10**6),
+        help="reproduce the fault sequence of a previous run",
     )
     options = parser.parse_args(argv)
     print(f"seed {options.seed}", flush=True)
     with ClusterLab() as lab:
         lab.start()
         try:
-            lives = _soak(lab, random.Random(options.seed), until=time.monotonic() + 3_600 * options.hours)
+            runs = _soak(lab, random.Random(options.seed), until=time.monotonic() + 3_600 * options.hours)
         except TimedOut as error:
             print(f"{error}\n{lab.log_tails()}")
             return 1
-    grown = [each for life in lives for each in life.grown()]
-    judged = sum(len(life.looks) >= LEAST_LOOKS for life in lives)
-    if judged:
-        longest = max(lives, key=lambda life: len(life.looks))
-        held = "; ".join("{} from {:.1f} to {:.1f}".format(what, *longest.held(what)) for what in MAY_GROW)
-        print(f"the longest life, {len(longest.looks)} faults: {held}")
-    print("\n".join(grown or [f"nothing grew in {judged} agents that lived long enough to tell"]))
-    return int(bool(grown) or not judged)
+    leaks = [leak for run in runs for leak in run.grown()]
+    evaluated = sum(len(run.looks) >= LEAST_LOOKS for run in runs)
+    if evaluated:
+        longest = max(runs, key=lambda run: len(run.looks))
+        usage = "; ".join("{} from {:.1f} to {:.1f}".format(name, *longest.held(name)) for name in MAY_GROW)
+        print(f"Longest agent run ({len(longest.looks)} faults): {usage}")
+    print("\n".join(leaks or [f"No growth in the {evaluated} agents that ran long enough to be evaluated."]))
+    return int(bool(leaks) or not evaluated)
 
 
 def _soak(lab: ClusterLab, chance: random.Random, until: float) -> list[Life]:
-    lives = list[Life]()
+    runs = list[Life]()
     _recover(lab)
     while time.monotonic() < until:
         faults = DEADLY if chance.random() < DEADLY_SHARE else LIVED_THROUGH
-        what, node, seconds = chance.choice(list(faults)), chance.choice(NODES), chance.uniform(0.2, 1.5)
+        fault, node, seconds = chance.choice(list(faults)), chance.choice(NODES), chance.uniform(0.2, 1.5)
         node = MORTAL if faults is DEADLY else node
-        faults[what](lab, node)
+        faults[fault](lab, node)
         time.sleep(seconds)
         _recover(lab)
-        held = {name: _look(lab, name, lives) for name in NODES}
-        print(f"{time.strftime('%H:%M:%S')}  {node}: {what}, {seconds:.1f} s  {_told(held)}", flush=True)
-    return lives
+        usage = {name: _look(lab, name, runs) for name in NODES}
+        print(f"{time.strftime('%H:%M:%S')}  {node}: {fault}, {seconds:.1f} s  {_told(usage)}", flush=True)
+    return runs
 
 
 def _recover(lab: ClusterLab) -> None:
-    """End every fault and clear failures; wait until either node could run the service, and one does."""
+    """Undo all faults, clear resource failures, and wait until both nodes are eligible and one is in
+    service.
+    """
     lab.network.heal()
     lab.cloud.set_faults()
     for node in NODES:
@@ -131,29 +143,32 @@ def _recover(lab: ClusterLab) -> None:
 
     def whole() -> bool:
         for node in NODES:
-            if not lab.machines[node].on:  # it may also have ended itself
+            if not lab.machines[node].on:  # The node may also have self-fenced.
                 lab.power_off(node)
                 lab.start(node)
-            if lab.hierarchy(node).nodes[node].why_not.startswith(APPLICATIONS):  # it was killed too often
+            # The application was killed too often.
+            if lab.hierarchy(node).nodes[node].why_not.startswith(APPLICATIONS):
                 lab.api(node).recover(APPLICATIONS[0])
-        connected = all(each.comm == "up" for node in NODES for each in lab.status(node).nodes)
+        connected = all(peer.comm == "up" for node in NODES for peer in lab.status(node).nodes)
         return connected and any(map(lab.in_service, NODES)) and all(is_fit(lab, node) for node in NODES)
 
-    lab.wait_until(whole, WITHIN_S, "the cluster is whole again")
+    lab.wait_until(whole, WITHIN_S, "the cluster has recovered")
 
 
 def _look(lab: ClusterLab, node: str, lives: list[Life]) -> Held:
-    """Add what a node holds to its agent's life."""
+    """Sample the resource usage of `node`, append the sample to the current run of its agent, and return
+    it.
+    """
     pid = lab.agents[node].pid()
-    life = next((each for each in lives if (each.node, each.pid) == (node, pid)), None)
-    if life is None:
-        lives.append(life := Life(node, pid))
-    looks = []
+    run = next((candidate for candidate in lives if (candidate.node, candidate.pid) == (node, pid)), None)
+    if run is None:
+        lives.append(run := Life(node, pid))
+    readings = []
     for _ in range(LOOKS):
-        looks.append(_held(lab, node, pid))
+        readings.append(_held(lab, node, pid))
         time.sleep(LOOK_EVERY_S)
-    life.looks.append({what: min(look[what] for look in looks) for what in MAY_GROW})
-    return life.looks[-1]
+    run.looks.append({metric: min(reading[metric] for reading in readings) for metric in MAY_GROW})
+    return run.looks[-1]
 
 
 def _held(lab: ClusterLab, node: str, pid: int) -> Held:
@@ -162,14 +177,14 @@ def _held(lab: ClusterLab, node: str, pid: int) -> Held:
     counted = (
         pages * os.sysconf("SC_PAGE_SIZE") / 2**20,
         len(list((agent / "fd").iterdir())),
-        sum(len(each.processes()) for each in lab.machines.values()),  # the active has more
+        sum(len(host.processes()) for host in lab.machines.values()),  # Sum both nodes: the active has more.
     )
     return dict(zip(MAY_GROW, counted, strict=True))
 
 
 def _told(held: Mapping[str, Held]) -> str:
     return "; ".join(
-        f"{node} {', '.join(f'{count:.0f}' for count in each.values())}" for node, each in held.items()
+        f"{node} {', '.join(f'{count:.0f}' for count in sample.values())}" for node, sample in held.items()
     )
 
 

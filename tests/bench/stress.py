@@ -1,4 +1,4 @@
-"""All cores busy fourfold: what fails over though nothing failed, and how steadily heartbeats are sent."""
+"""Measure false failovers and heartbeat jitter while four busy processes compete for each CPU core."""
 
 from __future__ import annotations
 
@@ -25,34 +25,35 @@ MOVES = ("ownership-taken", "failover-begun", "fencing-myself")
 
 
 def false_failovers(preset: str, seconds: float) -> Iterator[Figure]:
-    """Both nodes of a healthy cluster, beside four spinning processes for each core."""
+    """Run a healthy two-node cluster under CPU overload, and report false failovers and heartbeat delays."""
     with ClusterLab({"cluster.preset": preset}) as lab:
         lab.start()
         lab.begin_on("db-01")
         wait_connected(lab)
-        mark_ms = round(time.time() * 1_000)
-        seen = lab.directory / "heartbeats"
-        with watched(lab, seen), _busy(4 * (os.cpu_count() or 1)):
+        started_at_ms = round(time.time() * 1_000)
+        capture_file = lab.directory / "heartbeats"
+        with watched(lab, capture_file), _busy(4 * (os.cpu_count() or 1)):
             time.sleep(seconds)
-        alive = [node for node in NODES if _answers(lab, node)]  # a node that fenced itself doesn't
-        events = [each for node in alive for each in lab.events(node) if each.at_ms >= mark_ms]
+        # A node that has self-fenced does not respond.
+        alive = [node for node in NODES if _answers(lab, node)]
+        events = [event for node in alive for event in lab.events(node) if event.at_ms >= started_at_ms]
         owner = ", ".join(node for node in NODES if lab.in_service(node)) or "no node"
-        gaps_ms, stalls_ms = read(seen, INTERVAL_MS[preset])
-    losses = [each for each in events if each.kind == "peer-lost"]
-    moves = [each for each in events if each.kind in MOVES]
-    paused_ms = [each.took_ms or _told_ms(each.text) for each in events if each.kind == "paused"]
+        gaps_ms, stalls_ms = read(capture_file, INTERVAL_MS[preset])
+    losses = [event for event in events if event.kind == "peer-lost"]
+    moves = [event for event in events if event.kind in MOVES]
+    paused_ms = [event.took_ms or _told_ms(event.text) for event in events if event.kind == "paused"]
     stall_ms = max([*stalls_ms, *paused_ms], default=0)
-    false = len(moves) + len(NODES) - len(alive)
-    what = f"{preset}: all cores busy fourfold for {seconds:.0f} s:"
-    told = (
+    failovers = len(moves) + len(NODES) - len(alive)
+    label = f"{preset}: all cores busy fourfold for {seconds:.0f} s:"
+    details = (
         f"in service on {owner}; {len(paused_ms)} pauses told, the machine's longest stall {stall_ms:.0f} ms"
     )
-    limit = 0 if preset == "balanced" or stall_ms < DEAD_AFTER_MS[preset] else None
-    yield Figure(f"{what} false failovers", "", (float(false),), limit, told)
-    yield Figure(f"{what} peers taken for lost", "", (float(len(losses)),))
+    budget = 0 if preset == "balanced" or stall_ms < DEAD_AFTER_MS[preset] else None
+    yield Figure(f"{label} false failovers", "", (float(failovers),), budget, details)
+    yield Figure(f"{label} peers taken for lost", "", (float(len(losses)),))
     for name, share in (("p50", 0.5), ("p99.9", 0.999), ("max", 1.0)):
         late_ms = gaps_ms[min(round(share * len(gaps_ms)), len(gaps_ms) - 1)]
-        yield Figure(f"{what} heartbeat late by, {name}", "ms", (late_ms,))
+        yield Figure(f"{label} heartbeat late by, {name}", "ms", (late_ms,))
 
 
 def _answers(lab: ClusterLab, node: str) -> bool:
@@ -64,9 +65,9 @@ def _answers(lab: ClusterLab, node: str) -> bool:
 
 
 def wait_connected(lab: ClusterLab) -> None:
-    """Until every comm path is up."""
+    """Wait until every comm path is up."""
     lab.wait_until(
-        lambda: all(each.comm == "up" for node in NODES for each in lab.status(node).nodes),
+        lambda: all(peer.comm == "up" for node in NODES for peer in lab.status(node).nodes),
         20,
         "every comm path is up",
     )
@@ -74,7 +75,7 @@ def wait_connected(lab: ClusterLab) -> None:
 
 @contextmanager
 def watched(lab: ClusterLab, seen: Path) -> Iterator[None]:
-    """db-01's heartbeats on one comm path, written down."""
+    """Record the timestamps of db-01's heartbeats on one comm path in `capture_file` during the block."""
     argv = (sys.executable, "-m", "tests.bench.pulse", str(seen), "db-01-eth0.p", str(PORT))
     pulse = lab.vpc.spawn(*argv, log="pulse.log")
     try:
@@ -90,13 +91,16 @@ def _busy(processes: int) -> Iterator[None]:
     try:
         yield
     finally:
-        for each in spinning:
-            each.send_signal(signal.SIGKILL)
-            each.wait()
+        for process in spinning:
+            process.send_signal(signal.SIGKILL)
+            process.wait()
 
 
 def read(seen: Path, interval_ms: int) -> tuple[list[float], list[float]]:
-    """How late each heartbeat was after the one before, sorted; and the stalls of the machine."""
+    """Parse a heartbeat capture, and return the sorted heartbeat delays and the host's stalls, both in ms.
+
+    A delay is the time by which the gap between two consecutive heartbeats exceeded `interval_ms`.
+    """
     lines = [line.split() for line in seen.read_text().splitlines() if line.endswith(tuple("0123456789"))]
     sent = [int(line[0]) / 1_000_000 for line in lines if len(line) == 1]
     gaps = sorted(max(0.0, after - before - interval_ms) for before, after in pairwise(sent))
@@ -104,5 +108,7 @@ def read(seen: Path, interval_ms: int) -> tuple[list[float], list[float]]:
 
 
 def _told_ms(text: str) -> int:
-    """`this agent didn't run for 612 ms (…)`."""
+    """Extract the milliseconds from the text of a `paused` event, such as "The agent was stalled for 612
+    ms".
+    """
     return next((int(word) for word in text.split() if word.isdigit()), 0)

@@ -1,4 +1,4 @@
-"""The mirror's benchmark models a volume, computes rates and marks CPU-bound results."""
+"""Tests for the mirror benchmark's volume model, rate calculation and marking of CPU-bound results."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_busy_fraction_covers_all_processors_and_excludes_waiting_for_io() -> No
 
 
 @pytest.mark.parametrize("busy", [CpuLoad(0.9, 0.1, 0.5), CpuLoad(0.1, 0.9, 0.5), CpuLoad(0.1, 0.1, 0.9)])
-def test_table_marks_only_the_cell_that_had_a_saturated_machine(busy: CpuLoad) -> None:
+def test_table_marks_only_saturated_cell_as_cpu_bound(busy: CpuLoad) -> None:
     cells = {"DRBD": Cell(1_000, CpuLoad(0.1, 0.1, 0.2)), "mirror": Cell(500, busy)}
     table = markdown([Comparison("copy", "MB/s", cells, "mirror", "DRBD", 0.4)])
     assert table.splitlines()[-1] == "| copy | MB/s | 1,000 | 500 (CPU-bound) | 0.50 | 0.4 |"

@@ -1,4 +1,4 @@
-"""A long run tells what grows from what only warms up."""
+"""Tests that the soak test distinguishes a resource leak from growth during warm-up."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ def life(*memory_mb: float, descriptors: float = 25) -> Life:
     return Life("db-01", 7, looks)
 
 
-def test_memory_that_grows_until_the_end_is_told() -> None:
+def test_steady_memory_growth_is_reported_as_leak() -> None:
     assert life(*range(80, 120)).grown() == ["db-01, agent 7: memory, MB from 94 to 114"]
 
 
-def test_memory_that_was_taken_at_the_start_alone_is_no_growth() -> None:
+def test_memory_growth_during_warm_up_is_not_reported() -> None:
     assert life(60, 70, *[88] * 18).grown() == []
 
 
-def test_a_descriptor_lost_now_and_then_is_told() -> None:
+def test_slow_descriptor_leak_is_reported() -> None:
     leaking = life(*[88] * 40)
     for number, look in enumerate(leaking.looks):
         look["descriptors"] += number // 5
     assert leaking.grown() == ["db-01, agent 7: descriptors from 28 to 32"]
 
 
-def test_a_short_life_tells_nothing() -> None:
+def test_run_with_too_few_samples_reports_no_leak() -> None:
     assert life(60, 70, 80, 90).grown() == []

@@ -1,9 +1,9 @@
-"""A vhost-user-blk backend with one queue and no write cache, as far as User-Mode Linux needs one.
+"""A minimal vhost-user-blk backend for User-Mode Linux, with one queue and no write cache.
 
-The lab's usual path to a disk passes through QEMU's NBD client, which holds back each completion until all
-requests in flight have completed. That would halve the throughput of a disk with latency.
+The lab normally attaches a disk through QEMU's NBD client, which delays each completion until all requests in
+flight have completed. That would halve the throughput of a disk with latency.
 
-The control messages are those of the vhost-user protocol; the queue is a split virtqueue of virtio 1.
+The control messages follow the vhost-user protocol, and the queue is a virtio 1 split virtqueue.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class _Message(IntEnum):
 
 @dataclass(frozen=True)
 class BlockRequest:
-    """A request of the guest; `buffers` and `status` are views of its memory."""
+    """A virtio block request from the guest. `buffers` and `status` are views of the guest's memory."""
 
     head: int
     kind: int
@@ -51,12 +51,14 @@ class BlockRequest:
 
     @property
     def length(self) -> int:
-        """The number of bytes to transfer."""
+        """Return the number of bytes to transfer."""
         return sum(map(len, self.buffers))
 
 
 class BlockBackend:
-    """The connection of one guest. Raises EOFError or ConnectionError once the guest has ended."""
+    """The vhost-user connection to one guest. Methods raise EOFError or ConnectionError after the guest
+    exits.
+    """
 
     def __init__(self, guest: socket.socket, size_bytes: int) -> None:
         self._guest = guest
@@ -72,7 +74,9 @@ class BlockBackend:
             os.close(file)
 
     def receive(self, timeout_s: float | None) -> Iterator[BlockRequest]:
-        """Wait for the guest until the timeout, and yield its new requests."""
+        """Wait up to `timeout_s` for the guest, then handle a control message or yield the new block
+        requests.
+        """
         kick = self._files.get(_Message.SET_VRING_KICK)
         control = self._guest.fileno()
         ready = select.select([control] if kick is None else [control, kick], [], [], timeout_s)[0]
@@ -102,7 +106,7 @@ class BlockBackend:
         payload = self._guest.recv(size, socket.MSG_WAITALL) if size else b""
         if files:
             self._files[kind] = files[0]
-        match kind:  # the other messages need neither an action nor a reply
+        match kind:  # The other message types need neither an action nor a reply.
             case _Message.GET_FEATURES:
                 self._reply(kind, struct.pack("<Q", _FEATURES))
             case _Message.GET_PROTOCOL_FEATURES:

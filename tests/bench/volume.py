@@ -26,14 +26,19 @@ class Performance:
 
 
 class Volume(Disk):
-    """A disk on which requests overlap. A write is durable when it completes."""
+    """A modelled network volume that processes requests concurrently. A write is durable when it
+    completes.
+    """
 
-    performance: Performance | None = None  # None: as fast as the host
+    performance: Performance | None = None  # None disables the model, so the disk is as fast as the host.
     written_bytes = 0
-    _busy_until_s = 0.0  # when the limits let the last request complete
+    _busy_until_s = 0.0  # The earliest time at which the limits allow the last request to complete.
 
     def schedule(self, now_s: float, length: int) -> float:
-        """Return when a request that arrives now completes: after the latency, or later at a limit."""
+        """Return the completion time of a request of `length` bytes that arrives at `now_s`.
+
+        The request completes after the volume's latency, or later if the IOPS or throughput limit delays it.
+        """
         if (model := self.performance) is None:
             return now_s
         cost_s = max(1 / model.iops, length / model.bytes_per_s)
@@ -44,14 +49,15 @@ class Volume(Disk):
         try:
             guest, _ = listener.accept()
         except OSError:
-            return  # unplugged before the guest connected
+            return  # The disk was unplugged before the guest connected.
         with (
             guest,
             self.image.open("r+b") as file,
             closing(BlockBackend(guest, self._size_bytes)) as backend,
             suppress(EOFError, ConnectionError),
         ):
-            pending = deque[tuple[float, BlockRequest]]()  # in order of completion; at most the queue's size
+            # Ordered by completion time, and bounded by the queue size.
+            pending = deque[tuple[float, BlockRequest]]()
             while True:
                 timeout_s = max(0, pending[0][0] - time.monotonic()) if pending else None
                 for request in backend.receive(timeout_s):

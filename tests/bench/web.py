@@ -1,4 +1,4 @@
-"""Load balancers: who is served when there is too much to do, what the kit costs, how fast it takes over."""
+"""Load balancer benchmarks: request prioritization under overload, throughput, and takeover time."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from tests.machines.settings import Settings
 from tests.machines.visitors import Visit, Visitors
 
 PROGRAMS = ("haproxy", "keepalived", "wrk")
-AT_ONCE, TAKES_MS = 5, 100  # so three members answer 150 requests a second
+AT_ONCE, TAKES_MS = 5, 100  # With these values, three backends serve 150 requests per second.
 RATE = 300.0
-QUEUE = 375  # 2.5 s of answers
+QUEUE = 375  # The number of requests that the backends serve in 2.5 s.
 ROUNDS = 4
-CALM_S = 4.0  # until the queue is as long as it gets
+CALM_S = 4.0  # The time for the queue to reach its maximum length.
 PATHS = {"platinum": "/orders/1", "gold": "/basket/1", "others": "/"}
 ASKED = [
-    PATHS[each] for each in ("platinum", *("gold", "others", "others") * 2, "platinum", "gold", "others")
+    PATHS[name] for name in ("platinum", *("gold", "others", "others") * 2, "platinum", "gold", "others")
 ]
 GOALS_S = {"platinum": 1.25, "gold": 3.0}
 QUEUED: Settings = {
@@ -69,10 +69,10 @@ frontend member
 
 
 def figures(times: int, seconds: float) -> Iterator[Figure]:
-    """All three."""
-    lacking = [each for each in PROGRAMS if shutil.which(each, path=PATH) is None]
-    if os.geteuid() != 0 or lacking:
-        print(f"web: left out; it needs root, and {', '.join(PROGRAMS)}: `make setup-bench` as root")
+    """Run the overload, throughput and takeover benchmarks."""
+    missing = [program for program in PROGRAMS if shutil.which(program, path=PATH) is None]
+    if os.geteuid() != 0 or missing:
+        print(f"web: skipped; it requires root and {', '.join(PROGRAMS)}. Run `make setup-bench` as root.")
         return
     yield from _overload(seconds)
     yield from _throughput(times)
@@ -80,27 +80,29 @@ def figures(times: int, seconds: float) -> Iterator[Figure]:
 
 
 def _overload(seconds: float) -> Iterator[Figure]:
-    found = dict[str, Mapping[str, overload.Served]]()
-    for how, classes in (("without classes", {}), ("with classes", CLASSES)):
+    results = dict[str, Mapping[str, overload.Served]]()
+    for variant, classes in (("without classes", {}), ("with classes", CLASSES)):
         with ClusterLab({**QUEUED, **classes}) as lab:
             visits = _visits(lab, seconds)
-        late_ms = sorted(each.late_ms for each in visits)[len(visits) * 99 // 100]
-        yield Figure(f"{how}: the client itself was late by, p99", "ms", (late_ms,))
-        found[how] = {name: _served(path, visits) for name, path in PATHS.items()}
-        for name, served in found[how].items():
-            yield Figure(f"{how}: {name}, p5, median and p95", "s", served.took_s, GOALS_S.get(name))
-            yield Figure(f"{how}: {name}, refused", "% of them", (served.refused_percent,))
-    share = found["with classes"]["others"].share_percent
+        late_ms = sorted(visit.late_ms for visit in visits)[len(visits) * 99 // 100]
+        yield Figure(f"{variant}: the client itself was late by, p99", "ms", (late_ms,))
+        results[variant] = {name: _served(path, visits) for name, path in PATHS.items()}
+        for name, served in results[variant].items():
+            yield Figure(f"{variant}: {name}, p5, median and p95", "s", served.took_s, GOALS_S.get(name))
+            yield Figure(f"{variant}: {name}, refused", "% of them", (served.refused_percent,))
+    share = results["with classes"]["others"].share_percent
     yield Figure("with classes: others, of all answers", "% of them", (share,), 2.0, at_least=True)
     build = PROJECT / "build"
     build.mkdir(exist_ok=True)
-    (build / "overload.svg").write_text(overload.draw(found, GOALS_S))
+    (build / "overload.svg").write_text(overload.draw(results, GOALS_S))
     print("\nFor recovery_kits/haproxy/README.md, with build/overload.svg as docs/overload.svg:\n")
-    print(overload.table(found), end="\n\n")
+    print(overload.table(results), end="\n\n")
 
 
 def _visits(lab: ClusterLab, seconds: float) -> list[Visit]:
-    """What they got while the queue was full."""
+    """Overload the load balancer, and return the requests that were due during `seconds` with a full
+    queue.
+    """
     Members(lab.vpc, AT_ONCE, TAKES_MS)
     lab.start()
     lab.begin_on("db-01")
@@ -109,32 +111,36 @@ def _visits(lab: ClusterLab, seconds: float) -> list[Visit]:
     prefer(lab.vpc)
     time.sleep(CALM_S)
     since_s = now_s()
-    time.sleep(seconds + 10)  # the last ones are answered by then
-    return [each for each in visitors.visits(since_s) if each.due_s < since_s + seconds]
+    time.sleep(seconds + 10)  # The extra 10 s let the last requests complete.
+    return [visit for visit in visitors.visits(since_s) if visit.due_s < since_s + seconds]
 
 
 def prefer(vpc: Machine) -> None:
-    """Before all else on this host: visitors, members and balancers aren't slower because it is busy."""
+    """Give all processes of the lab real-time priority, so that other load on the host does not slow them
+    down.
+    """
     for pid in vpc.everything():
         for thread in Path(f"/proc/{pid}/task").iterdir():
             os.sched_setscheduler(int(thread.name), os.SCHED_RR, os.sched_param(20))
 
 
 def _served(path: str, visits: list[Visit]) -> overload.Served:
-    own = [each for each in visits if each.path == path]
-    took_s = sorted(each.took_ms / 1_000 for each in own if each.status == 200)
-    answered = [each for each in visits if each.status == 200]
+    class_visits = [visit for visit in visits if visit.path == path]
+    took_s = sorted(visit.took_ms / 1_000 for visit in class_visits if visit.status == 200)
+    succeeded = [visit for visit in visits if visit.status == 200]
     if not took_s:
         return overload.Served((0.0, 0.0, 0.0), 100.0, 0.0)
     return overload.Served(
         took_s=(took_s[len(took_s) // 20], median(took_s), took_s[len(took_s) * 95 // 100]),
-        refused_percent=100 * (1 - len(took_s) / len(own)),
-        share_percent=100 * len(took_s) / len(answered),
+        refused_percent=100 * (1 - len(took_s) / len(class_visits)),
+        share_percent=100 * len(took_s) / len(succeeded),
     )
 
 
 def _throughput(times: int) -> Iterator[Figure]:
-    """The kit's HAProxy beside one that somebody configured by hand, on the same node, in turn."""
+    """Measure the throughput of the kit's HAProxy and of a manually configured one, alternating on the same
+    node.
+    """
     with ClusterLab(BALANCED) as lab:
         for address in MEMBERS.values():
             lab.vpc.run("ip", "address", "replace", f"{address}/32", "dev", "lo")
@@ -142,15 +148,16 @@ def _throughput(times: int) -> Iterator[Figure]:
         lab.start()
         lab.begin_on("db-01")
         _run_haproxy(lab.machines["db-01"], PLAIN)
-        there = str(lab.world.node("db-01").interfaces[0].address)  # wrk can't choose whence it asks
-        lab.vpc.run("ip", "route", "replace", VIRTUAL_ADDRESS, "via", there, "src", CLIENTS[0])
+        # wrk cannot set its source address, so a route sets it.
+        node_address = str(lab.world.node("db-01").interfaces[0].address)
+        lab.vpc.run("ip", "route", "replace", VIRTUAL_ADDRESS, "via", node_address, "src", CLIENTS[0])
         ports = {"the kit's HAProxy": WEB_PORT, "one by hand": 81}
         lab.wait_until(lambda: _wrk(lab.vpc, WEB_PORT, 1)[0], 30, "members answer")
-        seen = {name: list[tuple[float, float]]() for name in ports}
-        for _ in range(ROUNDS * times):  # short ones: a busy machine is as busy for both
+        samples = {name: list[tuple[float, float]]() for name in ports}
+        for _ in range(ROUNDS * times):  # Short rounds expose both proxies to the same load on the host.
             for name, port in ports.items():
-                seen[name].append(_wrk(lab.vpc, port, 1))
-    for name, rounds in seen.items():
+                samples[name].append(_wrk(lab.vpc, port, 1))
+    for name, rounds in samples.items():
         rates, p99s_ms = zip(*rounds, strict=True)
         yield Figure(f"{name}: requests a second", "/s", rates)
         yield Figure(f"{name}: p99 of the answers' times", "ms", p99s_ms)
@@ -161,19 +168,23 @@ def _run_haproxy(machine: Machine, text: str) -> None:
 
 
 def _wrk(vpc: Machine, port: int, seconds: int) -> tuple[float, float]:
-    """Answers a second, 0 if any was an error, and the 99th percentile in ms."""
+    """Run wrk, and return the requests per second and the p99 latency in ms. Both are 0 if any request
+    failed.
+    """
     url = f"http://{VIRTUAL_ADDRESS}:{port}/"
-    told = vpc.run(
+    output = vpc.run(
         "wrk", "-t1", "-c32", f"-d{seconds}s", "--latency", url, within_s=seconds + 20, check=False
     )
-    rate, p99 = re.search(r"Requests/sec: +([\d.]+)", told), re.search(r"99% +([\d.]+)(us|ms|s)", told)
-    if rate is None or p99 is None or "Non-2xx" in told:
+    rate, p99 = re.search(r"Requests/sec: +([\d.]+)", output), re.search(r"99% +([\d.]+)(us|ms|s)", output)
+    if rate is None or p99 is None or "Non-2xx" in output:
         return 0.0, 0.0
     return float(rate[1]), float(p99[1]) * {"us": 0.001, "ms": 1, "s": 1_000}[p99[2]]
 
 
 def _takeovers(times: int) -> Iterator[Figure]:
-    """The active balancer is cut off."""
+    """Measure the outage after the active load balancer is disconnected, under Kagemusha and under
+    keepalived.
+    """
     for make in (lambda: Kagemusha("fast"), lambda: Keepalived("advert_int 0.1", version=3, priority=250)):
         with make() as pair:
             pair.start()
