@@ -1,6 +1,8 @@
-"""One cluster in one process and in virtual time; whoever wants to see what it does drives this one.
+"""A deterministic simulator that runs the real core of every node of a cluster in one process, in virtual
+time.
 
-`world` carries out what each node's core decides, with `machine`, `network`, `kits`, `arbiter`, `lifeline`
-and `mirror` around it. What may differ is handed to it: a `setting` (clocks, disks, delays), a `script` (how
-everything goes that could go otherwise) and rules (what must hold after each step: `rule`).
+`world.World` feeds events to each core and executes its effects against models of the environment: `machine`,
+`network`, `disks`, `kits`, `arbiter`, `self_fencing` and `mirror`. The caller supplies a `Setting` (clock
+drift and latencies), a `Script` (the outcomes of kit actions and fencing) and the invariant checkers that run
+after each step (see `rule`).
 """

@@ -1,4 +1,7 @@
-"""Virtual time. What is due at one time happens in the order it was put down, so a run is always the same."""
+"""The virtual clock and event queue of the discrete-event simulation.
+
+Events with the same due time run in the order in which they were scheduled, so every run is reproducible.
+"""
 
 from __future__ import annotations
 
@@ -7,57 +10,64 @@ from typing import Any
 
 
 class Due:
-    """Something on the agenda."""
+    """The base class of the entries in the event queue. `when` is the due time in milliseconds."""
 
     when = 0
 
     def happen(self) -> None:
-        """Its time has come."""
+        """Run the event. The queue calls this method at the due time."""
 
 
 class Call(Due):
-    """Of any function."""
+    """A scheduled event that calls a function with fixed arguments."""
 
     def __init__(self, what: Callable[..., None], args: tuple[Any, ...]) -> None:
         self._what, self._args = what, args
 
     def happen(self) -> None:
-        """Call it."""
+        """Call the function with the stored arguments."""
         self._what(*self._args)
 
 
 class Agenda:
-    """What will happen, in milliseconds since the world began."""
+    """A queue of future events with a virtual clock. `now` counts milliseconds since the simulation
+    started.
+    """
 
     def __init__(self, pace_ms: int) -> None:
-        """`pace_ms`: how often `run_until` looks."""
+        """Create an empty queue. `run_until` checks its condition every `poll_interval_ms`."""
         self.now = 0
         self._pace_ms = pace_ms
-        self._agenda: list[Due] = []  # the next one last; most are due soon, so this is quicker than a heap
+        # The next event is last. Most events are due soon, so a sorted list is faster than a heap.
+        self._agenda: list[Due] = []
 
     def at(self, when: int, what: Callable[..., None], *args: Any) -> None:
-        """Do it then."""
+        """Schedule `callback(*args)` for the simulation time `when`."""
         self.put(when, Call(what, args))
 
     def put(self, when: int, due: Due) -> None:
-        """Let it happen then."""
-        agenda, place = self._agenda, len(self._agenda)
-        while place and agenda[place - 1].when <= when:
-            place -= 1
+        """Schedule an event for the simulation time `when`, after all events that are due at the same
+        time.
+        """
+        queue, index = self._agenda, len(self._agenda)
+        while index and queue[index - 1].when <= when:
+            index -= 1
         due.when = when
-        agenda.insert(place, due)
+        queue.insert(index, due)
 
     def run(self, ms: int) -> None:
-        """Let so many milliseconds pass."""
-        end, agenda = self.now + ms, self._agenda
-        while agenda and agenda[-1].when <= end:
-            due = agenda.pop()
-            self.now = due.when
-            due.happen()
+        """Advance the virtual clock by `ms` milliseconds and run all events that become due."""
+        end, queue = self.now + ms, self._agenda
+        while queue and queue[-1].when <= end:
+            event = queue.pop()
+            self.now = event.when
+            event.happen()
         self.now = end
 
     def run_until(self, holds: Callable[[], bool], within_ms: int) -> bool:
-        """Let time pass until something holds; False if it never does."""
+        """Advance the virtual clock until `condition` is true. Return False if it is still false after
+        `within_ms`.
+        """
         end = self.now + within_ms
         while not holds():
             if self.now >= end:

@@ -1,4 +1,4 @@
-"""A store outside that replaces a record only on condition, behind a network that loses and delays."""
+"""A simulated arbiter: an external compare-and-swap store behind a network that loses and delays requests."""
 
 from __future__ import annotations
 
@@ -22,50 +22,57 @@ if TYPE_CHECKING:
     from tests.simulated.world import World
 
 PATIENCE_MS = 5_000
-FIRST = "first"  # the mark of the only one where nobody changes it
+FIRST = "first"  # The fingerprint of the only arbiter, unless the configuration lists arbiters.
 
 
 def marks_of(cluster: Cluster) -> tuple[str, ...]:
-    """The arbiters that vote by that configuration."""
+    """Return the fingerprints of the arbiters that vote in this configuration."""
     return cluster.arbiters or (FIRST,)
 
 
 class Arbiter:
-    """Answers within a third of G, or the client says that nobody answered.
+    """The arbiter stores of a cluster, together with the client that the agents use to reach them.
 
-    Who holds a vote for long waits for up to PATIENCE_MS: see `agent.runtime.external`.
+    A call times out after a third of `dead_after`. An owner that renews an extended lease waits for at least
+    `EXTENDED_TIMEOUT_MS`, as the real client does.
     """
 
     def __init__(self, world: World, random: Random) -> None:
         self.world, self.random = world, random
         self.away = self.refuses = False
         self.unreachable = set[NodeId]()
-        self.loses = 0.0  # share of requests, and of answers
-        self.least_ms = 1  # each way
-        self.late_ms = 0  # at most, on top: a request may be applied long after its client gave up
-        self.stores = defaultdict[str, dict[HierarchyId, Held]](dict)  # by the mark of each arbiter
+        self.loses = 0.0  # The probability of losing a request, and separately a response.
+        self.least_ms = 1  # The minimum one-way latency.
+        # The maximum extra latency. A request may be applied long after its client has timed out.
+        self.late_ms = 0
+        # The records of each arbiter, by the arbiter's fingerprint.
+        self.stores = defaultdict[str, dict[HierarchyId, Held]](dict)
         self.versions = 0
 
     @property
     def held(self) -> dict[HierarchyId, Held]:
-        """What the first one holds."""
+        """Return the records of the first arbiter, by hierarchy."""
         return self.stores[FIRST]
 
     def heal(self) -> None:
-        """It answers."""
+        """Remove all injected faults, so that every node gets prompt responses from the arbiter."""
         self.away = self.refuses = False
         self.loses, self.least_ms, self.late_ms = 0.0, 1, 0
         self.unreachable.clear()
 
     def is_reached_by(self, machine: Machine) -> bool:
-        """And with it everything else outside."""
+        """Return whether the host can reach the arbiter, which also stands for every other external
+        service.
+        """
         return not self.away and machine.name not in self.unreachable
 
     def ask(self, machine: Machine, agent: Agent, asked: AskArbiter) -> None:
-        """One call of a client; exactly one event comes back, if its agent lives."""
+        """Execute an `AskArbiter` effect. The agent receives exactly one `ArbiterAnswered` unless it exits
+        first.
+        """
         world, limit_ms = self.world, self._limit_ms(machine.name, asked)
-        marks = marks_of(agent.node.state.cluster)
-        expected = parted(asked.expected, len(marks))
+        fingerprints = marks_of(agent.node.state.cluster)
+        expected = parted(asked.expected, len(fingerprints))
         answered, found = list[bool](), list[Held]()
 
         def answer(outcome: ArbiterOutcome, held: Held, why: str) -> None:
@@ -78,19 +85,21 @@ class Arbiter:
             world.deliver_to(machine, agent, self._delay_ms(), answer, outcome, held, why)
 
         def arrives(before: ArbiterOutcome = ArbiterOutcome.OK) -> None:
-            """At one arbiter after the other: where one has something else, the next ones are only read."""
+            """Deliver the request to the next arbiter. After a conflict, the remaining arbiters are only
+            read.
+            """
             if self.refuses:
                 reply(ArbiterOutcome.REFUSED, (None, None), "access denied")
                 return
-            question = replace(asked, expected=expected[len(found)])
-            outcome, held = self._ask_one(marks[len(found)], question, agent.node.state, before)
+            request = replace(asked, expected=expected[len(found)])
+            outcome, held = self._ask_one(fingerprints[len(found)], request, agent.node.state, before)
             found.append(held)
             if answered:
                 world.counts["arbiter writes after their time limit"] += asked.write is not None
             elif self._lost():
                 is_written = asked.write is not None and outcome is ArbiterOutcome.OK
                 world.counts["arbiter writes whose answer was lost"] += is_written
-            elif len(found) < len(marks):
+            elif len(found) < len(fingerprints):
                 world.at(world.now + 2 * self._delay_ms(), arrives, outcome)
             else:
                 reply(outcome, joined(found, machine.name))
@@ -104,22 +113,27 @@ class Arbiter:
     def _ask_one(
         self, mark: str, asked: AskArbiter, node: NodeState, before: ArbiterOutcome
     ) -> tuple[ArbiterOutcome, Held]:
-        """`before`: of the arbiters that were asked first."""
+        """Serve the request at one arbiter. `earlier_outcome` is the result at the arbiters that came before
+        it.
+        """
         if before is not ArbiterOutcome.OK:
             asked = replace(asked, write=None)
         outcome, held = self._read_by(node, *self._serve(mark, asked))
         return before if before is not ArbiterOutcome.OK else outcome, held
 
     def _limit_ms(self, client: NodeId, asked: AskArbiter) -> int:
-        marks = marks_of(self.world.machines[client].cluster)
-        all_held = [self.stores[mark].get(asked.hierarchy, (None, None)) for mark in marks]
-        held, limit_ms = joined(all_held, client)[0], self.world.grant_ms // 3
+        fingerprints = marks_of(self.world.machines[client].cluster)
+        records = [self.stores[mark].get(asked.hierarchy, (None, None)) for mark in fingerprints]
+        held, limit_ms = joined(records, client)[0], self.world.grant_ms // 3
         if asked.write and asked.write.long and held and held.long and held.candidate == client:
             return max(limit_ms, PATIENCE_MS)
         return limit_ms
 
     def _read_by(self, node: NodeState, outcome: ArbiterOutcome, held: Held) -> tuple[ArbiterOutcome, Held]:
-        """The first release passes over a field that it doesn't know, and refuses another format."""
+        """Return the response as the node's release would decode it.
+
+        The first release ignores unknown fields and rejects a record in a newer document format.
+        """
         record, version = held
         if node.speaks >= LONG_VOTES or record is None or version is None:
             return outcome, held
@@ -129,7 +143,9 @@ class Arbiter:
 
     @staticmethod
     def has_other_format(record: ArbiterRecord) -> bool:
-        """As `agent.arbiters.documents` writes it."""
+        """Return whether `agent.arbiters.documents` writes this record in a format that the first release
+        rejects.
+        """
         return record.long or record.voter_list.number > 0
 
     def _serve(self, mark: str, asked: AskArbiter) -> tuple[ArbiterOutcome, Held]:
@@ -147,11 +163,11 @@ class Arbiter:
         return ArbiterOutcome.OK, store[asked.hierarchy]
 
     def votes_for(self, register: Register, cluster: Cluster) -> bool:
-        """Do all arbiters that vote by that configuration hold this for its owner?"""
+        """Return whether all arbiters of the configuration store this register and vote for its owner."""
         records = [self.stores[mark].get(register.hierarchy, (None, None))[0] for mark in marks_of(cluster)]
         return all(
-            each is not None and each.register == register and each.candidate == register.owner
-            for each in records
+            record is not None and record.register == register and record.candidate == register.owner
+            for record in records
         )
 
     def _lost(self) -> bool:

@@ -1,8 +1,9 @@
-"""What is looked at when a world is over.
+"""Invariant checks that run when a simulation ends.
 
-(a) An agent's life, run again from its beginning, is the same; whatever a node keeps beside its state, to
-    be quick, changes nothing;
-(b) every command was answered, in time.
+Invariants:
+- (a) Replaying an agent's events from its start yields the same effects and the same state. The replay uses a
+  new `Node` for every step, which shows that the node's caches do not affect its decisions.
+- (b) Every operator command was answered in time, unless its agent has exited.
 """
 
 from __future__ import annotations
@@ -22,33 +23,35 @@ if TYPE_CHECKING:
 
 
 class AtTheEnd(Rule):
-    """Keeps every step of every life."""
+    """A checker that records every step of every agent, to verify determinism and command replies at the
+    end.
+    """
 
     def __init__(self, world: World) -> None:
         self._world, self._agents = world, list[Agent]()
 
     def stepped(self, machine: Machine, agent: Agent, event: Event, effects: list[Effect]) -> None:
-        """Write it down."""
+        """Append the event and its effects to the agent's history."""
         if not agent.life:
             self._agents.append(agent)
         agent.life.append((event, effects))
 
     def ended(self) -> None:
-        """See the top of this file."""
-        for each in self._agents:
-            _live_again(each)
-        alive = {each.agent for each in self._world.machines.values()}
-        in_time_ms = routing.FORWARD_LIMIT_MS + 2 * self._world.cluster.heartbeat.interval_ms
+        """Replay every agent's history, and check that every operator command received a reply."""
+        for recorded in self._agents:
+            _live_again(recorded)
+        alive = {machine.agent for machine in self._world.machines.values()}
+        timeout_ms = routing.FORWARD_LIMIT_MS + 2 * self._world.cluster.heartbeat.interval_ms
         for request, (at, agent) in self._world.asked.items():
-            if request not in self._world.answers and agent in alive and self._world.now > at + in_time_ms:
-                raise Violation(f"(b) {request} of {at} was never answered")
+            if request not in self._world.answers and agent in alive and self._world.now > at + timeout_ms:
+                raise Violation(f"(b) command {request}, sent at {at} ms, was never answered")
 
 
 def _live_again(agent: Agent) -> None:
-    twin = agent.begin()
+    replayed = agent.begin()
     for event, effects in agent.life:
-        twin = Node(twin.state)
-        if twin.step(event) != effects:
-            raise Violation(f"(a) {twin.state.me} would do something else about {event}")
-    if twin.state != agent.node.state:
-        raise Violation(f"(a) {twin.state.me} would come to another state")
+        replayed = Node(replayed.state)
+        if replayed.step(event) != effects:
+            raise Violation(f"(a) the replay of {replayed.state.me} yields different effects for {event}")
+    if replayed.state != agent.node.state:
+        raise Violation(f"(a) the replay of {replayed.state.me} ends in a different state")

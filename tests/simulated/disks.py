@@ -1,4 +1,7 @@
-"""Where records go: one write at a time, and of those that wait only the newest is written."""
+"""Simulated state stores, which execute the `Persist` effects of the cores.
+
+Each store performs one write at a time. If several writes are waiting, only the newest is performed.
+"""
 
 from __future__ import annotations
 
@@ -13,19 +16,19 @@ if TYPE_CHECKING:
 
 
 class Disks:
-    """Of every machine."""
+    """The simulated state stores of all hosts."""
 
     def __init__(self, world: World) -> None:
         self._world = world
 
     def persist(self, machine: Machine, agent: Agent, record: Persist) -> None:
-        """As soon as the disk is free."""
+        """Queue a write of the durable state, and start it now if no other write is in progress."""
         agent.to_persist = record
         if not agent.writing:
             self._begin(machine, agent, record)
 
     def write(self, machine: Machine, record: Persist) -> None:
-        """It is there."""
+        """Commit the durable state to the host's disk, and report its registers to the invariant checkers."""
         machine.disk, machine.disk_boot = record.durable, machine.boots
         self._world.counts["records on disk"] += 1
         for register in record.durable.registers:

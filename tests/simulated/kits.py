@@ -1,4 +1,6 @@
-"""What kits do to the machines they run on, as the world's script has it."""
+"""Simulated recovery kits, which change the state of resources with the outcomes that the `Script`
+chooses.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +21,17 @@ STOPS = (Action.REMOVE, Action.FORCE_REMOVE)
 
 
 class Kits:
-    """All kits of all machines."""
+    """The simulated recovery kits of all hosts."""
 
     def __init__(self, world: World) -> None:
         self._world = world
 
     def act(self, machine: Machine, agent: Agent, start: StartAction) -> None:
-        """Begin an action; until it has ended, the worst is so."""
+        """Start a resource action and schedule its completion.
+
+        While a restore, recover or remove is in progress, the worst case applies: the resource may be running
+        on the host, but it does not count as working.
+        """
         world = self._world
         world.actions.append((world.now, machine.name, start))
         agent.actions[start.id] = start
@@ -37,21 +43,28 @@ class Kits:
                 world.mirrors[start.hierarchy].mount(machine)
         if start.action in STARTS or start.action in STOPS:
             machine.working.discard(start.tag)
-        turn = world.script.turn(machine, start)
-        takes_ms, outcome, detail, fault = turn.takes_ms, turn.outcome, turn.detail, turn.fault
-        limit_ms = max(start.limit_ms, start.most_ms) if turn.progress else start.limit_ms
-        if turn.hangs or takes_ms > limit_ms:
+        scripted = world.script.turn(machine, start)
+        takes_ms, outcome, detail, fault = (
+            scripted.takes_ms,
+            scripted.outcome,
+            scripted.detail,
+            scripted.fault,
+        )
+        limit_ms = max(start.limit_ms, start.most_ms) if scripted.progress else start.limit_ms
+        if scripted.hangs or takes_ms > limit_ms:
             takes_ms, outcome = limit_ms, Outcome.TIMED_OUT
             detail = detail or f"out of time after {takes_ms} ms"
         end = start.id, outcome, detail, fault
         world.deliver_to(machine, agent, takes_ms, self._end, machine, agent, *end)
 
     def cancel(self, machine: Machine, agent: Agent, action: ActionId) -> None:
-        """Cut it short."""
+        """Finish a running action with the outcome `CANCELLED` after 1 ms."""
         self._world.deliver_to(machine, agent, 1, self._end, machine, agent, action, Outcome.CANCELLED, "")
 
     def control(self, machine: Machine, agent: Agent, asked: ControlKit) -> None:
-        """Do what an operator asks; the answer says what that was."""
+        """Accept an operator's kit command, and reply with a text that names the subcommand, resource and
+        host.
+        """
         self._world.deliver_to(machine, agent, ANSWER_MS, self._answer, machine, agent, asked)
 
     def _answer(self, machine: Machine, agent: Agent, asked: ControlKit) -> None:

@@ -1,7 +1,8 @@
-"""One simulated machine: its clock, its disk, its lifeline, what runs on it, and the agent's lives.
+"""The state of one simulated host: its clock, disk, self-fence timer, resources and agent process.
 
-What runs is told in the worst case: a resource is `occupied` from the moment a restore begins until a
-remove has ended well or the power is gone, and `working` between a good restore and the next misfortune.
+Resources are tracked pessimistically. A resource is `occupied` (it may be running) from the start of a
+restore until a remove succeeds or the host loses power. It is `working` only from a successful restore until
+the next failure or action that disturbs it.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ from agent.core.model import Cluster
 from agent.core.node import Node
 from agent.core.protocol_version import NEWEST
 
-FIRST_MS: Final = 1_000  # a machine's clock when it boots
-MOST_HEARD: Final = 6  # of a peer's paths and lives
-FAR_MS: Final = 1 << 60  # no world lasts so long
+FIRST_MS: Final = 1_000  # The value of a host's clock at boot.
+MOST_HEARD: Final = 6  # The number of (path, incarnation) pairs that are remembered for each peer.
+FAR_MS: Final = 1 << 60  # A time that no simulation reaches.
 
 
 @dataclass(frozen=True)
 class Stamp:
-    """Which heartbeat: of whose life, and when it was sent by that clock."""
+    """The identity of a heartbeat: the sender's incarnation, its clock at send time and a sequence number."""
 
     incarnation: int
     sent: Instant
@@ -34,7 +35,7 @@ class Stamp:
 
 @dataclass(eq=False)
 class Heard:
-    """The newest heartbeat of one life on one path."""
+    """The newest heartbeat that was received from one incarnation of a peer on one comm path."""
 
     path: PathId
     stamp: Stamp
@@ -43,22 +44,24 @@ class Heard:
 
 @dataclass(eq=False)
 class Session:
-    """What one agent knows of a peer's lives, as `agent.comm.paths` does."""
+    """One agent's heartbeat state for one peer, modelled on `agent.comm.paths`."""
 
     newest: list[Heard] = field(default_factory=list)
-    incarnation: int | None = None  # of the present life
+    incarnation: int | None = None  # The peer's current incarnation.
     left: bool = False
     answered: Instant = NEVER
     counted: dict[PathId, Instant] = field(default_factory=dict)
-    known: tuple[int, int] = (0, 0)  # incarnation and revision of the newest report
+    known: tuple[int, int] = (0, 0)  # The incarnation and revision of the newest report.
 
     def take(self, path: PathId, stamp: Stamp, at: Instant) -> bool:
-        """Note a heartbeat; False if it, or a newer one, was heard before."""
-        for each in self.newest:
-            if each.stamp.incarnation == stamp.incarnation and each.path == path:
-                if each.stamp.counter >= stamp.counter:
+        """Record a received heartbeat. Return False if it is a duplicate or a newer one was already
+        received.
+        """
+        for entry in self.newest:
+            if entry.stamp.incarnation == stamp.incarnation and entry.path == path:
+                if entry.stamp.counter >= stamp.counter:
                     return False
-                each.stamp, each.at = stamp, at
+                entry.stamp, entry.at = stamp, at
                 return True
         self.newest = [*self.newest, Heard(path, stamp, at)][-MOST_HEARD:]
         return True
@@ -66,75 +69,84 @@ class Session:
 
 @dataclass(eq=False)
 class Agent:
-    """One life of one agent."""
+    """One run of a simulated agent process, from its start to its exit."""
 
-    begin: Callable[[], Node]  # as often as one likes: it is the same life
+    begin: Callable[[], Node]  # Builds a new copy of the core in its initial state.
     node: Node
     incarnation: int
     sessions: dict[NodeId, Session]
-    life: list[tuple[Event, list[Effect]]] = field(default_factory=list)  # where `at_the_end` keeps it
+    # Every step so far, if `FinalChecker` is in use.
+    life: list[tuple[Event, list[Effect]]] = field(default_factory=list)
     report: Report | None = None
-    stays_ms: int = 0  # see `World.stop`
+    stays_ms: int = 0  # The delay before the goodbye. See `World.stop`.
     leaving: bool = False
     counter: int = 0
     actions: dict[ActionId, StartAction] = field(default_factory=dict)
     to_persist: Persist | None = None
     writing: bool = False
-    deadline: Instant = NEVER  # by its own clock
-    tick_due: int = FAR_MS  # when the next tick is on the agenda, in the world's time
-    stopped_until: int = 0  # SIGSTOP: the machine goes on
+    deadline: Instant = NEVER  # The core's next deadline, by the host's clock.
+    tick_due: int = FAR_MS  # The simulation time of the next scheduled tick.
+    stopped_until: int = 0  # The end of a SIGSTOP, during which the host keeps running.
 
 
 @dataclass(eq=False)
 class Machine:
-    """One machine."""
+    """One simulated host, which outlives the agent processes that run on it."""
 
     name: NodeId
-    cluster: Cluster  # its file; an agent that starts here reads it
-    speaks: int = NEWEST  # vocabulary of the agent that is installed
-    id: str = ""  # of the hardware; "": its agent can't tell, and so doesn't notice that its state is gone
-    drift: int = 0  # of ten thousand
-    booted_at: int = 0  # in the world's time
+    cluster: Cluster  # The configuration file that a starting agent reads.
+    speaks: int = NEWEST  # The protocol version of the installed agent.
+    # The hardware id. If it is empty (unknown), the agent cannot detect that it has lost its state.
+    id: str = ""
+    drift: int = 0  # The clock drift in parts per 10,000.
+    booted_at: int = 0  # In simulation time.
     boots: int = 1
     powered: bool = True
-    scrapped: bool = False  # switched off for good
-    asleep_until: int = 0  # suspended: nothing runs, the clock goes on
+    scrapped: bool = False  # The host is powered off permanently.
+    asleep_until: int = 0  # The end of a suspension, during which only the clock runs.
     woke_at: int = -FAR_MS
-    unaware: bool = False  # it was suspended, and the agent that lived then hasn't run since
-    slept: Agent | None = None  # that agent
+    unaware: bool = False  # The host was suspended, and the agent of that time has not taken a step since.
+    slept: Agent | None = None  # The agent that was running when the host was suspended.
     agent: Agent | None = None
     disk: Durable = field(default_factory=Durable)
     disk_boot: int = 0
     disk_full: bool = False
     persist_ms: int = 1
-    used: bool = False  # a kit has started something since it booted
+    used: bool = False  # A kit has started a resource since the last boot.
     occupied: set[Tag] = field(default_factory=set)
     working: set[Tag] = field(default_factory=set)
-    bites_at: int | None = None  # its lifeline, in the world's time; None: nothing runs on authority
-    left_running: tuple[Register, ...] = ()  # as an agent has noted it for the next one
-    watched: bool = False  # somebody looks whether that is due
-    slow: int = 1  # kits take so many times longer
-    # Whom its configuration means by each node, where machines of one name follow each other.
+    # The simulation time at which the self-fence timer expires, or None if the timer is disarmed.
+    bites_at: int | None = None
+    # The unattended hierarchies that an agent has saved for its successor.
+    left_running: tuple[Register, ...] = ()
+    watched: bool = False  # An expiry check of the self-fence timer is scheduled.
+    slow: int = 1  # The factor by which kit actions take longer.
+    # The host that each node name refers to in this host's configuration. It is set only in simulations in
+    # which a host can be replaced by another one with the same name.
     knows: dict[NodeId, Machine] | None = None
 
     def means(self, other: Machine) -> bool:
-        """Does it speak to that machine, and hear it?"""
+        """Return whether this host's configuration refers to `other`, so that it exchanges messages with that
+        host.
+        """
         return self.knows is None or self.knows.get(other.name) is other
 
     def clock(self, now: int) -> Instant:
-        """CLOCK_BOOTTIME here."""
-        gone = now - self.booted_at
-        return Instant(FIRST_MS + gone * (10_000 + self.drift) // 10_000)
+        """Return this host's CLOCK_BOOTTIME at the simulation time `now`."""
+        uptime_ms = now - self.booted_at
+        return Instant(FIRST_MS + uptime_ms * (10_000 + self.drift) // 10_000)
 
     def when(self, at: Instant) -> int:
-        """The world's first millisecond in which this clock shows `at`."""
+        """Return the first simulation time at which this host's clock shows `at`."""
         speed = 10_000 + self.drift
         return self.booted_at + ((at - FIRST_MS) * 10_000 + speed - 1) // speed
 
     def is_run_by(self, agent: Agent) -> bool:
-        """Does this agent still live? Ask anew after whatever may have ended it."""
+        """Return whether `agent` is still running on this host. Check again after any call that can end the
+        agent.
+        """
         return self.agent is agent
 
     def runs(self, tags: frozenset[Tag]) -> bool:
-        """May any of these run here?"""
+        """Return whether any of these resources may be running on this host."""
         return not tags.isdisjoint(self.occupied)

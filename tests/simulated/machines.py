@@ -1,4 +1,4 @@
-"""The machines of a world: what reaches them when, what runs on them, and who holds what."""
+"""The hosts of a simulated cluster: delivery of events to them, and queries of what runs where."""
 
 from __future__ import annotations
 
@@ -16,10 +16,13 @@ from tests.simulated.setting import Setting
 
 
 class Machines(Agenda):
-    """See the top of this file. `G` is dead_after, in the world's milliseconds."""
+    """An event queue with the hosts of one cluster. This is the base class of `World`.
+
+    `grant_ms` is the cluster's `dead_after`, which is also the duration of a lease grant.
+    """
 
     def __init__(self, cluster: Cluster, setting: Setting) -> None:
-        """Every machine is powered."""
+        """Create one powered-on host, without an agent, for each node of the cluster."""
         super().__init__(pace_ms=max(1, cluster.heartbeat.dead_after_ms // 40))
         self.cluster, self.grant_ms = cluster, cluster.heartbeat.dead_after_ms
         self.setting = setting
@@ -30,66 +33,74 @@ class Machines(Agenda):
         cluster = self.setting.clusters.get(name, self.cluster)
         return Machine(name, cluster, drift=drift, persist_ms=self.setting.persist_ms)
 
-    # Time on a machine
+    # Event delivery
 
     def wakes(self, machine: Machine, agent: Agent | None) -> int:
-        """When this agent can do something again; now or earlier, if it can."""
+        """Return the time at which the agent resumes from a suspension or SIGSTOP.
+
+        The result is not later than `now` if the agent can run.
+        """
         if agent is None or agent.stopped_until <= machine.asleep_until:
             return machine.asleep_until
         return agent.stopped_until
 
     def all_go_on_at(self) -> int:
-        """When nobody is suspended or stopped any more, if nobody is anew; now or earlier, if nobody is.
+        """Return the time at which all current suspensions and SIGSTOPs have ended.
 
-        Nothing shortens what was drawn: whatever is to happen there, its heartbeats too, waits for that time.
+        The result is not later than `now` if there are none. A pause cannot be shortened, because the host's
+        pending events and heartbeats have already been rescheduled for its end.
         """
         return max(self.wakes(machine, machine.agent) for machine in self.machines.values())
 
     def deliver(self, machine: Machine, ms: int, what: Due) -> None:
-        """Bring something to whatever agent lives there by then."""
+        """Deliver an event to the host after `ms`, regardless of which agent runs there by then."""
         self.put(self.now + ms, Delivery(self, machine, None, what))
 
     def deliver_to(
         self, machine: Machine, agent: Agent, ms: int, what: Callable[..., None], *args: Any
     ) -> None:
-        """Bring something to this agent alone."""
+        """Call `callback(*args)` after `ms`, provided that this agent is still running."""
         self.put(self.now + ms, Delivery(self, machine, agent, Call(what, args)))
 
-    # What is so
+    # Queries of the actual state
 
     def in_service(self, name: HierarchyId) -> list[NodeId]:
-        """The machines on which every resource of it works."""
+        """Return the hosts on which every resource of the hierarchy is working."""
         tags = self.tags(name)
-        return [each.name for each in self.machines.values() if tags <= each.working]
+        return [machine.name for machine in self.machines.values() if tags <= machine.working]
 
     def occupied(self, name: HierarchyId) -> list[NodeId]:
-        """The machines on which any of it may run."""
+        """Return the hosts on which any resource of the hierarchy may be running."""
         tags = self.tags(name)
-        return [each.name for each in self.machines.values() if each.runs(tags)]
+        return [machine.name for machine in self.machines.values() if machine.runs(tags)]
 
     def tags(self, name: HierarchyId) -> frozenset[Tag]:
-        """Its resources, as the newest configuration that has it says."""
-        files = (self.cluster, *(each.cluster for each in self.machines.values()))
+        """Return the hierarchy's resource tags, from the newest configuration that defines the hierarchy."""
+        files = (self.cluster, *(machine.cluster for machine in self.machines.values()))
         spec = next(spec for file in files for spec in file.hierarchies if spec.name == name)
-        return frozenset([each.tag for each in spec.resources])
+        return frozenset([resource.tag for resource in spec.resources])
 
     def node(self, name: NodeId) -> Node:
-        """The living agent's core."""
+        """Return the core of the agent that is running on the named host."""
         agent = self.machines[name].agent
         assert agent is not None, f"no agent runs on {name}"
         return agent.node
 
     def holders(self, name: HierarchyId) -> list[NodeId]:
-        """The nodes that have authority over it, as each counts itself."""
-        return [each.name for each in self.claimants(name) if self._holds(each, name)]
+        """Return the nodes that currently believe that they have authority over the hierarchy."""
+        return [machine.name for machine in self.claimants(name) if self._holds(machine, name)]
 
     def claimants(self, name: HierarchyId) -> list[Machine]:
-        """The machines whose agents own it or campaign for it: only those can hold it, where nodes vote."""
-        vote = self.cluster.quorum is Quorum.MAJORITY
+        """Return the hosts that could have authority over the hierarchy.
+
+        With majority quorum, these are the hosts whose agents own it or campaign for it. Without quorum, they
+        are all hosts with a running agent.
+        """
+        uses_quorum = self.cluster.quorum is Quorum.MAJORITY
         return [
-            each
-            for each in self.machines.values()
-            if each.agent is not None and (not vote or _claims(each.agent.node, name))
+            machine
+            for machine in self.machines.values()
+            if machine.agent is not None and (not uses_quorum or _claims(machine.agent.node, name))
         ]
 
     def _holds(self, machine: Machine, name: HierarchyId) -> bool:
@@ -98,24 +109,26 @@ class Machines(Agenda):
 
 
 class Delivery(Due):
-    """To a machine in this boot, or to one agent there; it waits while that can do nothing."""
+    """An event for one boot of a host, or for one agent on it. It is deferred while the receiver is
+    paused.
+    """
 
     def __init__(self, world: Machines, machine: Machine, agent: Agent | None, what: Due) -> None:
         self._world, self._machine, self._agent, self._what = world, machine, agent, what
         self._boots = machine.boots
 
     def happen(self) -> None:
-        """Now, later, or never."""
+        """Run the event, defer it until the receiver resumes, or drop it if the receiver no longer exists."""
         world, machine = self._world, self._machine
         has_ended = self._agent is not None and machine.agent is not self._agent
         if not machine.powered or machine.boots != self._boots or has_ended:
             return
-        if (wakes := world.wakes(machine, machine.agent)) > world.now:
-            world.put(wakes, self)
+        if (resumes_at := world.wakes(machine, machine.agent)) > world.now:
+            world.put(resumes_at, self)
         else:
             self._what.happen()
 
 
 def _claims(node: Node, name: HierarchyId) -> bool:
-    seat = node.state.quorum.seats.get(name)  # None: its file hasn't got it
-    return seat is not None and seat.claim is not None
+    election = node.state.quorum.seats.get(name)  # None if the node's configuration lacks the hierarchy.
+    return election is not None and election.claim is not None

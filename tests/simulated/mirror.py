@@ -1,9 +1,10 @@
-"""A replicated filesystem in miniature: whose replica lacks an acknowledged write.
+"""A minimal model of a mirrored filesystem, which tracks the replicas that lack an acknowledged write.
 
-As the design has it. Where it is mounted the application writes, whoever has authority; a write is
-acknowledged when it is on every leg. A leg that doesn't answer, or is mounted itself, holds the write up
-until the agent drops it, which it may once the smaller in_sync is agreed. A replica that returns is copied,
-then is a leg, and is then listed again. The checker asks whether what is mounted lacks anything.
+The application writes wherever the filesystem is mounted, whether or not that node has authority. A write is
+acknowledged when it has reached every leg. A leg that is unreachable, or is itself mounted, blocks the write
+until the agent detaches it. The agent may do so only after a majority has committed the smaller in-sync set.
+A replica that returns is resynced, attached as a leg, and then added to the in-sync set. `OwnershipChecker`
+verifies that no node starts on a replica that lacks an acknowledged write.
 """
 
 from __future__ import annotations
@@ -23,24 +24,30 @@ if TYPE_CHECKING:
 
 
 class Mirror:
-    """One hierarchy's replicas."""
+    """The simulated replicas of one hierarchy, and the application that writes to them."""
 
     def __init__(self, world: World, name: HierarchyId) -> None:
         self._world, self.name = world, name
         spec = world.cluster.hierarchy(name)
         self._nodes, self._mount = spec.nodes, spec.resources[0].tag
-        self._tags = frozenset(each.tag for each in spec.resources)
-        self.behind: set[NodeId] = set()  # whose replica lacks a write that was acknowledged
-        self._legs: dict[NodeId, set[NodeId]] = {}  # by the machine on which it is mounted
-        self._held_up: dict[NodeId, set[NodeId]] = {}  # where the write is that waits there
+        self._tags = frozenset(resource.tag for resource in spec.resources)
+        self.behind: set[NodeId] = set()  # The nodes whose replica lacks an acknowledged write.
+        self._legs: dict[NodeId, set[NodeId]] = {}  # The attached legs, by source node.
+        # The legs that the pending write has reached, by source node.
+        self._held_up: dict[NodeId, set[NodeId]] = {}
 
     def mount(self, machine: Machine) -> None:
-        """A restore begins; nothing is written before it is agreed with whom this replica is in sync."""
+        """Reset the host's legs when a restore starts. Writes resume only after the in-sync set is
+        committed.
+        """
         self._legs.pop(machine.name, None)
         self._held_up.pop(machine.name, None)
 
     def turn(self) -> None:
-        """Each machine where it is mounted writes; its agent, if there is one, looks after the legs."""
+        """Write once on every host that has the filesystem mounted, and let its agent update the legs.
+
+        The method reschedules itself every half `dead_after`.
+        """
         world = self._world
         for machine in world.machines.values():
             if machine.powered and self._mount in machine.working and machine.asleep_until <= world.now:
@@ -52,15 +59,19 @@ class Mirror:
     def _write(self, machine: Machine) -> None:
         if (legs := self._legs.get(machine.name)) is None:
             return
-        has = self._held_up.setdefault(machine.name, set())
-        has |= {leg for leg in legs if self._takes(machine, leg)}
-        if has >= legs:
-            self.behind |= set(self._nodes) - has
+        written_to = self._held_up.setdefault(machine.name, set())
+        written_to |= {leg for leg in legs if self._takes(machine, leg)}
+        if written_to >= legs:
+            self.behind |= set(self._nodes) - written_to
             self._world.counts["writes acknowledged"] += 1
             del self._held_up[machine.name]
 
     def _tend(self, machine: Machine, agent: Agent) -> None:
-        """Drop legs that the agreed register doesn't list; unlist what is gone; copy what returns."""
+        """Update the legs and the in-sync set as the owner's mirror kit would.
+
+        Detach unreachable legs that the committed register no longer lists, resync replicas that have
+        returned, and report the reachable legs as the new in-sync set.
+        """
         world, authority = self._world, agent.node.parts.authority
         assert isinstance(authority, QuorumBased)
         held = authority.standing(self.name, machine.clock(world.now)) is Standing.HELD
@@ -69,17 +80,19 @@ class Mirror:
         in_sync = authority.register(self.name).in_sync
         legs = self._legs.setdefault(machine.name, set(in_sync))
         legs -= {leg for leg in legs - set(in_sync) if not self._takes(machine, leg)}
-        for back in [node for node in self._nodes if node not in legs and self._takes(machine, node)]:
-            self.behind -= {back} - ({back} if machine.name in self.behind else set())
+        for returned in [node for node in self._nodes if node not in legs and self._takes(machine, node)]:
+            self.behind -= {returned} - ({returned} if machine.name in self.behind else set())
             world.counts["replicas copied"] += 1
-            legs.add(back)
+            legs.add(returned)
         listed = tuple(node for node in self._nodes if node in legs and self._takes(machine, node))
         if listed != in_sync:
             world.counts["replicas dropped"] += len(listed) < len(in_sync)
             world.amend(machine, agent, self.name, listed)
 
     def _takes(self, machine: Machine, leg: NodeId) -> bool:
-        """Does a write reach that replica? One that is mounted takes no other's writes."""
+        """Return whether a write from `machine` reaches the replica on `leg`. A mounted replica rejects
+        it.
+        """
         world, me = self._world, machine.name
         if leg == me:
             return True
@@ -91,6 +104,6 @@ class Mirror:
 
 
 def all_in_sync(cluster: Cluster) -> Durable:
-    """What an operator began with: every copy is whole."""
-    registers = (Register(hierarchy=each.name, in_sync=each.nodes) for each in cluster.hierarchies)
+    """Return an initial durable state in which every replica of every hierarchy is in sync."""
+    registers = (Register(hierarchy=spec.name, in_sync=spec.nodes) for spec in cluster.hierarchies)
     return Durable(registers=tuple(registers))

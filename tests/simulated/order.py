@@ -1,8 +1,11 @@
-"""What each node does in which order, and how often.
+"""Invariant checks on the order of each node's effects and resource actions, and on its step rate.
 
-(a) A step persists, says, fences, cancels, acts, answers, tells;
-(b) children are restored before, and removed after, their parents; one action at a time per resource;
-(c) nobody spins: the steps within one G are few.
+Invariants:
+- (a) The effects of a step are in this order: persist, send, fence, cancel actions, start actions, answer
+  commands, emit notices.
+- (b) A resource is restored after its dependencies and removed before them. Each resource runs at most one
+  action at a time.
+- (c) No node runs in a busy loop: the number of steps per `dead_after` is bounded.
 """
 
 from __future__ import annotations
@@ -46,11 +49,11 @@ STAGES: tuple[tuple[type, ...], ...] = (
     (Notify,),
 )
 ORDER = {kind: stage for stage, kinds in enumerate(STAGES) for kind in kinds}
-MOST_STEPS = 500  # of one node about one peer within one G; heartbeats alone are about 50
+MOST_STEPS = 500  # Per node, peer and `dead_after`. Heartbeats alone cause about 50 steps.
 
 
 class Belief(Enum):
-    """What an agent may think of a resource, by the ends of the actions that it has seen."""
+    """The state of a resource as an agent can infer it from the action results that it has received."""
 
     UNTOLD = "untold"
     UP = "up"
@@ -59,24 +62,24 @@ class Belief(Enum):
 
 
 class Order(Rule):
-    """See the top of this file."""
+    """A checker for the order of effects, the dependency order of resource actions, and busy loops."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._period_ends = self._steps = 0
         self._most_steps = MOST_STEPS * len(world.machines) ** 2
-        self._beliefs: dict[tuple[int, Tag], Belief] = {}  # by the agent's incarnation
+        self._beliefs: dict[tuple[int, Tag], Belief] = {}  # By agent incarnation and resource.
         self._started: dict[tuple[int, ActionId], StartAction] = {}
 
     def stepped(self, machine: Machine, agent: Agent, event: Event, effects: list[Effect]) -> None:
-        """Learn from the end of an action; then look at what is wanted."""
+        """Update the inferred resource state from an action result, then check the effects of the step."""
         self._count(machine)
         if isinstance(event, ActionFinished):
             start = self._started.pop((agent.incarnation, event.action))
             belief = self._belief(agent, start.tag)
             self._beliefs[agent.incarnation, start.tag] = _learn(belief, start.action, event.outcome)
         if len(effects) > 1:
-            ranks = [ORDER[type(each)] for each in effects]
+            ranks = [ORDER[type(effect)] for effect in effects]
             if ranks != sorted(ranks):
                 self._broken(machine, f"(a) effects out of order: {effects}")
         for effect in effects:
@@ -90,29 +93,30 @@ class Order(Rule):
         else:
             self._steps += 1
         if self._steps >= self._most_steps:
-            self._broken(machine, "(c) it spins")
+            self._broken(machine, "(c) too many steps within dead_after: a node is in a busy loop")
 
     def _starts(self, machine: Machine, agent: Agent, start: StartAction) -> None:
-        if busy := [each for each in agent.actions.values() if each.tag == start.tag]:
+        if busy := [running for running in agent.actions.values() if running.tag == start.tag]:
             self._broken(machine, f"(b) {start} while {busy} is in progress")
         if start.action is Action.RESTORE:
             resources = agent.node.parts.machines[start.hierarchy].spec.resources
-            below = next(each for each in resources if each.tag == start.tag).depends_on
+            below = next(resource for resource in resources if resource.tag == start.tag).depends_on
             if waits := [
-                each.tag for each in resources if each.tag in below and not self._is_up(agent, each)
+                resource.tag
+                for resource in resources
+                if resource.tag in below and not self._is_up(agent, resource)
             ]:
                 self._broken(machine, f"(b) {start} before its children {waits}")
         if start.action in (Action.REMOVE, Action.FORCE_REMOVE):
             resources = agent.node.parts.machines[start.hierarchy].spec.resources
-            above = [each.tag for each in resources if start.tag in each.depends_on]
-            maybe_up = [
-                tag for tag in above if tag in machine.occupied
-            ]  # what was never started needs no remove
+            above = [resource.tag for resource in resources if start.tag in resource.depends_on]
+            # A resource that was never started does not need to be removed.
+            maybe_up = [tag for tag in above if tag in machine.occupied]
             if waits := [tag for tag in maybe_up if self._belief(agent, tag) is not Belief.DOWN]:
                 self._broken(machine, f"(b) {start} before its parents {waits}")
         self._started[agent.incarnation, start.id] = start
         if start.action is not Action.CHECK:
-            self._beliefs[agent.incarnation, start.tag] = Belief.BROKEN  # until it has ended
+            self._beliefs[agent.incarnation, start.tag] = Belief.BROKEN  # Until the action has finished.
 
     def _is_up(self, agent: Agent, resource: Resource) -> bool:
         belief = self._belief(agent, resource.tag)

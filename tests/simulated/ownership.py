@@ -1,20 +1,22 @@
-"""Who may run what, looked at through a clock that no node sees.
+"""Invariant checks on ownership, evaluated in global simulation time, which no node can observe.
 
-With a majority:
-(1) at most one node has authority over a hierarchy, as it counts itself, at any real instant;
-(2) a restore or recovery starts only with authority, which is on this node's disk, and
-(2b) while nothing of the hierarchy may run on any other machine (one that was suspended is left out, until
-     it has been awake for the margin; where there is a watchdog alone, which stood still meanwhile, until its
-     agent has run), and
-(2c) where fencing is required, not while an owner it was taken from may live;
-(3) it starts on no replica outside the newest in_sync: that a replica is in it, for it was copied first, is
-    in force when it is on the owner's disk, that one isn't any more when a majority of the voters' disks
-    hold it while their votes are the owner's; and
-(4) on none that lacks an acknowledged write;
-(5) a vote or claim that is told, on a heartbeat, in a message or to the arbiter, is on disk by then;
-(6) only an owner writes an older register over a newer one at the arbiter (somebody edited that).
-Without: (2); and (2b) where living nodes always hear each other, unless both claimed it in the same moment,
-before either could hear the other: this mode settles that only afterwards.
+Invariants with majority quorum:
+- (1) At any instant, at most one node believes that it has authority over a hierarchy.
+- (2) A node starts a restore or recover only while it has authority and its ownership is on its disk.
+- (2b) It does so only while no resource of the hierarchy may be running on another host. A suspended host is
+  exempt until it has been awake for twice the takeover margin. If that host has only a watchdog, which does
+  not count during a suspension, it is also exempt until its agent has taken a step.
+- (2c) If fencing is required, it does so only after the previous owners have been fenced.
+- (3) No node starts on a replica outside the newest in-sync set. An addition to the set takes effect when it
+  is on the owner's disk, because the replica was resynced first. A removal takes effect when a majority of
+  voters have stored it while voting for the owner.
+- (4) No node starts on a replica that lacks an acknowledged write.
+- (5) A vote or claim is on disk before it is sent in a heartbeat, in a message or to the arbiter.
+- (6) Only an owner overwrites a newer register at the arbiter with an older one, which is needed if the
+  arbiter's record was edited by hand.
+
+Without quorum, (2) holds. (2b) holds if running nodes can always reach each other, unless two nodes claim the
+hierarchy simultaneously, which this mode resolves only afterwards.
 """
 
 from __future__ import annotations
@@ -38,16 +40,21 @@ if TYPE_CHECKING:
 
 
 class Ownership(Rule):
-    """See the top of this file."""
+    """A checker for mutual exclusion, durable votes and replica safety.
+
+    The numbers in its messages refer to the invariants in the module docstring.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._majority = world.cluster.quorum is Quorum.MAJORITY
         self._committed = dict[HierarchyId, Register]()
-        self._rivals = dict[tuple[HierarchyId, int], set[NodeId]]()  # who acted on which term
+        self._rivals = dict[tuple[HierarchyId, int], set[NodeId]]()  # The nodes that acted in each term.
 
     def stepped(self, machine: Machine, agent: Agent, event: Event, effects: list[Effect]) -> None:
-        """(1), then what is said and started."""
+        """Check that each hierarchy has at most one owner, then check the messages and actions of the
+        step.
+        """
         if self._majority:
             self._is_owned_once(machine, agent)
         for effect in effects:
@@ -60,8 +67,8 @@ class Ownership(Rule):
                     self._overwrites(machine, agent, effect.write.register)
 
     def _is_owned_once(self, machine: Machine, agent: Agent) -> None:
-        for name, seat in agent.node.state.quorum.seats.items():
-            if seat.claim is None or len(self._world.claimants(name)) == 1:
+        for name, election in agent.node.state.quorum.seats.items():
+            if election.claim is None or len(self._world.claimants(name)) == 1:
                 continue
             if len(holders := self._world.holders(name)) > 1:
                 self._broken(machine, f"(1) {name} is owned by {holders}")
@@ -70,67 +77,73 @@ class Ownership(Rule):
         me = machine.name
         match effect:
             case Publish(report):
-                for each in report.hierarchies:
-                    self._reports(machine, each)
+                for hierarchy_report in report.hierarchies:
+                    self._reports(machine, hierarchy_report)
             case Send(to, VoteReply(hierarchy=name, term=term, granted=True)):
                 self._is_on_disk(machine, VoteRecord(hierarchy=name, term=term, candidate=to), "sent")
             case Send(_, VoteRequest(hierarchy=name, term=term)):
-                self._is_on_disk(machine, VoteRecord(hierarchy=name, term=term, candidate=me), "asked for")
+                self._is_on_disk(machine, VoteRecord(hierarchy=name, term=term, candidate=me), "requested")
             case AskArbiter(hierarchy=name, write=record) if (
                 record is not None and record.candidate is not None
             ):
                 own = VoteRecord(hierarchy=name, term=record.term, candidate=me)
-                self._is_on_disk(machine, own, "asked for at the arbiter")
+                self._is_on_disk(machine, own, "requested at the arbiter")
 
     def _overwrites(self, machine: Machine, agent: Agent, new: Register) -> None:
-        seat = agent.node.state.quorum.seats[new.hierarchy]
-        if seat.arbiter.record is None or (seat.claim is not None and seat.claim.stage is Stage.OWNING):
+        election = agent.node.state.quorum.seats[new.hierarchy]
+        if election.arbiter.record is None or (
+            election.claim is not None and election.claim.stage is Stage.OWNING
+        ):
             return
-        old = seat.arbiter.record.register
+        old = election.arbiter.record.register
         if (new.term, new.revision, new.held) < (old.term, old.revision, old.held):
             self._broken(machine, f"(6) {new} is written over {old}")
 
     def _reports(self, machine: Machine, told: HierarchyReport) -> None:
-        if (stance := told.stance) is None:
+        if (vote_state := told.stance) is None:
             return
-        said, name = told.register, told.register.hierarchy
-        if stance.vote is not None:
-            self._is_on_disk(machine, stance.vote, "told")
-        if stance.claims:
-            own = VoteRecord(hierarchy=name, term=stance.claims, candidate=machine.name)
+        reported, name = told.register, told.register.hierarchy
+        if vote_state.vote is not None:
+            self._is_on_disk(machine, vote_state.vote, "reported")
+        if vote_state.claims:
+            own = VoteRecord(hierarchy=name, term=vote_state.claims, candidate=machine.name)
             self._is_on_disk(machine, own, "claimed")
         disk = self._register_on_disk(machine, name)
-        newer_is_on_its_way = (said.term, said.revision) < (disk.term, disk.revision)
-        if said.owner is not None and said != disk and not newer_is_on_its_way:
-            self._broken(machine, f"(5) told, and isn't on disk: {said}")
+        disk_is_newer = (reported.term, reported.revision) < (disk.term, disk.revision)
+        if reported.owner is not None and reported != disk and not disk_is_newer:
+            self._broken(machine, f"(5) a register was reported before it was on disk: {reported}")
 
     def _starts(self, machine: Machine, agent: Agent, start: StartAction) -> None:
         world, name, authority = self._world, start.hierarchy, agent.node.parts.authority
-        standing = authority.standing(name, machine.clock(world.now))
-        if standing is not Standing.HELD:
-            self._broken(machine, f"(2) {start} while {standing}")
+        status = authority.standing(name, machine.clock(world.now))
+        if status is not Standing.HELD:
+            self._broken(machine, f"(2) {start} while {status}")
         self._owns_on_disk(machine, authority.register(name), f"acted on with {start.action}")
         if others := self._forbidding(machine, agent, name):
-            told = [(each.name, sorted(each.occupied)) for each in others]
-            self._broken(machine, f"(2b) {start} while it may run on {told}")
+            occupied = [(other.name, sorted(other.occupied)) for other in others]
+            self._broken(machine, f"(2b) {start} while it may run on {occupied}")
         suspects = authority.register(name).suspects
         if suspects and self._majority and world.cluster.fencing is Fencing.REQUIRED:
             self._broken(machine, f"(2c) {start} before {suspects} were fenced")
         committed = self._committed_of(name)
         if committed.in_sync and machine.name not in committed.in_sync:
-            self._broken(machine, f"(3) {start} though the voters hold {committed}")
+            self._broken(machine, f"(3) {start} outside the in-sync set of the committed {committed}")
         if world.mirrors and machine.name in world.mirrors[name].behind:
             self._broken(machine, f"(4) {start} though its replica lacks acknowledged writes")
 
     def recorded(self, register: Register) -> None:
-        """(3): do a majority hold this whose votes are its owner's?"""
+        """Update the committed register for invariant (3) after a voter has stored `register`.
+
+        A register is committed when a majority of voters have stored it while voting for its owner. Before
+        that, only its additions to the in-sync set take effect, once it is on the owner's disk.
+        """
         known, owner = self._committed_of(register.hierarchy), register.owner
         if owner is None or (register.term, register.revision) < (known.term, known.revision):
             return
         votes = sum(
-            register in each.disk.registers
-            and self._vote_on_disk(each, register.hierarchy).candidate == owner
-            for each in self._world.machines.values()
+            register in machine.disk.registers
+            and self._vote_on_disk(machine, register.hierarchy).candidate == owner
+            for machine in self._world.machines.values()
         )
         votes += self._world.arbiter.votes_for(register, self._world.machines[owner].cluster)
         if votes > self._world.cluster.voters // 2:
@@ -140,7 +153,9 @@ class Ownership(Rule):
             self._committed[register.hierarchy] = replace(register, in_sync=both)
 
     def slept(self, machine: Machine) -> None:
-        """Once it wakes, it has the margin to find out that it is late."""
+        """Schedule a check that the host stops what it no longer owns within twice the margin after it
+        resumes.
+        """
         self._world.at(machine.asleep_until, self._woke, machine, machine.boots)
 
     def _woke(self, machine: Machine, boots: int) -> None:
@@ -151,28 +166,30 @@ class Ownership(Rule):
     def _awake_for_long(self, machine: Machine, boots: int) -> None:
         if not self._majority or not self._is_awake(machine, boots):
             return
-        for name in [each.name for each in self._world.cluster.hierarchies]:
+        for name in [spec.name for spec in self._world.cluster.hierarchies]:
             others = self._others(machine, name)
             runs = machine.runs(self._world.tags(name))
             if runs and others and not any(map(self._is_excused, (machine, *others))):
-                where = [each.name for each in others]
-                self._broken(machine, f"(2b) {name} still runs here, and on {where}")
+                where = [other.name for other in others]
+                self._broken(machine, f"(2b) {name} still runs on this resumed host and also on {where}")
 
     def _is_awake(self, machine: Machine, boots: int) -> bool:
         return machine.powered and machine.boots == boots and machine.asleep_until <= self._world.now
 
     def _forbidding(self, machine: Machine, agent: Agent, name: HierarchyId) -> list[Machine]:
-        """The other machines on which it may run, and mustn't while it is started here."""
+        """Return the other hosts that may be running the hierarchy, and whose doing so makes this start
+        unsafe.
+        """
         others = self._others(machine, name)
         if self._majority:
-            return [each for each in others if not self._is_excused(each)]
+            return [other for other in others if not self._is_excused(other)]
         rivals = self._rivals.setdefault((name, agent.node.parts.authority.register(name).term), set())
         rivals.add(machine.name)
-        return [each for each in others if each.name not in rivals and not self._world.setting.may_part]
+        return [other for other in others if other.name not in rivals and not self._world.setting.may_part]
 
     def _others(self, machine: Machine, name: HierarchyId) -> list[Machine]:
         tags = self._world.tags(name)
-        return [each for each in self._world.machines.values() if each is not machine and each.runs(tags)]
+        return [other for other in self._world.machines.values() if other is not machine and other.runs(tags)]
 
     def _is_excused(self, machine: Machine) -> bool:
         just_woke = self._world.now - machine.woke_at <= 2 * self._world.cluster.margin_ms
@@ -181,10 +198,13 @@ class Ownership(Rule):
     def _committed_of(self, name: HierarchyId) -> Register:
         return self._committed.setdefault(name, Register(hierarchy=name))
 
-    # What is on disk
+    # Durable state
 
     def _is_on_disk(self, machine: Machine, vote: VoteRecord, what: str) -> None:
-        """A later vote there is as good: it was told only where it was on disk before."""
+        """Raise `ViolationError` unless the host's disk has this vote or a vote in a later term.
+
+        A later vote is accepted because it overwrites the earlier one, which was on disk before it was sent.
+        """
         written = self._vote_on_disk(machine, vote.hierarchy)
         if written.term < vote.term or (written.term == vote.term and written != vote):
             self._broken(machine, f"(5) {what} before it is on disk: {vote}, there is {written}")
@@ -198,12 +218,12 @@ class Ownership(Rule):
 
     @staticmethod
     def _vote_on_disk(machine: Machine, name: HierarchyId) -> VoteRecord:
-        votes = (each for each in machine.disk.votes if each.hierarchy == name)
+        votes = (vote for vote in machine.disk.votes if vote.hierarchy == name)
         return next(votes, VoteRecord(hierarchy=name))
 
     @staticmethod
     def _register_on_disk(machine: Machine, name: HierarchyId) -> Register:
-        registers = (each for each in machine.disk.registers if each.hierarchy == name)
+        registers = (register for register in machine.disk.registers if register.hierarchy == name)
         written = next(registers, Register(hierarchy=name))
         return written if machine.disk_boot == machine.boots else after_reboot(written, machine.name)
 

@@ -1,4 +1,4 @@
-"""What looks on and drives nothing: a rule raises Violation at the first step that breaks it."""
+"""The base class of invariant checkers, which observe a simulation without influencing it."""
 
 from __future__ import annotations
 
@@ -12,21 +12,24 @@ from tests.simulated.violation import Violation
 
 
 class Rule:
-    """Each is told everything, and heeds what it is about."""
+    """An observer that raises `ViolationError` at the first step that violates one of its invariants.
+
+    The simulation calls every hook of every checker. A subclass overrides the hooks that it needs.
+    """
 
     def stepped(self, machine: Machine, agent: Agent, event: Event, effects: list[Effect]) -> None:
-        """A node has decided; nothing of it is done yet."""
+        """Observe one step of a core, before any of its effects is executed."""
 
     def slept(self, machine: Machine) -> None:
-        """A machine is suspended."""
+        """Observe that a host has been suspended."""
 
     def recorded(self, register: Register) -> None:
-        """A node, or the arbiter, has this on disk now."""
+        """Observe that a node or the arbiter has durably stored a register."""
 
     def ended(self) -> None:
-        """The world is over."""
+        """Run the final checks at the end of the simulation."""
 
 
 def broken(machine: Machine, now: int, what: str) -> NoReturn:
-    """Say where and when."""
+    """Raise a `ViolationError` that names the simulation time and the host."""
     raise Violation(f"at {now} ms on {machine.name}: {what}")

@@ -1,4 +1,4 @@
-"""How everything goes that could go otherwise: kits, fences, machines that were reset."""
+"""Scripted outcomes for a simulation: results of kit actions and fencing, and the downtime after a reset."""
 
 from __future__ import annotations
 
@@ -17,74 +17,79 @@ FENCE_MS = 500
 
 @dataclass(frozen=True)
 class Turn:
-    """How one action goes."""
+    """The scripted outcome and duration of one resource action."""
 
-    outcome: Outcome | None = None  # None: well; and a check answers by what really runs
+    outcome: Outcome | None = None  # None means success, except that a check reports the actual state.
     takes_ms: int = 10
     detail: str = ""
-    hangs: bool = False  # until its time limit, or a cancel
+    hangs: bool = False  # The action runs until it times out or is cancelled.
     fault: Fault = Fault.HERE
-    progress: bool = False  # its kit reports some, all the while
+    progress: bool = False  # The kit reports progress throughout, which extends the timeout.
 
 
 WORKS = Turn()
 FAILS = Turn(Outcome.FAILED, detail="scripted")
 UNANSWERED = Turn(Outcome.UNKNOWN, detail="nobody answers")
 HANGS = Turn(hangs=True)
-ACCEPTED = Turn(detail="accepted, and not shown yet", fault=Fault.IN_PART)  # of a restore
-NOT_SHOWN = Turn(Outcome.UNKNOWN, detail="accepted, and not shown", fault=Fault.IN_PART)  # of a check
+ACCEPTED = Turn(detail="accepted, and not shown yet", fault=Fault.IN_PART)  # For a restore.
+NOT_SHOWN = Turn(Outcome.UNKNOWN, detail="accepted, and not shown", fault=Fault.IN_PART)  # For a check.
 
 
 class Shot(NamedTuple):
-    """How one fence goes."""
+    """The scripted outcome and duration of one attempt to fence a peer."""
 
     takes_ms: int
-    strikes: bool  # the machine loses its power
-    told: bool  # and whoever ordered it has evidence of that
+    strikes: bool  # The target host loses power.
+    told: bool  # The node that requested the fencing receives a confirmation.
 
 
 class Script:
-    """All goes well and quickly, unless a test says otherwise; a machine that was reset stays off."""
+    """The source of outcomes for a simulation, which a test can set for each node, resource and action.
+
+    By default, every action succeeds quickly, fencing works, and a host that was reset stays off.
+    """
 
     def __init__(self, seed: int = 0) -> None:
-        self.random = Random(seed)  # of the whole world
+        self.random = Random(seed)  # The random generator of the whole simulation.
         self.fence_works = True
         self._always: dict[tuple[NodeId, Tag, Action], Turn] = {}
         self._next: dict[tuple[NodeId, Tag, Action], deque[Turn]] = {}
 
     def always(self, node: NodeId, tag: Tag, action: Action, turn: Turn) -> None:
-        """From now on."""
+        """Use `result` for every future run of this action on this node and resource."""
         self._always[node, tag, action] = turn
 
     def once(self, node: NodeId, tag: Tag, action: Action, *turns: Turn) -> None:
-        """Only the next time, or times."""
+        """Queue results for the next runs of this action, one per run. They take precedence over `always`."""
         self._next.setdefault((node, tag, action), deque()).extend(turns)
 
     def well(self) -> None:
-        """Every kit behaves again."""
+        """Discard all scripted action results, so that the default applies again."""
         self._always.clear()
         self._next.clear()
 
     def turn(self, machine: Machine, start: StartAction) -> Turn:
-        """How this action goes."""
+        """Return the result for an action that is starting, and consume it if it was queued with `once`."""
         key = machine.name, start.tag, start.action
         if self._next.get(key):
             return self._next[key].popleft()
         return self._always.get(key) or self.unscripted(machine, start)
 
     def unscripted(self, machine: Machine, start: StartAction) -> Turn:
-        """How one goes of which the test says nothing."""
+        """Return the result of an action for which the test has scripted nothing."""
         return WORKS
 
     def shot(self, *, reached: bool) -> Shot:
-        """How a fence goes; `reached`: by an API outside."""
+        """Return the result of a fencing attempt. `reached` is whether the node can reach the fencing API."""
         works = self.fence_works and reached
         return Shot(FENCE_MS, strikes=works, told=works)
 
     def installed(self, machine: Machine) -> int:
-        """The vocabulary of the agent that starts there now."""
+        """Return the protocol version of the agent that is now starting on the host."""
         return machine.speaks
 
     def off_for_ms(self) -> int | None:
-        """How long a machine that was reset is away; None: until somebody boots it."""
+        """Return how long a host stays off after a reset, or None if it stays off until it is booted
+        explicitly.
+        """
         return None

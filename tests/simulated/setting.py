@@ -1,4 +1,4 @@
-"""What a cluster stands in."""
+"""The parameters of the environment in which a simulated cluster runs."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ from agent.core.model import Cluster
 
 @dataclass(frozen=True, kw_only=True)
 class Setting:
-    """Times are the world's milliseconds."""
+    """The clock drift, latencies and other environment parameters of a simulation. Times are simulated ms."""
 
-    drift: Mapping[NodeId, int] = field(default_factory=dict)  # of each clock, of ten thousand
-    clusters: Mapping[NodeId, Cluster] = field(default_factory=dict)  # of nodes whose file or version differs
-    guarded: bool = True  # by a process; else by a watchdog
-    persist_ms: int = 2  # a record takes so long
-    way_ms: int = 1  # and a datagram
-    mirrored: bool = False  # hierarchies hold replicated data, which applications write
-    may_part: bool = False  # without quorum: living nodes may be cut from each other, so two may run it
+    drift: Mapping[NodeId, int] = field(default_factory=dict)  # Each node's clock drift in parts per 10,000.
+    # The configurations of nodes whose file or release differs from the cluster's.
+    clusters: Mapping[NodeId, Cluster] = field(default_factory=dict)
+    guarded: bool = True  # The self-fence timer is a guardian process if true, and a watchdog if false.
+    persist_ms: int = 2  # The duration of a write to the state store.
+    way_ms: int = 1  # The one-way latency of a datagram.
+    mirrored: bool = False  # Hierarchies have replicated data, to which applications write.
+    # Without quorum: running nodes may be partitioned, so two of them may run the same hierarchy.
+    may_part: bool = False

@@ -1,5 +1,9 @@
-"""What a checker raises; for itself, as a class that inherits from a built-in one is not translated to C."""
+"""The exception that invariant checkers raise.
+
+It has its own module, which is not compiled, because mypyc does not compile this subclass of a built-in
+class.
+"""
 
 
 class Violation(AssertionError):
-    """A promise was broken."""
+    """An error that reports a violated safety or liveness invariant in a simulation."""

@@ -1,4 +1,6 @@
-"""A cluster in memory: the lives of its agents, whose decisions are carried out here."""
+"""The simulated cluster, which starts and stops agents, injects faults and executes the effects of the
+cores.
+"""
 
 from __future__ import annotations
 
@@ -62,13 +64,17 @@ from tests.simulated.rule import Rule
 from tests.simulated.script import Script
 from tests.simulated.setting import Setting
 
-LEAVES_WITHIN = 2  # times G: then an agent that stops ends without a goodbye
-OUTSIDE = 3  # addresses of isolation_check
+LEAVES_WITHIN = 2  # In units of `dead_after`. After this time, a stopping agent exits without a goodbye.
+OUTSIDE = 3  # The number of addresses in `isolation_check`.
 EVERY_RULE = (Ownership, Order, AtTheEnd)
 
 
 class World(Machines):
-    """See the top of this file. `G` is dead_after, in the world's milliseconds."""
+    """A whole cluster in virtual time, with the real core on each host and a simulated environment.
+
+    Tests inject faults and commands through its methods, and advance time with `run` or `run_until`. The
+    invariant checkers run after every step of every core.
+    """
 
     def __init__(
         self,
@@ -77,7 +83,7 @@ class World(Machines):
         script: Script | None = None,
         rules: Sequence[Callable[[World], Rule]] = EVERY_RULE,
     ) -> None:
-        """Every machine is powered, no agent runs."""
+        """Create the cluster with every host powered on and no agent running."""
         super().__init__(cluster, setting or Setting())
         self.script = script or Script()
         self.random = self.script.random
@@ -87,41 +93,47 @@ class World(Machines):
         self.disks = Disks(self)
         self.lifeline = Lifeline(self)
         self.mirrors = dict[HierarchyId, Mirror]()
-        self.counts = defaultdict[str, int](int)  # what happened, to see what a run was worth
+        self.counts = defaultdict[str, int](int)  # Event counters, which show what a run has covered.
         self.steps = 0
-        self.told: list[tuple[int, NodeId, Notice]] = []  # as the core made them: most have no text
-        self.listeners: list[Callable[[Machine, Notice], None]] = []  # who acts at the moment of a notice
+        # The notices as the cores emitted them. Most have a message id but no rendered text.
+        self.told: list[tuple[int, NodeId, Notice]] = []
+        # Callbacks that run synchronously for each notice.
+        self.listeners: list[Callable[[Machine, Notice], None]] = []
         self.actions: list[tuple[int, NodeId, StartAction]] = []
-        self.asked: dict[RequestId, tuple[int, Agent]] = {}  # operators' commands, and whom
+        self.asked: dict[RequestId, tuple[int, Agent]] = {}  # The time and receiver of each operator command.
         self.answers: dict[RequestId, Answer] = {}
-        self.reached: dict[NodeId, int] = {}  # of OUTSIDE addresses; all of them unless it says less
-        self.probes: list[NodeId] = []  # who asked them
-        self.shots: list[tuple[NodeId, NodeId]] = []  # who fenced whom
-        self.fenced: list[NodeId] = []  # who fenced itself
-        self.struck_by = 0  # when the last fence that was ordered has struck
+        # The number of isolation check addresses that each node reaches. By default, it reaches all.
+        self.reached: dict[NodeId, int] = {}
+        self.probes: list[NodeId] = []  # The node that ran each isolation probe.
+        self.shots: list[tuple[NodeId, NodeId]] = []  # The requester and target of each fencing attempt.
+        self.fenced: list[NodeId] = []  # The nodes whose core ordered self-fencing.
+        self.struck_by = 0  # The time at which the last requested fencing takes effect.
         self._lives = self._requests = 0
-        self.rules = [each(self) for each in rules]
+        self.rules = [create_checker(self) for create_checker in rules]
 
     @property
     def notices(self) -> list[tuple[int, NodeId, Notice]]:
-        """What was `told`, with the texts that people read."""
+        """Return the time, node and content of every notice so far, with its text rendered."""
         return [
-            (at, node, replace(each, text=texts().event(each.phrase, each.text)))
-            for at, node, each in self.told
+            (at, node, replace(notice, text=texts().event(notice.phrase, notice.text)))
+            for at, node, notice in self.told
         ]
 
     def replicate(self) -> None:
-        """Before anything starts: every copy is whole, and applications write."""
-        self.mirrors.update({each.name: Mirror(self, each.name) for each in self.cluster.hierarchies})
+        """Add a mirror with in-sync replicas and a writing application to every hierarchy.
+
+        Call this method before any agent starts.
+        """
+        self.mirrors.update({spec.name: Mirror(self, spec.name) for spec in self.cluster.hierarchies})
         for machine in self.machines.values():
             machine.disk = all_in_sync(self.cluster)
         for mirror in self.mirrors.values():
             self.at(self.grant_ms, mirror.turn)
 
-    # Machines and agents
+    # Hosts and agents
 
     def start(self, *names: NodeId) -> None:
-        """Start the agent on these machines (none named: on all), where there is none."""
+        """Start an agent on each named host (by default, on all) that is powered on and has no agent."""
         for name in names or self.cluster.nodes:
             machine = self.machines[name]
             if machine.powered and machine.agent is None:
@@ -129,34 +141,36 @@ class World(Machines):
 
     def _start(self, machine: Machine) -> None:
         at, same_boot = machine.clock(self.now), machine.disk_boot == machine.boots
-        me, speaks = machine.name, self.script.installed(machine)
-        begin = partial(
+        me, protocol_version = machine.name, self.script.installed(machine)
+        build_node = partial(
             Node.starting,
             me,
             machine.cluster,
             machine.disk,
             at,
             same_boot=same_boot,
-            speaks=speaks,
+            speaks=protocol_version,
             machine=machine.id,
         )
         self._lives += 1
         sessions = {peer: Session() for peer in machine.cluster.nodes if peer != me}
-        agent = machine.agent = Agent(begin, begin(), self._lives, sessions)
-        self.step(machine, agent, self.lifeline.ready(machine, speaks))
+        agent = machine.agent = Agent(build_node, build_node(), self._lives, sessions)
+        self.step(machine, agent, self.lifeline.ready(machine, protocol_version))
         self.step(machine, agent, ClockRead(at, self.now + 1))
         self.network.beat(machine, agent)
 
     def depart(self, name: NodeId) -> None:
-        """The machine is about to be shut down."""
+        """Notify the node's agent that its host is about to shut down."""
         machine, agent = self.machines[name], self.machines[name].agent
         if agent is not None and self.wakes(machine, agent) <= self.now:
             self.step(machine, agent, Departing(machine.clock(self.now)))
 
     def stop(self, name: NodeId, stays_ms: int = 0) -> None:
-        """The agent ends cleanly, or after a while without a goodbye; what runs goes on.
+        """Stop the agent cleanly, leaving its resources running.
 
-        `stays_ms`: once it may say goodbye it votes so much longer, as for a peer that stops with it.
+        If the core does not send a goodbye within `STOP_TIMEOUT` times `dead_after`, the agent exits without
+        one. With `goodbye_delay_ms`, the agent keeps voting for that long after it could have left, as it
+        does for a peer in a joint restart.
         """
         machine, agent = self.machines[name], self.machines[name].agent
         if agent is None or self.wakes(machine, agent) > self.now:
@@ -174,7 +188,9 @@ class World(Machines):
         self.counts["goodbyes while services run"] += bool(machine.occupied)
 
     def crash(self, name: NodeId) -> None:
-        """The agent is killed; what runs goes on, what it was writing may or may not be on disk."""
+        """Kill the agent, leaving its resources running. A write in progress may or may not reach the
+        disk.
+        """
         machine, agent = self.machines[name], self.machines[name].agent
         if agent is not None:
             self._end(machine, agent)
@@ -187,7 +203,7 @@ class World(Machines):
         machine.agent = None
 
     def power_off(self, name: NodeId) -> None:
-        """The machine is dead; nothing runs there."""
+        """Cut the host's power, which ends its agent and all of its resources at once."""
         machine = self.machines[name]
         machine.agent, machine.powered, machine.bites_at, machine.asleep_until = None, False, None, 0
         machine.watched = machine.unaware = False
@@ -196,14 +212,19 @@ class World(Machines):
         machine.working.clear()
 
     def boot(self, name: NodeId) -> None:
-        """The machine comes up, with an agent and a clock that starts anew."""
+        """Power the host on, restart its clock and start its agent. Do nothing if it is on or
+        decommissioned.
+        """
         machine = self.machines[name]
         if not machine.powered and not machine.scrapped:
             machine.powered, machine.boots, machine.booted_at = True, machine.boots + 1, self.now
             self.start(name)
 
     def shut_down(self, name: NodeId) -> None:
-        """As systemd does it: leave, end the agent, switch the machine off."""
+        """Shut the host down as systemd does: announce the shutdown, stop the agent, and power off.
+
+        This advances the simulation by twice `dead_after`.
+        """
         self.depart(name)
         self.run(self.grant_ms)
         self.stop(name)
@@ -211,14 +232,15 @@ class World(Machines):
         self.power_off(name)
 
     def pause(self, name: NodeId, ms: int) -> None:
-        """The agent is stopped by SIGSTOP, and goes on; its machine doesn't stop."""
+        """Freeze the agent for `ms`, as SIGSTOP and SIGCONT do. The host and its resources keep running."""
         if (agent := self.machines[name].agent) is not None:
             agent.stopped_until = max(agent.stopped_until, self.now + ms)
 
     def breaks(self, name: NodeId, tag: Tag, *, killed: bool = False) -> None:
-        """A resource stops working by itself; if its process was killed, its agent hears of it at once.
+        """Make a resource stop working on the named host.
 
-        Or when it wakes, if its machine is suspended.
+        With `killed`, its process has died and the agent is notified at once, or as soon as the agent
+        resumes. Otherwise the agent finds the failure at the next check.
         """
         machine, agent = self.machines[name], self.machines[name].agent
         machine.working.discard(tag)
@@ -229,23 +251,23 @@ class World(Machines):
         self.step(machine, agent, Suspected(machine.clock(self.now), tag))
 
     def sleep(self, name: NodeId, ms: int) -> None:
-        """The machine is suspended; what reaches it meanwhile waits, its watchdog too."""
+        """Suspend the host for `ms`. Its incoming events are deferred, and its watchdog stops counting."""
         machine = self.machines[name]
         if machine.powered and machine.asleep_until <= self.now:
             machine.asleep_until = machine.woke_at = self.now + ms
             machine.unaware, machine.slept = True, machine.agent
             self.lifeline.slept(machine, ms)
-            for rule in self.rules:
-                rule.slept(machine)
+            for checker in self.rules:
+                checker.slept(machine)
 
     def reload(self, cluster: Cluster, *names: NodeId, altered: tuple[Tag, ...] = ()) -> None:
-        """A new configuration; on these nodes only, if some are named."""
+        """Make `cluster` the cluster's configuration, and load it on the named nodes (by default, on all)."""
         self.cluster = cluster
         for name in names or cluster.nodes:
             self.edit(name, cluster, altered)
 
     def edit(self, name: NodeId, cluster: Cluster, altered: tuple[Tag, ...] = ()) -> None:
-        """One node's file differs from the others' from now on."""
+        """Replace the configuration file of one node only, and make its agent load the new file."""
         machine, agent = self.machines[name], self.machines[name].agent
         machine.cluster = cluster
         if agent is not None:
@@ -255,12 +277,15 @@ class World(Machines):
         self.step(machine, agent, ConfigLoaded(machine.clock(self.now), cluster, altered=altered))
 
     def lose_disk(self, name: NodeId) -> None:
-        """The machine dies, and its state with it; it comes back with an empty disk."""
+        """Power the host off and erase its durable state, so that it boots with an empty disk."""
         self.power_off(name)
         self.machines[name].disk = Durable()
 
     def command(self, name: NodeId, command: Command, user: str = "") -> RequestId:
-        """An operator's command to one node's agent; the answer is in `answers` some time later."""
+        """Send an operator command to a node's agent, and return the key of its eventual reply in `answers`.
+
+        The command is dropped if the agent is not running or is paused.
+        """
         machine = self.machines[name]
         self._requests += 1
         request = RequestId(f"r{self._requests}")
@@ -270,22 +295,26 @@ class World(Machines):
         return request
 
     def amend(self, machine: Machine, agent: Agent, name: HierarchyId, in_sync: tuple[NodeId, ...]) -> None:
-        """The mirror's owner changes with whom it is in sync."""
+        """Report a new in-sync set to the owner's core, as the mirror kit does."""
         tag = self.cluster.hierarchy(name).replicated[0]
         self.step(machine, agent, ReplicasChanged(machine.clock(self.now), name, tag, in_sync))
 
     def die(self, machine: Machine, of: str) -> None:
-        """A reset; it may boot again later."""
+        """Reset the host, count the reset under `cause`, and schedule a boot if the script specifies a
+        downtime.
+        """
         self.counts[f"resets by {of}"] += 1
-        name = next(name for name, each in self.machines.items() if each is machine)
+        name = next(name for name, candidate in self.machines.items() if candidate is machine)
         self.power_off(name)
         if (ms := self.script.off_for_ms()) is not None:
             self.at(self.now + ms, self.boot, name)
 
-    # One step
+    # Steps and effects
 
     def step(self, machine: Machine, agent: Agent, event: Event) -> None:
-        """Give a node an event, carry its effects out, let the rules look."""
+        """Pass an event to the agent's core, run the invariant checkers, and execute the resulting
+        effects.
+        """
         if not machine.is_run_by(agent):
             return
         self.steps += 1
@@ -294,10 +323,11 @@ class World(Machines):
         effects = agent.node.step(event)
         if agent.node.state.speaks > FIRST:
             machine.left_running = left_running(agent.node.parts)
-        for rule in self.rules:
-            rule.stepped(machine, agent, event, effects)
+        for checker in self.rules:
+            checker.stepped(machine, agent, event, effects)
         for effect in effects:
-            if machine.is_run_by(agent) or isinstance(effect, Notify):  # its last words are heard
+            # Notices are kept even if an earlier effect has ended the agent.
+            if machine.is_run_by(agent) or isinstance(effect, Notify):
                 self._carry_out(machine, agent, effect)
         if not machine.is_run_by(agent):
             return
@@ -312,9 +342,9 @@ class World(Machines):
     def _tick(self, machine: Machine, agent: Agent) -> None:
         if not machine.is_run_by(agent) or agent.tick_due > self.now:
             return
-        if (wakes := self.wakes(machine, agent)) > self.now:
-            agent.tick_due = wakes
-            self.at(wakes, self._tick, machine, agent)
+        if (resumes_at := self.wakes(machine, agent)) > self.now:
+            agent.tick_due = resumes_at
+            self.at(resumes_at, self._tick, machine, agent)
             return
         agent.tick_due, at = FAR_MS, machine.clock(self.now)
         if at >= agent.deadline:
@@ -368,24 +398,27 @@ class World(Machines):
         self.step(machine, agent, OutsideProbed(machine.clock(self.now), reached, OUTSIDE))
 
     def _fence(self, machine: Machine, agent: Agent, node: NodeId) -> None:
-        """By an API in the same outside as the arbiter; it may work and nobody learn of it."""
+        """Fence a peer through an API that is reachable whenever the arbiter is.
+
+        The peer may be powered off without the requester receiving a confirmation.
+        """
         self.shots.append((machine.name, node))
-        ms, strikes, told = self.script.shot(reached=self.arbiter.is_reached_by(machine))
-        if strikes:
+        ms, powers_off, confirmed = self.script.shot(reached=self.arbiter.is_reached_by(machine))
+        if powers_off:
             self.at(self.now + ms, self.die, (machine.knows or self.machines)[node], "a peer")
             self.struck_by = max(self.struck_by, self.now + ms)
-        self.deliver_to(machine, agent, ms + 1, self._fenced, machine, agent, node, told)
+        self.deliver_to(machine, agent, ms + 1, self._fenced, machine, agent, node, confirmed)
 
     def _fenced(self, machine: Machine, agent: Agent, node: NodeId, fenced: bool) -> None:
         text = "it is stopped" if fenced else "no answer in time"
         self.step(machine, agent, FencingEnded(machine.clock(self.now), node, fenced, text))
 
     def recorded(self, register: Register) -> None:
-        """A voter, or the arbiter, has it on disk."""
-        for rule in self.rules:
-            rule.recorded(register)
+        """Notify the invariant checkers that a voter or the arbiter has durably stored the register."""
+        for checker in self.rules:
+            checker.recorded(register)
 
     def verify(self) -> None:
-        """What is checked at the end."""
-        for rule in self.rules:
-            rule.ended()
+        """Run the final checks of all invariant checkers. Raise `ViolationError` if one fails."""
+        for checker in self.rules:
+            checker.ended()
