@@ -1,4 +1,5 @@
-# Who uses the cluster: an app instance in each zone behind an internal load balancer, and a client to try it from.
+# The consumers of the cluster: one app instance per zone behind an internal load balancer, and a client instance for
+# manual tests.
 
 locals {
   hosts = { "app-a" = "a", "app-c" = "c", "client" = "a" }
@@ -22,8 +23,8 @@ resource "aws_iam_role" "host" {
 }
 
 resource "aws_iam_role_policy" "host" {
-  # checkov:skip=CKV_AWS_355:These actions know no resources; it is all that Session Manager asks of an instance.
-  # checkov:skip=CKV_AWS_290:These actions know no resources, and change nothing but the instance's own sessions.
+  # checkov:skip=CKV_AWS_355:These actions do not support resource-level permissions, and are the minimum that Session Manager needs.
+  # checkov:skip=CKV_AWS_290:These actions do not support resource-level permissions, and affect only the instance's own sessions.
   name = "session-manager"
   role = aws_iam_role.host.id
   policy = jsonencode({
@@ -48,7 +49,7 @@ resource "aws_iam_instance_profile" "host" {
 }
 
 resource "aws_instance" "host" {
-  # checkov:skip=CKV_AWS_126:A lab's app instances: EC2's figures in finer steps cost.
+  # checkov:skip=CKV_AWS_126:Detailed EC2 monitoring costs extra, and the lab's app instances do not need it.
   for_each = local.hosts
 
   ami                    = module.cluster.image_id
@@ -94,7 +95,7 @@ resource "aws_instance" "host" {
       },
     ]
     runcmd = concat(
-      [["/usr/local/sbin/kagemusha-first-boot", "shells"]], # what follows runs whether this succeeds or not
+      [["/usr/local/sbin/kagemusha-first-boot", "shells"]], # The next command runs even if this one fails.
       contains(keys(local.app), each.key) ? [["systemctl", "enable", "--now", "app.service"]] : []
     )
   })]))
@@ -112,14 +113,14 @@ resource "aws_instance" "host" {
   }
 
   lifecycle {
-    ignore_changes = [ami, instance_type, user_data_base64] # they count when it is made, as the nodes' do
+    ignore_changes = [ami, instance_type, user_data_base64] # As for the nodes, these apply only at creation.
   }
 }
 
 resource "aws_lb" "app" {
-  # checkov:skip=CKV_AWS_91:Access logs of a lab; a bucket for them would have to be emptied before it can go.
-  # checkov:skip=CKV2_AWS_20:It passes TCP on, and is reached from within the VPC alone.
-  # checkov:skip=CKV_AWS_150:A lab: destroy shall leave nothing.
+  # checkov:skip=CKV_AWS_91:The lab needs no access logs, and their bucket would have to be emptied before a destroy.
+  # checkov:skip=CKV2_AWS_20:The load balancer only forwards TCP, and is reachable only from within the VPC.
+  # checkov:skip=CKV_AWS_150:This is a lab, so destroy must be able to remove everything.
   name                             = "${var.name}-app"
   internal                         = true
   load_balancer_type               = "network"
@@ -134,7 +135,7 @@ resource "aws_lb_target_group" "app" {
   protocol = "TCP"
   vpc_id   = module.network.vpc_id
 
-  # The app answers 200 only while the database behind the virtual IP does.
+  # The app responds with 200 only while the database behind the virtual IP is available.
   health_check {
     protocol            = "HTTP"
     path                = "/"

@@ -1,4 +1,4 @@
-# Names for what clients use; neither ever changes: the routes do.
+# DNS names for clients. A failover changes only the routes, never these records.
 
 resource "aws_route53_zone" "private" {
   name    = var.private_zone
@@ -10,7 +10,7 @@ resource "aws_route53_zone" "private" {
 }
 
 resource "aws_route53_record" "database" {
-  # checkov:skip=CKV2_AWS_23:The virtual IP belongs to no resource: the routes lead it to the active node.
+  # checkov:skip=CKV2_AWS_23:The virtual IP belongs to no AWS resource. Routes direct it to the active node.
   zone_id = aws_route53_zone.private.zone_id
   name    = "db.${var.private_zone}"
   type    = "A"

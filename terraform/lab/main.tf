@@ -1,9 +1,9 @@
-# The reference cluster: db-01 and db-02 in two zones, a virtual IP that the route tables of both app subnets lead to
-# the active one, an arbiter outside of both.
+# The reference cluster: db-01 and db-02 in two availability zones, an external arbiter, and a virtual IP that the route
+# tables of both app subnets direct to the active node.
 
 locals {
   hierarchy = "groupware"
-  # Regions have different zones; a and c are there in most.
+  # The available zones differ between regions, but most regions have zones a and c.
   letters = [for zone in data.aws_availability_zones.here.names : trimprefix(zone, var.region)]
   found   = length(setintersection(local.letters, ["a", "c"])) == 2 ? ["a", "c"] : slice(local.letters, 0, 2)
   zones = {
@@ -13,7 +13,7 @@ locals {
     )
   }
   subnets = { public = [0, 8], app = [1, 4], cluster = [3, 6], replication = [12, 14] }
-  nodes   = { "db-01" = "a", "db-02" = "c" } # the first has the highest priority
+  nodes   = { "db-01" = "a", "db-02" = "c" } # The first node has the highest priority.
   garoon  = "${path.module}/../../examples/garoon"
   example = {
     for name in setunion([for pattern in ["apps/*.py", "scripts/**"] : fileset(local.garoon, pattern)]...) :
@@ -24,7 +24,7 @@ locals {
 data "aws_partition" "current" {}
 
 data "aws_availability_zones" "here" {
-  # checkov:skip=CKV_AWS_394:A zone that is added later changes nothing: the lab stays where it was made.
+  # checkov:skip=CKV_AWS_394:The selected zones are stored in the state, so a zone that AWS adds later changes nothing.
   state = "available"
 
   filter {
@@ -48,7 +48,7 @@ module "network" {
   vpc_range          = var.vpc_range
   zones              = local.zones
   virtual_ip         = var.virtual_ip
-  virtual_ip_routed  = false # the module cluster makes these routes
+  virtual_ip_routed  = false # The cluster module creates these routes.
   on_premises_ranges = var.on_premises_ranges
 }
 
@@ -83,5 +83,5 @@ module "cluster" {
   ssm_agent              = var.ssm_agent
   files                  = local.example
   final_snapshot         = var.final_snapshot
-  deletion_protection    = false # a lab: destroy shall leave nothing
+  deletion_protection    = false # This is a lab, so destroy must be able to remove everything.
 }

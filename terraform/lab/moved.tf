@@ -1,4 +1,4 @@
-# Where things were in states of labs that are older than the module cluster.
+# Resource addresses in the states of labs that were created before the cluster module existed.
 
 moved {
   from = module.node

@@ -1,55 +1,55 @@
 output "cluster_toml" {
-  description = "The finished cluster.toml, with the ids of what was made."
+  description = "The generated cluster.toml, with the IDs of the created resources."
   value       = module.cluster.cluster_toml
 
   precondition {
     condition     = length(local.example) > 0
-    error_message = "There is no examples/garoon beside terraform/, and the nodes run its scripts: take the whole repository."
+    error_message = "There is no examples/garoon directory next to terraform/, but the nodes need its scripts. Use a checkout of the whole repository."
   }
 }
 
 output "policy" {
-  description = "What the nodes' agents may do: what `kage iam-policy` prints for cluster_toml."
+  description = "The IAM policy of the agents, as `kage iam-policy` prints it for cluster_toml."
   value       = module.cluster.policy
 }
 
 output "parameters" {
-  description = "Where the nodes get their files."
+  description = "The names of the Parameter Store parameters that hold cluster.toml and the cluster key."
   value       = module.cluster.parameters
 }
 
 output "nodes" {
-  description = "Each node's instance, its interfaces (the one that the virtual IP is led to first) and its role."
+  description = "Each node's instance ID, availability zone, network interface IDs and IAM role name. The first interface is the target of the routes to the virtual IP."
   value       = module.cluster.nodes
 }
 
 output "upgrade" {
-  description = "How the nodes get `package`: a new one changes none by itself."
+  description = "The commands that install `package` on existing nodes. Changing `package` does not upgrade them."
   value       = module.cluster.upgrade
 }
 
 output "vpc_id" {
-  description = "The VPC."
+  description = "The ID of the VPC."
   value       = module.network.vpc_id
 }
 
 output "subnet_ids" {
-  description = "Every subnet's id by its purpose and zone, such as app-a."
+  description = "The subnet IDs, keyed by purpose and zone, such as app-a."
   value       = module.network.subnet_ids
 }
 
 output "app_route_table_ids" {
-  description = "The route tables that lead clients to the virtual IP, by zone."
+  description = "The IDs of the route tables that route clients to the virtual IP, keyed by zone."
   value       = module.network.app_route_table_ids
 }
 
 output "public_route_table_id" {
-  description = "The route table of the NAT gateways' subnets, which no agent may change."
+  description = "The ID of the route table of the NAT gateways' subnets. The agents are not allowed to change it."
   value       = module.network.public_route_table_id
 }
 
 output "instances" {
-  description = "What to name to `aws ssm start-session --target`."
+  description = "The instance IDs, keyed by host name, for `aws ssm start-session --target`."
   value = merge(
     { for name, each in module.cluster.nodes : name => each.instance_id },
     { for name, each in aws_instance.host : name => each.id },
@@ -57,6 +57,6 @@ output "instances" {
 }
 
 output "names" {
-  description = "What clients in the VPC use: the database by the virtual IP, and the app by the load balancer."
+  description = "The DNS names for clients in the VPC: database resolves to the virtual IP, and app to the load balancer."
   value       = { database = aws_route53_record.database.fqdn, app = aws_route53_record.app.fqdn }
 }

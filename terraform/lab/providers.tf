@@ -1,7 +1,7 @@
 provider "aws" {
   region = var.region
 
-  # With an endpoint of one's own, as the project's tests have it, nothing may ask AWS.
+  # With a custom endpoint, which the project's tests use, the provider must not contact AWS.
   skip_credentials_validation = var.endpoint != null
   skip_metadata_api_check     = var.endpoint != null
   s3_use_path_style           = var.endpoint != null

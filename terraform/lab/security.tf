@@ -1,10 +1,11 @@
-# Who may speak to the app and to the load balancer. Rules stand in their groups, so that one added by hand is taken
-# out by the next apply. No group lets anybody in from everywhere; shells go by Session Manager, which needs no way in.
+# The security groups of the app instances and the load balancer. The rules are inline, so the next apply removes any
+# rule that was added by hand. No rule admits traffic from 0.0.0.0/0: shell access uses Session Manager, which needs no
+# inbound port.
 
 locals {
   app_ranges = [for each in local.zones : each.app]
   clients    = concat(local.app_ranges, var.on_premises_ranges)
-  # Debian's packages (80, signed), AWS's APIs and Session Manager (443).
+  # Port 80 is for Debian's signed packages, and port 443 for the AWS APIs and Session Manager.
   outward = { http = 80, https = 443 }
   ports   = { cyde = 3770, app = 8080, web = 80 }
 }
@@ -44,7 +45,7 @@ resource "aws_security_group" "app" {
 }
 
 resource "aws_security_group" "load_balancer" {
-  # checkov:skip=CKV_AWS_260:The check can't calculate the app subnets' ranges, which are all that it lets in.
+  # checkov:skip=CKV_AWS_260:The group admits only the app subnets and on-premises ranges, which checkov cannot evaluate.
   name        = "${var.name}-load-balancer"
   description = "Clients of the app"
   vpc_id      = module.network.vpc_id

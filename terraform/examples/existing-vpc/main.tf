@@ -1,4 +1,4 @@
-# PostgreSQL on two nodes in a VPC that is there: its data mirrored, its clients on a virtual IP.
+# PostgreSQL on two nodes in an existing VPC, with mirrored data and a virtual IP for clients.
 
 provider "aws" {
   region = var.region

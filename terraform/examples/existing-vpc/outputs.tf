@@ -1,4 +1,4 @@
 output "cluster" {
-  description = "All that the module cluster says of it."
+  description = "All outputs of the cluster module."
   value       = module.cluster
 }

@@ -1,45 +1,45 @@
 #!/usr/bin/python3
-"""An app for the lab: each GET writes one line into the database behind the virtual IP.
+"""The lab's web application: each GET request writes one line to the database behind the virtual IP.
 
-`app PORT DATABASE DATABASE_PORT`; answers 200 with what the database said, such as "ok 7", or 503 while it
-doesn't answer: what the load balancer's health check asks for.
+Usage: `app PORT DATABASE DATABASE_PORT`. It responds with 200 and the database's reply, such as "ok 7", or
+with 503 if the database is unavailable. The load balancer's health check relies on this status.
 """
 
 import socket
 import sys
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-LIMIT_S = 3.0  # below the health check's time-out of 6 s
+LIMIT_S = 3.0  # Shorter than the health check's timeout of 6 s.
 
 
 class App(BaseHTTPRequestHandler):
-    """Answers one request."""
+    """The handler of one HTTP request."""
 
     timeout = 10.0
     database = ("10.1.0.10", 3770)
 
     def do_GET(self) -> None:
-        """Write a line, and say what became of it."""
+        """Write a line to the database, and respond with the result."""
         try:
             with socket.create_connection(self.database, LIMIT_S) as connection:
                 connection.settimeout(LIMIT_S)
                 connection.sendall(b"a line by the app\n")
-                status, answer = 200, connection.recv(100)
+                status, body = 200, connection.recv(100)
         except OSError as error:
-            status, answer = 503, f"{error}\n".encode()
-        if not answer:
-            status, answer = 503, b"the database hung up\n"
+            status, body = 503, f"{error}\n".encode()
+        if not body:
+            status, body = 503, b"the database closed the connection\n"
         self.send_response(status)
-        self.send_header("Content-Length", str(len(answer)))
+        self.send_header("Content-Length", str(len(body)))
         self.end_headers()
-        self.wfile.write(answer)
+        self.wfile.write(body)
 
     def log_message(self, *_: object) -> None:
-        """Say nothing: the load balancer asks every ten seconds."""
+        """Suppress the access log, which the load balancer's health checks would fill every ten seconds."""
 
 
 def main() -> None:
-    """Serve until the process is told to end."""
+    """Serve requests until the process is terminated."""
     port, database, database_port = sys.argv[1:]
     App.database = (database, int(database_port))
     ThreadingHTTPServer(("", int(port)), App).serve_forever()

@@ -1,9 +1,10 @@
-# The third vote, outside of all nodes: one small record for each hierarchy, written only on a condition. A record
-# holds no secret and nothing to restore: an older one, from a backup or a version, would be a vote taken back.
+# The arbiter, which casts the third vote from outside the nodes. It stores one small record per hierarchy, which is
+# updated only by conditional writes. The records contain no secrets. They must never be restored from a backup or an
+# older version, because that would undo a vote.
 
 resource "aws_dynamodb_table" "this" {
-  # checkov:skip=CKV_AWS_28:A vote restored from a backup is a vote taken back.
-  # checkov:skip=CKV_AWS_119:The record is no secret; with a key of one's own the vote would depend on KMS as well.
+  # checkov:skip=CKV_AWS_28:Restoring a record from a backup would undo a vote.
+  # checkov:skip=CKV_AWS_119:The records are not secret, and a customer-managed key would make voting depend on KMS.
   count = var.kind == "dynamodb" ? 1 : 0
 
   name                        = var.name
@@ -18,12 +19,12 @@ resource "aws_dynamodb_table" "this" {
 }
 
 resource "aws_s3_bucket" "this" {
-  # checkov:skip=CKV_AWS_21:A vote restored from an older version is a vote taken back.
-  # checkov:skip=CKV_AWS_18:The nodes write the log of their votes themselves (kage events).
-  # checkov:skip=CKV_AWS_144:A copy in another region, written later, would be a second arbiter.
-  # checkov:skip=CKV_AWS_145:The record is no secret; with a key of one's own the vote would depend on KMS as well.
-  # checkov:skip=CKV2_AWS_61:A record is overwritten in place, and there is one for each hierarchy.
-  # checkov:skip=CKV2_AWS_62:Nobody waits for a vote to be written.
+  # checkov:skip=CKV_AWS_21:Restoring an older version of a record would undo a vote.
+  # checkov:skip=CKV_AWS_18:The nodes log their own votes (kage events).
+  # checkov:skip=CKV_AWS_144:An asynchronous replica in another region would act as a second arbiter.
+  # checkov:skip=CKV_AWS_145:The records are not secret, and a customer-managed key would make voting depend on KMS.
+  # checkov:skip=CKV2_AWS_61:No lifecycle rule is needed, because each hierarchy has one record that is overwritten in place.
+  # checkov:skip=CKV2_AWS_62:No component needs a notification when a vote is written.
   count = var.kind == "s3" ? 1 : 0
 
   bucket        = var.name

@@ -1,5 +1,5 @@
 output "table" {
-  description = "The [arbiter] table of cluster.toml: key -> value."
+  description = "The keys and values for the [arbiter] table of cluster.toml."
   value = var.kind == "dynamodb" ? {
     kind  = "dynamodb"
     table = aws_dynamodb_table.this[0].name
@@ -10,6 +10,6 @@ output "table" {
 }
 
 output "arn" {
-  description = "The table's or the bucket's ARN, for the nodes' policy."
+  description = "The ARN of the table or bucket, for the nodes' IAM policy."
   value       = var.kind == "dynamodb" ? aws_dynamodb_table.this[0].arn : aws_s3_bucket.this[0].arn
 }

@@ -1,26 +1,26 @@
 variable "kind" {
-  description = "Where the vote is kept: dynamodb (a table) or s3 (a bucket)."
+  description = "The service that stores the votes: dynamodb (a table) or s3 (a bucket)."
   type        = string
   default     = "dynamodb"
 
   validation {
     condition     = contains(["dynamodb", "s3"], var.kind)
-    error_message = "kind is dynamodb or s3."
+    error_message = "kind must be dynamodb or s3."
   }
 }
 
 variable "name" {
-  description = "The table's or the bucket's name. A bucket's must be one that nobody in the world has."
+  description = "The name of the table or bucket. A bucket name must be globally unique."
   type        = string
 
   validation {
     condition     = can(regex("^[a-z0-9][a-z0-9-]{1,61}[a-z0-9]$", var.name))
-    error_message = "name has 3 to 63 small letters, digits and -, and neither begins nor ends with -."
+    error_message = "name must consist of 3 to 63 lowercase letters, digits and hyphens, and must not start or end with a hyphen."
   }
 }
 
 variable "deletion_protection" {
-  description = "Keep `terraform destroy` from deleting the vote: a table that is deleted while nodes don't hear each other takes the third vote away."
+  description = "Whether to prevent `terraform destroy` from deleting the votes. Without the arbiter, two nodes that cannot reach each other have no third vote."
   type        = bool
   default     = true
 }

@@ -1,4 +1,4 @@
-# cluster.toml, which the nodes fetch at their first boot, and what their agents may do.
+# The cluster.toml that the nodes fetch at their first boot, and the IAM policy of their agents.
 
 locals {
   replication_path = coalesce(var.replication_path, try(aws_security_group.nodes.tags["kagemusha:replication-path"], "cluster"))
@@ -22,8 +22,9 @@ locals {
     topic            = module.observability.topic_arn
     metric_namespace = module.observability.namespace
   })
-  # What `kage iam-policy` prints for it, character by character but for white space; a test compares the two. It
-  # names what may be changed; `*` stands only where AWS knows no resources.
+  # This policy equals the output of `kage iam-policy` for cluster.toml, except for white space; a test compares the
+  # two. It names each resource that the agents may change, and uses `*` only for actions without resource-level
+  # permissions.
   policy = jsonencode({
     Version = "2012-10-17"
     Statement = concat([
@@ -64,7 +65,7 @@ locals {
 }
 
 resource "aws_ssm_parameter" "config" {
-  # checkov:skip=CKV2_AWS_34:cluster.toml holds no secret.
+  # checkov:skip=CKV2_AWS_34:cluster.toml contains no secrets.
   name        = local.parameters.config.name
   description = "The cluster.toml of ${var.name}"
   type        = "String"
@@ -73,7 +74,7 @@ resource "aws_ssm_parameter" "config" {
   lifecycle {
     precondition {
       condition     = length(local.cluster_toml) <= 4096
-      error_message = "cluster.toml has more than the 4096 bytes that a standard parameter holds: shorten its comments."
+      error_message = "cluster.toml exceeds the 4096-byte limit of a standard parameter. Shorten the comments in `resources`."
     }
   }
 }

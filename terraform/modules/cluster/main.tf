@@ -1,9 +1,10 @@
-# A cluster in a VPC that is there: its nodes, the routes to its virtual IP, its arbiter, its key and its alarms.
+# A cluster in an existing VPC: the nodes, the routes to the virtual IP, the arbiter, the cluster key and the alarms.
 
 locals {
   names = sort(keys(var.nodes))
   files = { config = "cluster.toml", key = "cluster.key" }
-  # By its name, not by a resource: cluster.toml names the instances' volumes, whose roles name the parameters.
+  # The names and ARNs are constructed, because a reference to the resources would be a dependency cycle: cluster.toml
+  # contains the nodes' volume IDs, and the nodes' roles contain the parameters' ARNs.
   parameters = {
     for purpose, file in local.files : purpose => {
       name = "/kagemusha/${var.name}/${file}"
@@ -14,13 +15,13 @@ locals {
     for service in ["ec2", "ssm"] : service =>
     "arn:${data.aws_partition.current.partition}:${service}:${data.aws_region.current.id}:${data.aws_caller_identity.current.account_id}"
   }
-  # A node's image follows its processor.
+  # A node's default image depends on the processor architecture of its instance type.
   types = { for name, each in terraform_data.instance_type : name => each.input }
   architectures = {
     for type, each in data.aws_ec2_instance_type.node : type => one(setintersection(each.supported_architectures, ["x86_64", "arm64"]))
   }
   images   = { for type in keys(local.architectures) : type => coalesce(local.image_id, try(data.aws_ami.debian[type].id, null)) }
-  image_id = nonsensitive(var.image_id) # no secret, though aws_ssm_parameter, where many get it from, says so
+  image_id = nonsensitive(var.image_id) # An AMI ID is not secret, but aws_ssm_parameter, a common source, marks it sensitive.
   packages = { for name, each in var.nodes : name => each.package == null ? var.package : each.package }
 }
 
@@ -56,7 +57,8 @@ data "aws_subnet" "node" {
   id = each.value
 }
 
-# What a node got last, when it was made or by its own entry: a change for all nodes at once would restart them together.
+# Each node keeps the instance type that it was created with, or that its entry in `nodes` last set. Applying a change
+# of the cluster-wide type would restart all nodes at once.
 resource "terraform_data" "instance_type" {
   for_each = var.nodes
 
@@ -68,7 +70,7 @@ resource "terraform_data" "instance_type" {
 
     precondition {
       condition     = data.aws_subnet.node["${each.key}-0"].availability_zone == data.aws_subnet.node["${each.key}-1"].availability_zone
-      error_message = "The subnets of ${each.key} are in two zones; an instance, and so both of its interfaces, are in one."
+      error_message = "The subnets of ${each.key} are in different availability zones. Both interfaces of an instance must be in the same zone."
     }
   }
 }
@@ -78,7 +80,7 @@ check "instance_types" {
     condition = alltrue([
       for name, each in var.nodes : each.instance_type != null || terraform_data.instance_type[name].input == var.instance_type
     ])
-    error_message = "The nodes that there are keep their instance type: with ${var.instance_type} they would restart together. Give one after another, the standby first, an instance_type of its own in `nodes`."
+    error_message = "Existing nodes keep their instance type, because changing all of them to ${var.instance_type} would restart them at once. Set instance_type in `nodes` for one node at a time, standby first."
   }
 }
 
@@ -119,7 +121,7 @@ module "node" {
   iam_instance_profile          = var.iam_instance_profile
 }
 
-# Nobody's: the routes have to lead somewhere before there is a node that serves.
+# An unattached placeholder, because the routes need a target until a node puts the virtual IP in service.
 resource "aws_network_interface" "nowhere" {
   description     = "${var.name}: where clients of the virtual IP are led until a node serves them"
   subnet_id       = var.nodes[local.names[0]].subnet_ids[0]
@@ -127,7 +129,7 @@ resource "aws_network_interface" "nowhere" {
   tags            = { Name = "${var.name}-nowhere" }
 }
 
-# The agents move these at every failover: Terraform makes them once, and removes them at the end.
+# Terraform only creates and destroys these routes. The agents change their target at every failover.
 resource "aws_route" "virtual_ip" {
   for_each = var.route_table_ids
 
@@ -143,7 +145,7 @@ resource "aws_route" "virtual_ip" {
         for each in data.aws_vpc.this.cidr_block_associations :
         cidrsubnet("${cidrhost(var.virtual_ip, 0)}/${split("/", each.cidr_block)[1]}", 0, 0) != each.cidr_block
       ])
-      error_message = "virtual_ip ${var.virtual_ip} lies within the VPC, where no route can lead it to another zone: take an address outside of it."
+      error_message = "virtual_ip ${var.virtual_ip} is inside the VPC's CIDR range, so a route cannot move it to another zone. Choose an address outside that range."
     }
   }
 }
@@ -171,7 +173,8 @@ module "observability" {
   emails      = var.emails
 }
 
-# Each depends on everything, so it goes first: where it can't, nothing else changes.
+# Deletion protection. These resources depend on all others, so Terraform destroys them first. If the provisioner fails,
+# nothing else is destroyed.
 resource "terraform_data" "protection" {
   for_each = var.nodes
 
@@ -184,6 +187,6 @@ resource "terraform_data" "protection" {
 
   provisioner "local-exec" {
     when    = destroy
-    command = self.input ? "echo 'The cluster is protected: apply deletion_protection = false first, for one node in its entry of nodes.' && exit 1" : "exit 0"
+    command = self.input ? "echo 'The cluster is protected against deletion. Apply deletion_protection = false first. To remove a single node, set it in the entry of that node.' && exit 1" : "exit 0"
   }
 }

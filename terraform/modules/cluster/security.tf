@@ -1,9 +1,9 @@
-# Who may speak to the nodes. Rules stand in their group, so that one added by hand is taken out by the next apply.
-# Nobody is let in from everywhere; shells go by Session Manager, which needs no way in.
+# The nodes' security group. The rules are inline, so the next apply removes any rule that was added by hand. No rule
+# admits traffic from 0.0.0.0/0: shell access uses Session Manager, which needs no inbound port.
 
 locals {
   ports = { comm = 7400, mirror = 10809 }
-  # Packages of the distribution (80, signed), AWS's APIs and Session Manager (443).
+  # Port 80 is for the distribution's signed packages, and port 443 for the AWS APIs and Session Manager.
   outward = { http = 80, https = 443 }
   between = {
     Heartbeats   = { protocol = "udp", port = local.ports.comm }
@@ -36,7 +36,8 @@ resource "aws_security_group" "nodes" {
       self        = true
     }
   }
-  # By ranges: a rule that names the clients' group doesn't hold for packets that a route led here.
+  # Clients are admitted by CIDR range, because a security group reference does not match packets that are routed to the
+  # virtual IP.
   dynamic "ingress" {
     for_each = var.client_ports
 

@@ -1,5 +1,6 @@
-# What `kage iam-policy --with-snapshots` adds for the mirror; a test compares the two. It is a separate policy because
-# it names the volumes of all nodes, which the module node cannot take as an input without a cycle.
+# The permissions that `kage iam-policy --with-snapshots` adds for the mirror; a test compares the two. This is a
+# separate policy because it names the volumes of all nodes, which the node module cannot take as an input without a
+# cycle.
 
 locals {
   any_snapshot = "arn:${data.aws_partition.current.partition}:ec2:${data.aws_region.current.id}::snapshot/*"

@@ -1,4 +1,4 @@
 output "arn" {
-  description = "The parameter's ARN."
+  description = "The ARN of the parameter that holds the cluster key."
   value       = aws_ssm_parameter.this.arn
 }

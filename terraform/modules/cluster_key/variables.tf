@@ -1,19 +1,19 @@
 variable "cluster" {
-  description = "The cluster's name, for people."
+  description = "The cluster's name. It is used only in the parameter's description."
   type        = string
 
   validation {
     condition     = can(regex("^[a-z][a-z0-9-]{0,19}$", var.cluster))
-    error_message = "cluster has 1 to 20 small letters, digits and -, and begins with a letter."
+    error_message = "cluster must consist of 1 to 20 lowercase letters, digits and hyphens, and must start with a letter."
   }
 }
 
 variable "name" {
-  description = "The parameter's name in Parameter Store."
+  description = "The name of the parameter in Parameter Store."
   type        = string
 
   validation {
     condition     = can(regex("^(/[A-Za-z0-9_.-]+)+$", var.name))
-    error_message = "name begins with / and has letters, digits and . - _ between its slashes."
+    error_message = "name must start with /, and its segments may contain only letters, digits, periods, hyphens and underscores."
   }
 }

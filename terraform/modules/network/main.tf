@@ -1,6 +1,6 @@
-# One VPC over several zones. In each: a public subnet with a NAT gateway of its own, so that a zone that fails
-# takes no other zone's way out with it; an app subnet, whose route table leads the virtual IP to the active node;
-# and a subnet for each of the nodes' two interfaces.
+# A VPC that spans several availability zones. Each zone has a public subnet with its own NAT gateway, so that a zone
+# failure does not cut off outbound access in the other zones. Each zone also has an app subnet, whose route table
+# directs the virtual IP to the active node, and one subnet for each of a node's two interfaces.
 
 data "aws_region" "current" {}
 
@@ -16,14 +16,14 @@ locals {
 }
 
 resource "aws_vpc" "this" {
-  # checkov:skip=CKV2_AWS_11:Flow logs cost by the packet and show nothing that the agents don't tell; whoever must keep them adds an aws_flow_log.
+  # checkov:skip=CKV2_AWS_11:Flow logs are billed by volume and add nothing to the agents' own reports. Add an aws_flow_log if you must keep them.
   cidr_block           = var.vpc_range
   enable_dns_support   = true
   enable_dns_hostnames = true
   tags                 = { Name = var.name }
 }
 
-# AWS makes it with everything open among its members; without rules it is of no use to anyone.
+# The default group allows all traffic between its members. Adopting it without rules closes it.
 resource "aws_default_security_group" "closed" {
   vpc_id = aws_vpc.this.id
   tags   = { Name = "${var.name}-closed" }

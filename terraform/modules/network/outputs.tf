@@ -1,13 +1,13 @@
 output "vpc_id" {
-  description = "The VPC."
+  description = "The ID of the VPC."
   value       = aws_vpc.this.id
 }
 
 output "subnet_ids" {
-  description = "Every subnet's id by its purpose and zone, such as app-a; known once it has its way out."
+  description = "The subnet IDs, keyed by purpose and zone, such as app-a. They become available only after the subnets' outbound routes exist."
   value       = { for key, each in aws_subnet.this : key => each.id }
 
-  # An instance installs packages as soon as it boots, and a NAT gateway takes longer than a boot.
+  # An instance installs packages as soon as it boots, and creating a NAT gateway takes longer than a boot.
   depends_on = [
     aws_route.internet,
     aws_route.out_of_app,
@@ -21,21 +21,21 @@ output "subnet_ids" {
 }
 
 output "app_route_table_ids" {
-  description = "The route tables that lead clients to the virtual IP, by zone: those of the route kit."
+  description = "The IDs of the route tables that route clients to the virtual IP, keyed by zone. Pass them to the route kit."
   value       = { for key, each in aws_route_table.app : key => each.id }
 }
 
 output "virtual_ip_routes" {
-  description = "The ids of the routes to the virtual IP. Agents make one again that is missing: each node's `routes`."
+  description = "The IDs of the routes to the virtual IP. Pass them to each node's `routes`, so that the instances are destroyed first: a running agent recreates a missing route."
   value       = [for each in aws_route.virtual_ip : each.id]
 }
 
 output "public_route_table_id" {
-  description = "The route table of the NAT gateways' subnets."
+  description = "The ID of the route table of the NAT gateways' subnets."
   value       = aws_route_table.public.id
 }
 
 output "transit_gateway_id" {
-  description = "The transit gateway; null where there is none."
+  description = "The ID of the transit gateway, or null if there is none."
   value       = one([for each in aws_ec2_transit_gateway.this : each.id])
 }

@@ -1,5 +1,5 @@
-# Who reaches what. Routes are resources of their own, never a table's `route` blocks: a table that has such blocks
-# would lose the agents' changes at the next apply.
+# Route tables and routes. Every route is a separate resource, because a table with inline `route` blocks would revert
+# the agents' changes at the next apply.
 
 resource "aws_route_table" "public" {
   vpc_id = aws_vpc.this.id
@@ -70,7 +70,7 @@ resource "aws_route" "out_of_nodes" {
   nat_gateway_id         = aws_nat_gateway.this[each.key].id
 }
 
-# The agents move these at every failover: Terraform makes them once, and removes them at the end.
+# Terraform only creates and destroys these routes. The agents change their target at every failover.
 resource "aws_route" "virtual_ip" {
   for_each = var.virtual_ip_routed ? var.zones : {}
 
@@ -83,7 +83,7 @@ resource "aws_route" "virtual_ip" {
   }
 }
 
-# The arbiter's vote doesn't depend on a NAT gateway. These two kinds of endpoint cost nothing.
+# Gateway endpoints are free, and make the arbiter independent of the NAT gateways.
 resource "aws_vpc_endpoint" "gateway" {
   for_each = toset(["dynamodb", "s3"])
 

@@ -1,5 +1,5 @@
-# Clients from outside of AWS come by a transit gateway, as over Direct Connect. Its interfaces are in the app
-# subnets, so their route tables, which the agents change, lead these clients to the active node as well: the
+# On-premises clients connect through a transit gateway, for example over Direct Connect. It is attached to the app
+# subnets, so the route tables that the agents update also direct these clients to the active node. The transit
 # gateway's own route to the virtual IP never changes.
 
 locals {

@@ -1,9 +1,9 @@
-# What the node does at its first boot. No secret is in here: user data can be read by whoever may describe the
-# instance. The cluster key and cluster.toml come from Parameter Store, by the node's own role.
+# The user data that sets up the node at its first boot. It contains no secrets, because anyone who may describe the
+# instance can read it. The node fetches the cluster key and cluster.toml from Parameter Store with its IAM role.
 
 locals {
   programs = "${path.module}/files"
-  # Functions lose their docstrings in the user data, which leaves 1 KiB more of its 16 KiB to `files`.
+  # Function docstrings are stripped from the programs, which leaves more of the 16 KiB user data limit for `files`.
   docstring = "/(?s)(\\n *def [^\\n]*:\\n) +\"\"\".*?\"\"\"\\n/"
   user_data = join("\n", ["#cloud-config", yamlencode({
     hostname          = var.name
@@ -24,13 +24,13 @@ locals {
       }],
       [{
         path        = "/etc/NetworkManager/system-connections/kagemusha-second.nmconnection"
-        permissions = "0600" # else it isn't read
+        permissions = "0600" # NetworkManager ignores the file otherwise.
         content     = local.second_interface.nmconnection
       }]
     )
     runcmd = concat(
       [["systemctl", "daemon-reload"]],
-      # What the image brought runs already, without the proxy.
+      # An SSM agent from the image is already running, and must be restarted to use the proxy.
       [for unit in local.ssm_units : ["systemctl", "try-restart", unit] if var.proxy != null],
       [["systemctl", "enable", "--now", "--no-block", "kagemusha-first-boot.service"]]
     )
@@ -50,12 +50,12 @@ locals {
     "/etc/kagemusha/parameters.json" = jsonencode({
       region        = data.aws_region.current.id
       "cluster.key" = var.parameters.key.name
-      # The last: once it is there, there is all that an agent needs.
+      # This file is fetched last, so its presence means that the agent has everything it needs.
       "cluster.toml" = var.parameters.config.name
     })
   }
 
-  # In small letters, as apt, dnf, Python and the SSM agent all read them.
+  # The proxy variables are in lower case, which apt, dnf, Python and the SSM agent all accept.
   ssm_units = ["amazon-ssm-agent.service", "snap.amazon-ssm-agent.amazon-ssm-agent.service"]
   proxy_environment = var.proxy == null ? {} : {
     http_proxy  = var.proxy.url
@@ -63,7 +63,7 @@ locals {
     no_proxy    = join(",", concat(["169.254.169.254", "fd00:ec2::254", "localhost", "127.0.0.1"], var.proxy.except))
   }
   proxy = var.proxy == null ? {} : merge(
-    # For root's shells, and so for `kage doctor` and `kagemusha-configure`.
+    # For root's login shells, and therefore for `kage doctor` and `kagemusha-configure`.
     { "/etc/profile.d/kagemusha-proxy.sh" = join("", [for name, value in local.proxy_environment : "export ${name}='${value}'\n"]) },
     { for unit in concat(["kagemusha-first-boot.service", "kagemusha.service"], local.ssm_units) :
       "/etc/systemd/system/${unit}.d/proxy.conf" => join("", concat(
@@ -73,8 +73,9 @@ locals {
     }
   )
 
-  # What is sent from the second interface's address leaves by it, else the two comm paths would be one. For
-  # systemd-networkd and for NetworkManager: a system reads its own.
+  # Source-based routing sends packets from the second interface's address through that interface. Otherwise, both comm
+  # paths would use the first interface. The settings are written for both systemd-networkd and NetworkManager, and each
+  # system reads only its own file.
   second_interface = {
     for kind in ["network", "nmconnection"] : kind => templatefile("${local.programs}/second.${kind}.tftpl", {
       mac     = aws_network_interface.second.mac_address

@@ -1,4 +1,4 @@
-# One node: an instance with two network interfaces and an encrypted volume for its copy of the data.
+# One cluster node: an EC2 instance with two network interfaces and an encrypted volume for its replica of the data.
 
 locals {
   interface_ids = [aws_network_interface.first.id, aws_network_interface.second.id]
@@ -12,13 +12,14 @@ locals {
   ]) ? local.data_disk : null
 }
 
-# Interfaces of their own, not the instance's: routes may lead to the first before the instance is there, and after it.
+# The interfaces are separate resources, so that routes can target the first one before the instance is created and
+# after it is destroyed.
 resource "aws_network_interface" "first" {
   description       = "${var.cluster} ${var.name}: clients, first comm path"
   subnet_id         = var.interfaces[0].subnet_id
   private_ips       = var.interfaces[0].address == null ? null : [var.interfaces[0].address]
   security_groups   = var.security_group_ids
-  source_dest_check = false # it takes packets for the virtual IP, which isn't an address of its own
+  source_dest_check = false # It receives packets for the virtual IP, which AWS has not assigned to it.
   tags              = { Name = "${var.cluster}-${var.name}-0" }
 }
 
@@ -30,10 +31,10 @@ resource "aws_network_interface" "second" {
   tags            = { Name = "${var.cluster}-${var.name}-1" }
 }
 
-# By a template, for both of the provider's major versions: what version 5 calls `network_interface` is deprecated in
-# version 6, and what that has in its place isn't in version 5.
+# A launch template attaches the interfaces in a way that works with both major versions of the provider. Version 6
+# deprecates the `network_interface` block of version 5, and version 5 lacks its replacement.
 resource "aws_launch_template" "interfaces" {
-  # checkov:skip=CKV_AWS_79:The instance itself says that IMDSv2 is required.
+  # checkov:skip=CKV_AWS_79:The instance resource itself requires IMDSv2.
   name_prefix = "${var.cluster}-${var.name}-"
   description = "The network interfaces of ${var.name}, and nothing else"
 
@@ -48,7 +49,7 @@ resource "aws_launch_template" "interfaces" {
 }
 
 resource "aws_instance" "this" {
-  # checkov:skip=CKV_AWS_126:The agents put figures of their own each minute; EC2's in finer steps cost and tell nothing of the cluster.
+  # checkov:skip=CKV_AWS_126:The agents publish their own metrics every minute. Detailed EC2 monitoring costs extra and does not show the cluster's state.
   ami                  = var.image_id
   instance_type        = var.instance_type
   iam_instance_profile = coalesce(var.iam_instance_profile, one(aws_iam_instance_profile.this[*].name))
@@ -57,7 +58,7 @@ resource "aws_instance" "this" {
   key_name             = var.key_name
   tags                 = { Name = "${var.cluster}-${var.name}" }
 
-  # An agent makes a route again that is missing: none is taken away while it runs.
+  # A running agent recreates a missing route, so the instance must be destroyed before the routes.
   depends_on = [var.routes]
 
   launch_template {
@@ -79,9 +80,9 @@ resource "aws_instance" "this" {
   }
 
   lifecycle {
-    # They count when a node is made. A newer image, package or key must never replace the nodes of a running cluster,
-    # and least of all both at once: they are upgraded in place, or replaced one by one, the standby first.
-    # What the interfaces are set to, they say themselves.
+    # These settings apply only when a node is created. A newer image, package or key must never replace the nodes of a
+    # running cluster, least of all both at once. Upgrade nodes in place, or replace them one at a time, standby first.
+    # The network interface resources manage the interfaces' own settings.
     ignore_changes = [
       ami, key_name, user_data_base64, root_block_device[0].encrypted, root_block_device[0].kms_key_id,
       root_block_device[0].volume_size, launch_template, source_dest_check,
@@ -90,7 +91,7 @@ resource "aws_instance" "this" {
 
     precondition {
       condition     = length(base64gzip(local.user_data)) <= 16384 * 4 / 3
-      error_message = "user data has 16 KiB at most once it is packed: let a package bring the larger files."
+      error_message = "The compressed user data exceeds the limit of 16 KiB. Move the larger entries of `files` into a package."
     }
   }
 }
@@ -107,11 +108,11 @@ resource "aws_ebs_volume" "data" {
   tags              = { Name = "${var.cluster}-${var.name}-data", "kagemusha:planned" = plantimestamp() }
 
   timeouts {
-    delete = "24h" # the snapshot before it may take hours
+    delete = "24h" # The final snapshot may take hours.
   }
 
   lifecycle {
-    # All that would replace it: no plan takes a copy of the data away.
+    # Ignore every attribute that would force a replacement, so that no plan destroys a replica of the data.
     # The tag keeps the time of the plan that created the volume (see `new_disk`).
     ignore_changes = [availability_zone, encrypted, kms_key_id, snapshot_id, tags["kagemusha:planned"]]
   }
@@ -122,13 +123,13 @@ resource "aws_volume_attachment" "data" {
   volume_id   = aws_ebs_volume.data.id
   instance_id = aws_instance.this.id
 
-  # What the mirror uses can't be detached: destroy would wait in vain.
+  # A volume that the mirror is using cannot be detached, so destroy would time out on a running instance.
   stop_instance_before_detaching = true
 
   lifecycle {
     precondition {
       condition     = aws_ebs_volume.data.availability_zone == var.zone
-      error_message = "The data volume of ${var.name} is in ${aws_ebs_volume.data.availability_zone}, and its new subnets are in ${var.zone}: a volume stays in its zone. Take subnets of that one, or add another node there."
+      error_message = "The data volume of ${var.name} is in ${aws_ebs_volume.data.availability_zone}, but its new subnets are in ${var.zone}. A volume cannot move between zones. Use subnets in the volume's zone, or add another node in the new zone."
     }
   }
 }

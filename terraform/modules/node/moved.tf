@@ -1,4 +1,4 @@
-# Where things were in states that are older than `iam_instance_profile`.
+# Resource addresses in states that were written before the variable `iam_instance_profile` was added.
 
 moved {
   from = aws_iam_role.this

@@ -1,6 +1,7 @@
-# The node's role, its own: it may do what the agent needs for this cluster.toml, read its cluster.toml and its package,
-# in its first hour the cluster key too, and offer shells by Session Manager. AWS's managed policies for the latter also
-# let a role read every parameter of the account, other clusters' keys among them, so none of them is used.
+# The node's dedicated IAM role. It allows the calls that the agent needs for this cluster.toml, reading cluster.toml
+# and the agent's package, reading the cluster key during the first hour, and Session Manager shells. AWS's managed
+# policies for Session Manager are not used, because they allow reading every parameter in the account, including the
+# keys of other clusters.
 
 data "aws_region" "current" {}
 data "aws_partition" "current" {}
@@ -37,13 +38,13 @@ locals {
       "ssmmessages:OpenControlChannel",
       "ssmmessages:OpenDataChannel",
     ]
-    Resource = ["*"] # these actions know no resources
+    Resource = ["*"] # These actions do not support resource-level permissions.
   }] })
 }
 
-# Whatever runs on the node may use its role, and whoever has the key speaks as any node. So the key can be read for an
-# hour from the instance's creation: the first boot needs minutes. Its time is kept here, so that a later apply finds
-# nothing to change, and an instance that takes this one's place gets an hour of its own.
+# Processes on the node can use its role, and the cluster key allows impersonating any node. The role can therefore read
+# the key only for one hour after the instance is created; the first boot takes minutes. This resource stores the
+# creation time, so that later applies change nothing and a replacement instance gets a new hour.
 resource "terraform_data" "created" {
   input            = timestamp()
   triggers_replace = [aws_instance.this.id]
@@ -53,9 +54,10 @@ resource "terraform_data" "created" {
   }
 }
 
-# Without a role a node has no vote. So with another path or profile, what the old role may do goes last: after this, which
-# changes after the instance. The policy of the first key can't wait: it follows the instance's time, and an instance that
-# it waits for would be replaced by a new one that comes first, while its interfaces are in use.
+# A node cannot use the arbiter's vote without its role. When the role path or the instance profile changes, this
+# resource ensures that the old role's policies are destroyed only after the instance has been updated. The first_key
+# policy is excluded, because it depends on the instance's creation time. Including it would make Terraform create a
+# replacement instance before destroying the old one, while the interfaces are still in use.
 resource "terraform_data" "allowed" {
   input      = concat(aws_iam_role_policy.agent[*].id, aws_iam_role_policy.first_boot[*].id, aws_iam_role_policy.session_manager[*].id)
   depends_on = [aws_instance.this]
@@ -115,8 +117,8 @@ resource "aws_iam_role_policy" "first_key" {
 }
 
 resource "aws_iam_role_policy" "session_manager" {
-  # checkov:skip=CKV_AWS_355:These actions know no resources; it is all that Session Manager asks of an instance.
-  # checkov:skip=CKV_AWS_290:These actions know no resources, and change nothing but the instance's own sessions.
+  # checkov:skip=CKV_AWS_355:These actions do not support resource-level permissions, and are the minimum that Session Manager needs.
+  # checkov:skip=CKV_AWS_290:These actions do not support resource-level permissions, and affect only the instance's own sessions.
   count = local.own_role
 
   name   = "session-manager"

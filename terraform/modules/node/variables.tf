@@ -1,25 +1,25 @@
 variable "name" {
-  description = "What cluster.toml calls the node, such as db-01."
+  description = "The node's name in cluster.toml, such as db-01."
   type        = string
 
   validation {
     condition     = can(regex("^[a-z0-9][a-z0-9-]{0,15}$", var.name))
-    error_message = "name has 1 to 16 small letters, digits and -, and doesn't begin with -."
+    error_message = "name must consist of 1 to 16 lowercase letters, digits and hyphens, and must not start with a hyphen."
   }
 }
 
 variable "cluster" {
-  description = "The cluster's name, as in cluster.toml."
+  description = "The cluster's name in cluster.toml."
   type        = string
 
   validation {
     condition     = can(regex("^[a-z][a-z0-9-]{0,19}$", var.cluster))
-    error_message = "cluster has 1 to 20 small letters, digits and -, and begins with a letter."
+    error_message = "cluster must consist of 1 to 20 lowercase letters, digits and hyphens, and must start with a letter."
   }
 }
 
 variable "interfaces" {
-  description = "Two network interfaces in different subnets of one zone, so that the comm paths fail apart: each with its subnet, the subnet's range, and the node's address there, null to have AWS choose one. Routes to the virtual IP lead to the first."
+  description = "Two network interfaces in different subnets of one availability zone, so that the comm paths fail independently. Each has a subnet ID, the subnet's CIDR range, and the node's address, or null to let AWS assign one. The routes to the virtual IP target the first interface."
   type = list(object({
     subnet_id = string
     range     = string
@@ -28,7 +28,7 @@ variable "interfaces" {
 
   validation {
     condition     = length(var.interfaces) == 2 && length(distinct([for each in var.interfaces : each.subnet_id])) == length(var.interfaces)
-    error_message = "interfaces are two, in different subnets."
+    error_message = "interfaces must list exactly two interfaces, in different subnets."
   }
 
   validation {
@@ -36,130 +36,130 @@ variable "interfaces" {
       for each in var.interfaces :
       each.address == null || try(cidrsubnet("${each.address}/${split("/", each.range)[1]}", 0, 0) == each.range && each.address != cidrhost(each.range, 1), false)
     ])
-    error_message = "Each interface's address is within its range, and not the router's (the range's first)."
+    error_message = "Each interface's address must be within its range, and must not be the router's address (the first in the range)."
   }
 }
 
 variable "routes" {
-  description = "The ids of the routes to the virtual IP: they are there before the instance, and go after it."
+  description = "The IDs of the routes to the virtual IP. They are created before the instance and destroyed after it."
   type        = list(string)
   default     = []
 }
 
 variable "security_group_ids" {
-  description = "The security groups of both interfaces."
+  description = "The IDs of the security groups for both interfaces."
   type        = list(string)
 
   validation {
     condition     = length(var.security_group_ids) > 0
-    error_message = "security_group_ids names at least one: without any, AWS gives the VPC's default group."
+    error_message = "security_group_ids must list at least one group. Otherwise, AWS would assign the VPC's default group."
   }
 }
 
 variable "image_id" {
-  description = "The AMI, of a supported system: Debian 12 or 13, Ubuntu 24.04, Amazon Linux 2023, RHEL 9 or 10."
+  description = "The AMI ID of a supported system: Debian 12 or 13, Ubuntu 24.04, Amazon Linux 2023, or RHEL 9 or 10."
   type        = string
 
   validation {
     condition     = startswith(var.image_id, "ami-")
-    error_message = "image_id is an AMI's id, ami-…"
+    error_message = "image_id must be an AMI ID that starts with ami-."
   }
 }
 
 variable "instance_type" {
-  description = "The instance's type: a Nitro one, with two network interfaces at least. One with another processor replaces the instance; its data stays."
+  description = "A Nitro instance type that supports at least two network interfaces. Changing the processor architecture replaces the instance, but keeps the data volume."
   type        = string
   default     = "t3.medium"
 
   validation {
     condition     = can(regex("^[a-z0-9-]+\\.[a-z0-9-]+$", var.instance_type))
-    error_message = "instance_type is such as t3.medium."
+    error_message = "instance_type must be an EC2 instance type, such as t3.medium."
   }
 }
 
 variable "key_name" {
-  description = "An EC2 key pair for SSH, a way in where Session Manager has none; null: none. It counts when the instance is made."
+  description = "The name of an EC2 key pair for SSH access when Session Manager is unavailable, or null for none. Applies only when the instance is created."
   type        = string
   default     = null
 }
 
 variable "zone" {
-  description = "The availability zone of both subnets, for the data volume."
+  description = "The availability zone of both subnets, in which the data volume is created."
   type        = string
 
   validation {
     condition     = can(regex("^[a-z]{2,4}(-[a-z]+)+-[0-9]{1,2}[a-z]$", var.zone))
-    error_message = "zone is an availability zone such as ap-northeast-1a."
+    error_message = "zone must be an availability zone, such as ap-northeast-1a."
   }
 }
 
 variable "root_volume_gib" {
-  description = "The size of the root volume, at least the image's. It counts when the instance is made."
+  description = "The size of the root volume in GiB, at least that of the image. Applies only when the instance is created."
   type        = number
   default     = 16
 
   validation {
     condition     = var.root_volume_gib >= 1 && var.root_volume_gib <= 16384 && floor(var.root_volume_gib) == var.root_volume_gib
-    error_message = "root_volume_gib is a whole number from 1 to 16384."
+    error_message = "root_volume_gib must be an integer from 1 to 16384."
   }
 }
 
 variable "data_volume_gib" {
-  description = "The size of the volume that holds this node's copy of the data."
+  description = "The size in GiB of the volume that holds this node's replica of the data."
   type        = number
   default     = 20
 
   validation {
     condition     = var.data_volume_gib >= 1 && var.data_volume_gib <= 16384 && floor(var.data_volume_gib) == var.data_volume_gib
-    error_message = "data_volume_gib is a whole number from 1 to 16384."
+    error_message = "data_volume_gib must be an integer from 1 to 16384."
   }
 }
 
 variable "data_volume_iops" {
-  description = "The provisioned IOPS of the data volume (gp3), at most 500 per GiB. null: 3000 for a new volume, and no change to an existing one."
+  description = "The provisioned IOPS of the data volume (gp3), at most 500 per GiB. If null, a new volume gets 3000, and an existing volume is not changed."
   type        = number
   default     = null
 
   validation {
     condition     = var.data_volume_iops == null || try(var.data_volume_iops >= 3000 && var.data_volume_iops <= 80000 && floor(var.data_volume_iops) == var.data_volume_iops, false)
-    error_message = "data_volume_iops is null, or a whole number from 3000 to 80000."
+    error_message = "data_volume_iops must be null, or an integer from 3000 to 80000."
   }
 
   validation {
     condition     = var.data_volume_iops == null || try(var.data_volume_iops <= max(3000, 500 * var.data_volume_gib), false)
-    error_message = "data_volume_iops is at most 500 for each GiB of data_volume_gib: enlarge the volume, or lower the IOPS."
+    error_message = "data_volume_iops must not exceed 500 per GiB of data_volume_gib. Enlarge the volume, or lower the IOPS."
   }
 }
 
 variable "data_volume_throughput" {
-  description = "The provisioned throughput of the data volume in MiB/s, at most a quarter of its IOPS. null: 125 for a new volume, and no change to an existing one."
+  description = "The provisioned throughput of the data volume in MiB/s, at most a quarter of its IOPS. If null, a new volume gets 125, and an existing volume is not changed."
   type        = number
   default     = null
 
   validation {
     condition     = var.data_volume_throughput == null || try(var.data_volume_throughput >= 125 && var.data_volume_throughput <= 2000 && floor(var.data_volume_throughput) == var.data_volume_throughput, false)
-    error_message = "data_volume_throughput is null, or a whole number of MiB/s from 125 to 2000."
+    error_message = "data_volume_throughput must be null, or an integer from 125 to 2000 (MiB/s)."
   }
 
   validation {
     condition     = var.data_volume_throughput == null || try(4 * var.data_volume_throughput <= coalesce(var.data_volume_iops, 3000), false)
-    error_message = "data_volume_throughput is at most a quarter of data_volume_iops (750 MiB/s at the default of 3000): raise the IOPS, or lower the throughput."
+    error_message = "data_volume_throughput must not exceed a quarter of data_volume_iops (750 MiB/s at the default of 3000). Raise the IOPS, or lower the throughput."
   }
 }
 
 variable "kms_key_id" {
-  description = "The ARN of the KMS key that both volumes are made with; null: the account's own key for EBS. A new one changes no volume that there is."
+  description = "The ARN of the KMS key that encrypts both volumes, or null for the account's default EBS key. Changing it does not affect existing volumes."
   type        = string
   default     = null
 
   validation {
     condition     = var.kms_key_id == null || can(regex("^arn:[a-z-]+:kms:", var.kms_key_id))
-    error_message = "kms_key_id is a KMS key's ARN, arn:aws:kms:…"
+    error_message = "kms_key_id must be the ARN of a KMS key (arn:aws:kms:…)."
   }
 }
 
 variable "policy" {
-  description = "What the agent may do, as JSON: what `kage iam-policy` prints for the cluster.toml. Write instances in it, as fencing needs them, by their ids: a reference to a node's instance would have Terraform make its successor first, for which the interfaces aren't free."
+  description = "The agent's IAM policy as JSON, as `kage iam-policy` prints it for the cluster.toml. If the policy names instances, as fencing requires, use literal instance IDs. A reference to a node's instance would make Terraform create a replacement before destroying the old instance, while the interfaces are still in use."
   type        = string
 
   validation {
@@ -167,12 +167,12 @@ variable "policy" {
       for each in jsondecode(var.policy).Statement :
       each.Effect == "Allow" && alltrue([for action in flatten([each.Action]) : !endswith(action, "*")])
     ]), false)
-    error_message = "policy is an IAM policy that allows actions by their whole names, as `kage iam-policy` prints it."
+    error_message = "policy must be an IAM policy that has only Allow statements and no action ending in *, as `kage iam-policy` prints it."
   }
 }
 
 variable "parameters" {
-  description = "The Parameter Store parameters that the node's files come from at its first boot: cluster.toml, and the cluster key as a SecureString."
+  description = "The Parameter Store parameters that the node fetches at its first boot: cluster.toml, and the cluster key as a SecureString."
   type = object({
     config = object({ name = string, arn = string })
     key    = object({ name = string, arn = string })
@@ -180,12 +180,12 @@ variable "parameters" {
 
   validation {
     condition     = alltrue([for each in values(var.parameters) : startswith(each.name, "/") && endswith(each.arn, each.name)])
-    error_message = "Each of parameters has a name that begins with /, and the ARN that ends with it."
+    error_message = "Each entry of parameters must have a name that starts with /, and an ARN that ends with that name."
   }
 }
 
 variable "package" {
-  description = "The agent's package, .deb or .rpm as the image's system has it: where it is, https://… or s3://BUCKET/KEY, and its SHA-256, which is checked before it is installed. An image that brings one keeps it; null: the image brings one."
+  description = "The agent's package, .deb or .rpm to match the image: its source (https://… or s3://BUCKET/KEY), and its SHA-256, which is verified before installation. An agent that is already in the image is not replaced. Set null if the image contains the agent."
   type = object({
     source = string
     sha256 = string
@@ -193,17 +193,17 @@ variable "package" {
 
   validation {
     condition     = var.package == null || can(regex("^(https://[^\\s']+|s3://[a-z0-9.-]+/[^\\s']+)\\.(deb|rpm)$", var.package.source))
-    error_message = "package.source is https://… or s3://BUCKET/…, and ends with .deb or .rpm."
+    error_message = "package.source must start with https:// or s3://BUCKET/, and end with .deb or .rpm."
   }
 
   validation {
     condition     = var.package == null || can(regex("^[0-9a-f]{64}$", var.package.sha256))
-    error_message = "package.sha256 is 64 small hexadecimal digits, as sha256sum prints them."
+    error_message = "package.sha256 must be 64 lowercase hexadecimal digits, as sha256sum prints them."
   }
 }
 
 variable "ssm_agent" {
-  description = "The package of AWS's SSM agent, which runs as root and offers the shells, for images without one: where it is, https://….deb or .rpm, and its SHA-256, which is checked before it is installed. null: one of AWS's, whose signature is checked."
+  description = "The package of the AWS SSM agent, for images that lack it. The SSM agent runs as root and provides Session Manager shells. Give its source (https://….deb or .rpm), and its SHA-256, which is verified before installation. If null, a pinned version is downloaded from AWS and its signature is verified."
   type = object({
     source = string
     sha256 = string
@@ -212,12 +212,12 @@ variable "ssm_agent" {
 
   validation {
     condition     = var.ssm_agent == null || (can(regex("^https://[^\\s']+\\.(deb|rpm)$", var.ssm_agent.source)) && can(regex("^[0-9a-f]{64}$", var.ssm_agent.sha256)))
-    error_message = "ssm_agent is null, or has a source, https://….deb or .rpm, and its sha256, 64 small hexadecimal digits."
+    error_message = "ssm_agent must be null, or have a source (https://….deb or .rpm) and a sha256 of 64 lowercase hexadecimal digits."
   }
 }
 
 variable "proxy" {
-  description = "An HTTP proxy for all that the node asks of AWS and of its distribution, such as http://10.0.0.5:3128, and the names and addresses that are reached without it, such as those of VPC endpoints. null: none."
+  description = "An HTTP proxy for the node's requests to AWS and to package repositories, or null for none. url is, for example, http://10.0.0.5:3128. except lists the names and addresses that bypass the proxy, such as VPC endpoints."
   type = object({
     url    = string
     except = optional(list(string), [])
@@ -226,52 +226,52 @@ variable "proxy" {
 
   validation {
     condition     = var.proxy == null || can(regex("^https?://[^\\s'\"]+$", join("", concat([var.proxy.url], var.proxy.except))))
-    error_message = "proxy is null, or has a url, http://HOST:PORT, and in except names and addresses without spaces or quotes."
+    error_message = "proxy must be null, or have a url of the form http://HOST:PORT. Neither url nor except may contain spaces or quotes."
   }
 }
 
 variable "files" {
-  description = "Further files that the node gets at its first boot, such as the scripts that cluster.toml names: absolute path -> content. They are root's, and may be executed by all."
+  description = "Additional files to write at the first boot, such as scripts that cluster.toml refers to, as a map from absolute path to content. They are owned by root and have mode 0755."
   type        = map(string)
   default     = {}
 
   validation {
     condition     = alltrue([for path in keys(var.files) : startswith(path, "/")])
-    error_message = "The paths of files are absolute."
+    error_message = "Every path in files must be absolute."
   }
 }
 
 variable "folders" {
-  description = "Folders that the node gets at its first boot, such as mount points."
+  description = "Directories to create at the first boot, such as mount points."
   type        = set(string)
   default     = []
 
   validation {
     condition     = alltrue([for path in var.folders : startswith(path, "/")])
-    error_message = "The paths of folders are absolute."
+    error_message = "Every path in folders must be absolute."
   }
 }
 
 variable "final_snapshot" {
-  description = "Keep a snapshot of the data volume when it is destroyed."
+  description = "Whether to take a snapshot of the data volume before it is destroyed."
   type        = bool
   default     = false
 }
 
 variable "iam_role_path" {
-  description = "The path of the node's role and instance profile."
+  description = "The IAM path of the node's role and instance profile."
   type        = string
   default     = "/"
 }
 
 variable "iam_role_permissions_boundary" {
-  description = "The ARN of the policy that bounds the node's role; null: none."
+  description = "The ARN of the permissions boundary for the node's role, or null for none."
   type        = string
   default     = null
 }
 
 variable "iam_instance_profile" {
-  description = "The name, known before it is applied, of an instance profile of yours, whose role allows what the output policies says; null: the node gets a role of its own."
+  description = "The name of an existing instance profile, which must be known at plan time. Its role must allow everything in the output `policies`. If null, the module creates a role for the node."
   type        = string
   default     = null
 }

@@ -1,7 +1,8 @@
-# What tells people: a topic for the agents' own notices, and alarms on their figures for when they no longer can.
+# An SNS topic for the agents' notices, and CloudWatch alarms on their metrics, which also fire when the agents can no
+# longer send notices.
 
 resource "aws_sns_topic" "this" {
-  # checkov:skip=CKV_AWS_26:With AWS's key for SNS, CloudWatch couldn't publish its alarms; with one's own, a notice would depend on KMS as well. Notices hold no secrets.
+  # checkov:skip=CKV_AWS_26:Notices contain no secrets. CloudWatch cannot publish to a topic that uses the AWS-managed key, and a customer-managed key would make notices depend on KMS.
   name = "${var.cluster}-kagemusha"
 }
 

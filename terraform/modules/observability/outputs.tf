@@ -1,9 +1,9 @@
 output "topic_arn" {
-  description = "The topic of the notices and alarms."
+  description = "The ARN of the SNS topic for notices and alarms."
   value       = aws_sns_topic.this.arn
 }
 
 output "namespace" {
-  description = "Where the agents put their figures."
+  description = "The CloudWatch namespace of the agents' metrics."
   value       = var.namespace
 }

@@ -8,45 +8,45 @@ variables {
   name = "test-votes"
 }
 
-run "a_table" {
+run "dynamodb_arbiter_creates_protected_table" {
   assert {
     condition     = output.table == tomap({ kind = "dynamodb", table = "test-votes" })
-    error_message = "cluster.toml's [arbiter] names the table."
+    error_message = "The output for [arbiter] must name the table."
   }
   assert {
     condition     = aws_dynamodb_table.this[0].hash_key == "id" && aws_dynamodb_table.this[0].range_key == null && length(aws_s3_bucket.this) == 0
-    error_message = "Its partition key is id, and it has no sort key."
+    error_message = "The table must have the partition key id and no sort key, and no bucket may be created."
   }
   assert {
     condition     = aws_dynamodb_table.this[0].deletion_protection_enabled
-    error_message = "The vote isn't deleted by mistake."
+    error_message = "The table must have deletion protection by default."
   }
 }
 
-run "a_bucket" {
+run "s3_arbiter_creates_private_bucket" {
   variables {
     kind                = "s3"
     deletion_protection = false
   }
   assert {
     condition     = output.table == tomap({ kind = "s3", bucket = "test-votes" }) && length(aws_dynamodb_table.this) == 0
-    error_message = "cluster.toml's [arbiter] names the bucket."
+    error_message = "The output for [arbiter] must name the bucket, and no table may be created."
   }
   assert {
     condition     = aws_s3_bucket_public_access_block.this[0].restrict_public_buckets && aws_s3_bucket_public_access_block.this[0].block_public_policy
-    error_message = "Nobody outside of the account gets at it."
+    error_message = "The bucket must block public access."
   }
   assert {
     condition     = jsondecode(aws_s3_bucket_policy.this[0].policy).Statement[0].Condition.Bool["aws:SecureTransport"] == "false"
-    error_message = "It is asked over TLS alone."
+    error_message = "The bucket must deny requests without TLS."
   }
   assert {
     condition     = aws_s3_bucket.this[0].force_destroy
-    error_message = "Without protection it goes with its votes."
+    error_message = "Without deletion protection, destroy must delete the bucket together with its objects."
   }
 }
 
-run "another_kind_is_refused" {
+run "unknown_kind_is_rejected" {
   command = plan
   variables {
     kind = "etcd"
@@ -54,7 +54,7 @@ run "another_kind_is_refused" {
   expect_failures = [var.kind]
 }
 
-run "a_wrong_name_is_refused" {
+run "invalid_name_is_rejected" {
   command = plan
   variables {
     name = "Votes_"

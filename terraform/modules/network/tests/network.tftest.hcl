@@ -20,60 +20,60 @@ variables {
   }
 }
 
-run "two_zones" {
+run "two_zones_get_subnets_routes_and_nat_gateways" {
   assert {
     condition     = toset([for each in aws_route.virtual_ip : each.destination_cidr_block]) == toset(["10.1.0.10/32"]) && length(aws_route.virtual_ip) == 2
-    error_message = "The route table of each app subnet leads to the virtual IP."
+    error_message = "The route table of each app subnet must have a route to the virtual IP."
   }
   assert {
     condition     = aws_subnet.this["replication-c"].cidr_block == "10.0.14.0/24" && aws_subnet.this["replication-c"].availability_zone == "ap-northeast-1c"
-    error_message = "A subnet is in its own zone, with its own range."
+    error_message = "Each subnet must have its configured zone and range."
   }
   assert {
     condition     = alltrue([for key in ["a", "c"] : aws_route.out_of_nodes[key].nat_gateway_id == aws_nat_gateway.this[key].id])
-    error_message = "Each zone's nodes go out by a NAT gateway of their own zone."
+    error_message = "Nodes must use the NAT gateway in their own zone."
   }
   assert {
     condition     = alltrue([for each in aws_subnet.this : !each.map_public_ip_on_launch])
-    error_message = "Nothing gets a public address by itself."
+    error_message = "No subnet may assign public addresses automatically."
   }
   assert {
     condition     = length(aws_default_security_group.closed.ingress) == 0 && length(aws_default_security_group.closed.egress) == 0
-    error_message = "The VPC's default security group lets nobody through."
+    error_message = "The VPC's default security group must have no rules."
   }
   assert {
     condition     = output.transit_gateway_id == null && length(aws_ec2_transit_gateway.this) == 0
-    error_message = "A transit gateway is made only where it is asked for."
+    error_message = "No transit gateway may be created without on_premises_ranges."
   }
 }
 
-run "terraform_leaves_routes_where_the_agents_moved_them" {
+run "apply_does_not_change_existing_route_targets" {
   variables {
     virtual_ip_interface = "eni-0000000000000000c"
   }
 
   assert {
     condition     = toset([for each in aws_route.virtual_ip : each.network_interface_id]) == toset(["eni-0000000000000000a"])
-    error_message = "Another interface than at first must change no route."
+    error_message = "Changing virtual_ip_interface must not change existing routes."
   }
 }
 
-run "clients_from_outside_of_aws" {
+run "on_premises_ranges_add_transit_gateway_routes" {
   variables {
     on_premises_ranges = ["192.168.0.0/16", "172.16.0.0/12"]
   }
 
   assert {
     condition     = aws_ec2_transit_gateway_route.virtual_ip["this"].destination_cidr_block == "10.1.0.10/32"
-    error_message = "The transit gateway leads to the virtual IP."
+    error_message = "The transit gateway must have a route to the virtual IP."
   }
   assert {
     condition     = length(aws_route.app_to_on_premises) == 4 && length(aws_route.nodes_to_on_premises) == 4
-    error_message = "Answers find their way back from both zones to both networks."
+    error_message = "Both zones must have return routes to both on-premises networks."
   }
 }
 
-run "the_module_cluster_makes_the_routes_to_the_virtual_ip_itself" {
+run "virtual_ip_routes_can_be_left_to_cluster_module" {
   command = plan
   variables {
     virtual_ip_routed    = false
@@ -81,11 +81,11 @@ run "the_module_cluster_makes_the_routes_to_the_virtual_ip_itself" {
   }
   assert {
     condition     = length(aws_route.virtual_ip) == 0
-    error_message = "Two resources for one route would fight for it."
+    error_message = "No route to the virtual IP may be created, because it would conflict with the cluster module's route."
   }
 }
 
-run "routes_that_lead_nowhere_are_refused" {
+run "routes_without_target_interface_are_rejected" {
   command = plan
   variables {
     virtual_ip_interface = null
@@ -93,7 +93,7 @@ run "routes_that_lead_nowhere_are_refused" {
   expect_failures = [var.virtual_ip_routed]
 }
 
-run "a_virtual_ip_within_the_vpc_is_refused" {
+run "virtual_ip_inside_vpc_is_rejected" {
   command = plan
   variables {
     virtual_ip = "10.0.1.10/32"
@@ -101,7 +101,7 @@ run "a_virtual_ip_within_the_vpc_is_refused" {
   expect_failures = [var.virtual_ip]
 }
 
-run "a_virtual_ip_of_many_addresses_is_refused" {
+run "virtual_ip_with_short_prefix_is_rejected" {
   command = plan
   variables {
     virtual_ip = "10.1.0.0/24"
@@ -109,7 +109,7 @@ run "a_virtual_ip_of_many_addresses_is_refused" {
   expect_failures = [var.virtual_ip]
 }
 
-run "one_zone_is_refused" {
+run "single_zone_is_rejected" {
   command = plan
   variables {
     zones = {
@@ -122,7 +122,7 @@ run "one_zone_is_refused" {
   expect_failures = [var.zones]
 }
 
-run "a_subnet_outside_of_the_vpc_is_refused" {
+run "subnet_outside_vpc_is_rejected" {
   command = plan
   variables {
     zones = {
@@ -139,7 +139,7 @@ run "a_subnet_outside_of_the_vpc_is_refused" {
   expect_failures = [var.zones]
 }
 
-run "the_whole_internet_is_no_network_of_ones_own" {
+run "default_route_as_on_premises_range_is_rejected" {
   command = plan
   variables {
     on_premises_ranges = ["0.0.0.0/0"]
@@ -147,7 +147,7 @@ run "the_whole_internet_is_no_network_of_ones_own" {
   expect_failures = [var.on_premises_ranges]
 }
 
-run "a_vpc_range_with_host_bits_is_refused" {
+run "vpc_range_with_host_bits_is_rejected" {
   command = plan
   variables {
     vpc_range = "10.0.0.1/16"
@@ -155,7 +155,7 @@ run "a_vpc_range_with_host_bits_is_refused" {
   expect_failures = [var.vpc_range]
 }
 
-run "a_wrong_name_or_interface_is_refused" {
+run "invalid_name_and_interface_are_rejected" {
   command = plan
   variables {
     name                 = "Test cluster"

@@ -1,12 +1,9 @@
 #!/usr/bin/python3
-"""The first boot of a node: a way in, what the node needs, the agent. What is installed already stays.
+"""Set up a node at its first boot: remote shell access, the required packages and the agent.
 
-    kagemusha-first-boot                  as /etc/kagemusha/first-boot.json says
-    kagemusha-first-boot SOURCE SHA256    install that package of the agent, and nothing else: an upgrade
-    kagemusha-first-boot shells           the way in, and nothing else: a machine beside the cluster
-
-kagemusha-first-boot.service runs it, and again half a minute after a failure. So nothing is waited for here
-but dpkg's lock: it says what is missing, and ends. It needs Python 3.9 alone, for an image may lack the rest.
+kagemusha-first-boot                  run all steps, as configured in /etc/kagemusha/first-boot.json
+kagemusha-first-boot SOURCE SHA256    only install this package of the agent, to upgrade
+kagemusha-first-boot shells           only install the SSM agent, on a host outside the cluster
 """
 
 from __future__ import annotations
@@ -32,19 +29,19 @@ from typing import Any
 
 FOLDER = Path("/etc/kagemusha")
 SETTINGS = FOLDER / "first-boot.json"
-ACCEPTED = Path("/var/lib/kagemusha/accepted.json")  # the agent's copy of the configuration in force
-SUPPORTED = {  # ID of /etc/os-release -> VERSION_ID, or what it begins with
+ACCEPTED = Path("/var/lib/kagemusha/accepted.json")  # The agent's active configuration.
+SUPPORTED = {  # ID in /etc/os-release -> VERSION_ID prefixes.
     "debian": ("12", "13"),
     "ubuntu": ("24.04",),
     "amzn": ("2023",),
     "rhel": ("9", "10"),
 }
-NOT_HERE = 78  # the unit doesn't try again
+NOT_HERE = 78  # The exit code for which the unit does not retry.
 MIRROR = ("mdadm", "xfsprogs")
 MIB, SECTOR = 1 << 20, 512
-CHECKS = Path("/etc/default/mdadm")  # Debian's
-SECOND = "kagemusha-second"  # what NetworkManager calls the second interface's settings
-SSM_VERSION = "3.3.5390.0"  # what AWS signed with this key; it takes another one every year or two
+CHECKS = Path("/etc/default/mdadm")  # Debian only.
+SECOND = "kagemusha-second"  # The NetworkManager connection of the second interface.
+SSM_VERSION = "3.3.5390.0"  # Signed with SSM_KEY. AWS changes the key every year or two.
 SSM_KEY = "/usr/local/share/keyrings/amazon-ssm-agent.gpg"
 SSM_UNITS = ("amazon-ssm-agent.service", "snap.amazon-ssm-agent.amazon-ssm-agent.service")
 LIMIT_S, ANSWER_S = 1_500, 30
@@ -52,33 +49,41 @@ METADATA = os.environ.get("AWS_EC2_METADATA_SERVICE_ENDPOINT", "http://169.254.1
 
 
 class Missing(Exception):
-    """What this boot lacks, in words."""
+    """A setup step failed."""
 
 
 def main(arguments: list[str]) -> None:
-    """Do it all; ends the process with what is missing."""
+    """Run the steps that the arguments select, and exit with a message if one fails.
+
+    kagemusha-first-boot.service runs this program, and retries 30 seconds after a failure. The program
+    therefore waits for nothing except dpkg's lock, and leaves installed packages unchanged. It needs only
+    Python 3.9 and its standard library, because an image may have nothing else.
+
+    This file is part of the instance's user data, which is limited to 16 KiB. Function docstrings are
+    stripped from a node's copy (see first_boot.tf), so put longer explanations there rather than in comments.
+    """
     try:
         packages = packages_of(Path("/etc/os-release").read_text())
     except Missing as error:
         say(str(error))
         sys.exit(NOT_HERE)
-    wanted = json.loads(SETTINGS.read_text())
+    settings = json.loads(SETTINGS.read_text())
     try:
         if arguments == ["shells"]:
-            offer_shells(packages, wanted)
+            offer_shells(packages, settings)
         elif arguments:
-            install(packages, arguments[0], arguments[1], wanted)
+            install(packages, arguments[0], arguments[1], settings)
             install_nbdkit_if_needed(packages)
         else:
-            first_boot(packages, wanted)
+            first_boot(packages, settings)
     except Missing as error:
         sys.exit(f"kagemusha-first-boot: {error}")
 
 
 def first_boot(packages: Apt | Dnf, wanted: dict[str, Any]) -> None:
-    """Run all steps. The agent is started even if the network, the shell or the data volume fails."""
-    lacking = []
-    for what, step in (
+    """Run all steps. Start the agent even if the network, SSM agent or data volume step fails."""
+    failures = []
+    for label, step in (
         ("second comm path", set_up_network),
         ("shell by Session Manager", lambda: offer_shells(packages, wanted)),
         ("initialised data volume", lambda: initialise(wanted.get("new_disk"))),
@@ -86,53 +91,54 @@ def first_boot(packages: Apt | Dnf, wanted: dict[str, Any]) -> None:
         try:
             step()
         except Missing as error:
-            lacking.append(f"no {what}: {error}")
-            say(lacking[-1])
+            failures.append(f"no {label}: {error}")
+            say(failures[-1])
     for folder in wanted.get("folders", ()):
         Path(folder).mkdir(parents=True, exist_ok=True)
     bring_agent(packages, wanted)
-    if lacking:
-        raise Missing(f"the agent runs, but there is {'; '.join(lacking)}")
+    if failures:
+        raise Missing(f"the agent is running, but there is {'; '.join(failures)}")
     run("systemctl", "disable", "kagemusha-first-boot.service")
-    say("the agent runs")
+    say("the agent is running")
 
 
 def bring_agent(packages: Apt | Dnf, wanted: dict[str, Any]) -> None:
-    """With what a mirror needs, its configuration and its key; then start it."""
+    """Install the mirror's prerequisites and the agent, fetch its configuration and key, and start it."""
     install_for_mirrors(packages, *MIRROR)
     prepare_mirrors(packages.mdadm)
     if not packages.has("kagemusha"):
         if not wanted["package"]:
-            raise Missing("the image has no package kagemusha, and `package` names none")
+            raise Missing("the image has no kagemusha package, and `package` is not set")
         install(packages, wanted["package"]["source"], wanted["package"]["sha256"], wanted)
     install_nbdkit_if_needed(packages)
     if not has_configuration():
-        say("fetches cluster.toml and the cluster key")
+        say("fetching cluster.toml and the cluster key")
         run("kagemusha-configure")
-    # A node where this fails serves all the same, and `kage doctor` says what is missing.
+    # The node works without these units, and `kage doctor` reports their absence.
     succeeds("systemctl", "enable", "--now", "kagemusha-softdog.service", "kagemusha-metadata.service")
     run("systemctl", "enable", "--now", "kagemusha.service")
 
 
 def install_for_mirrors(packages: Apt | Dnf, *names: str) -> None:
-    """Install those of the distribution's packages that are missing."""
-    if lacking := [name for name in names if not packages.has(name)]:
-        say(f"installs {', '.join(lacking)}")
-        packages.install(*lacking)
-        if lacking := [name for name in lacking if not packages.has(name)]:
-            say(f"the distribution has no {', '.join(lacking)}: a mirror needs it")
+    """Install the named distribution packages that are missing, and warn about any that are unavailable."""
+    if missing := [name for name in names if not packages.has(name)]:
+        say(f"installing {', '.join(missing)}")
+        packages.install(*missing)
+        if missing := [name for name in missing if not packages.has(name)]:
+            say(f"the distribution has no {', '.join(missing)}, which a mirror needs")
 
 
 def install_nbdkit_if_needed(packages: Apt | Dnf) -> None:
-    """Install nbdkit for an earlier release of the agent, whose package suggests it."""
+    """Install nbdkit if the agent's package suggests it, as the packages of earlier releases do."""
     if "nbdkit" in told(*packages.suggestions, "kagemusha"):
         install_for_mirrors(packages, "nbdkit")
 
 
 def initialise(disk: str | None) -> None:
-    """Zero the first MiB of a new encrypted volume, which may read as random bytes. Decide only once.
+    """Zero the first MiB of a new encrypted volume, which may read as random bytes.
 
-    Terraform names the disk only if it created the volume, empty, together with this instance.
+    Each disk is examined only once. Terraform passes a disk only if it created the volume, empty, together
+    with this instance.
     """
     done = FOLDER / "data-volume-checked"
     if not disk or (done.exists() and done.read_text() == disk):
@@ -140,16 +146,16 @@ def initialise(disk: str | None) -> None:
     try:
         say(f"{disk}: {zero_head_if_random(disk)}")
         done.write_text(disk)
-    except (OSError, subprocess.SubprocessError) as error:  # the volume may not be attached yet
+    except (OSError, subprocess.SubprocessError) as error:  # The volume may not be attached yet.
         raise Missing(f"{disk}: {error}") from error
 
 
 def zero_head_if_random(disk: str) -> str:
-    """Zero the first MiB of an unused disk that holds only noise there. Return the outcome for the log."""
+    """Zero the first MiB of an unused disk if it holds only random bytes. Return the outcome for the log."""
     try:
         descriptor = os.open(disk, os.O_RDWR | os.O_EXCL)
     except OSError as error:
-        if error.errno == errno.EBUSY:  # it is mounted, belongs to an array, or the agent serves it
+        if error.errno == errno.EBUSY:  # It is mounted, part of an array, or used by the agent.
             return "left unchanged, because it is in use"
         raise
     with os.fdopen(descriptor, "r+b") as device:
@@ -167,32 +173,36 @@ def zero_head_if_random(disk: str) -> str:
 
 
 def looks_random(head: bytes) -> bool:
-    """Return whether this is one MiB of noise, without a single sector of structured data.
+    """Return whether `head` is one MiB of random bytes, without a single sector of structured data.
 
-    A random sector has 221 distinct byte values, with a standard deviation of 4.5.
+    A random sector has 221 distinct byte values on average, with a standard deviation of 4.5.
     """
     varied = all(len(set(head[at : at + SECTOR])) >= 180 for at in range(0, MIB, SECTOR))
     return varied and len(zlib.compress(head)) >= MIB
 
 
 def has_configuration() -> bool:
-    """Has an agent accepted one here? `kage config apply` may have changed it. An image's is older."""
-    known, source = ACCEPTED, FOLDER / "parameters.json"
-    return known.exists() and known.stat().st_mtime >= source.stat().st_mtime
+    """Return whether an agent has accepted a configuration since this instance was created.
+
+    That configuration must not be overwritten, because `kage config apply` may have changed it. A
+    configuration that came with the image is older than parameters.json, and is ignored.
+    """
+    accepted, source = ACCEPTED, FOLDER / "parameters.json"
+    return accepted.exists() and accepted.stat().st_mtime >= source.stat().st_mtime
 
 
 def set_up_network() -> None:
-    """Have systemd-networkd or NetworkManager read what user data says of the second interface."""
+    """Make systemd-networkd or NetworkManager load the second interface's settings from the user data."""
     keep_addresses(Path("/run/systemd/netif/links"), Path("/etc/systemd/network"))
     if shutil.which("nmcli") and told("nmcli", "--get-values", "RUNNING", "general") == "running\n":
         state = ("nmcli", "--get-values", "GENERAL.STATE", "connection", "show", SECOND)
-        if told(*state) != "activated\n":  # to activate it again would interrupt the comm path
+        if told(*state) != "activated\n":  # Reactivating it would interrupt the comm path.
             run("nmcli", "connection", "reload")
             run("nmcli", "connection", "up", SECOND)
 
 
 def keep_addresses(links: Path, network: Path) -> None:
-    """systemd-networkd takes addresses away that it didn't make, the virtual one too, unless told not to."""
+    """Configure systemd-networkd to keep addresses that it did not assign, such as the virtual IP."""
     found = "".join(link.read_text() for link in links.glob("*"))
     files = re.findall("^NETWORK_FILE=(.+)", found, re.MULTILINE)
     for drop_in in {network / f"{Path(file).name}.d/kagemusha.conf" for file in files}:
@@ -200,22 +210,26 @@ def keep_addresses(links: Path, network: Path) -> None:
             drop_in.parent.mkdir(parents=True, exist_ok=True)
             drop_in.write_text("[Network]\nKeepConfiguration=static\n")
     if files:
-        run("networkctl", "reload")  # a link whose files are as they were isn't touched
+        run("networkctl", "reload")  # This does not affect links whose files are unchanged.
 
 
 def offer_shells(packages: Apt | Dnf, wanted: dict[str, Any]) -> None:
-    """Shells on the node go by Session Manager: no SSH, no bastion."""
+    """Install and start the SSM agent if it is absent, for shell access without SSH or a bastion host."""
     if any(told("systemctl", "cat", unit) for unit in SSM_UNITS):
         return
     region, machine = wanted["region"], {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()]
-    place = f"https://s3.{region}.{wanted['domain']}/amazon-ssm-{region}/{SSM_VERSION}"
-    pinned = wanted["ssm_agent"] or {"source": f"{place}/{packages.ssm.format(machine)}", "sha256": None}
+    base_url = f"https://s3.{region}.{wanted['domain']}/amazon-ssm-{region}/{SSM_VERSION}"
+    pinned = wanted["ssm_agent"] or {"source": f"{base_url}/{packages.ssm.format(machine)}", "sha256": None}
     install(packages, pinned["source"], pinned["sha256"], wanted)
     run("systemctl", "enable", "--now", SSM_UNITS[0])
 
 
 def prepare_mirrors(mdadm: Path) -> None:
-    """Nothing but the agent assembles a mirror's array, or reads all of it: its other half is far away."""
+    """Disable mdadm's automatic assembly and periodic checks, and load the kernel modules for mirrors.
+
+    Only the agent may assemble a mirror's array. A periodic check would read the entire remote leg over the
+    network.
+    """
     if "AUTO -all" not in (mdadm.read_text() if mdadm.exists() else "").splitlines():
         with mdadm.open("a") as file:
             file.write("AUTO -all\n")
@@ -226,12 +240,12 @@ def prepare_mirrors(mdadm: Path) -> None:
     succeeds(
         "systemctl", "mask", "--now", "mdcheck_start.timer", "mdcheck_continue.timer", "raid-check.timer"
     )
-    # A kernel may lack one: `kage check` says so where something needs it.
+    # The kernel may lack a module. `kage check` reports it if it is needed.
     succeeds("systemctl", "restart", "systemd-modules-load.service")
 
 
 class Apt:
-    """Debian's packages."""
+    """The package manager of Debian and Ubuntu."""
 
     suffix, ssm, gpgv = ".deb", "debian_{}/amazon-ssm-agent.deb", "gpgv"
     mdadm = Path("/etc/mdadm/mdadm.conf")
@@ -246,22 +260,22 @@ class Apt:
     )
 
     def has(self, package: str) -> bool:
-        """Whether it is installed."""
+        """Return whether the package is installed."""
         return told("dpkg-query", "--show", "--showformat=${db:Status-Status}", package) == "installed"
 
     def install(self, *packages: str) -> None:
-        """From the distribution."""
+        """Install packages from the distribution's repositories."""
         run("apt-get", "update", "--quiet", "--error-on=any")
         run(*self._install, *packages)
 
     def install_file(self, file: str) -> None:
-        """The distribution is asked only if something is missing that the file depends on."""
+        """Install a package file. Update the package index only if the first attempt fails."""
         if not succeeds(*self._install, file):
             self.install(file)
 
 
 class Dnf:
-    """Red Hat's and Amazon's packages."""
+    """The package manager of RHEL and Amazon Linux."""
 
     suffix, ssm, gpgv = ".rpm", "linux_{}/amazon-ssm-agent.rpm", "gnupg2"
     mdadm = Path("/etc/mdadm.conf")
@@ -269,22 +283,27 @@ class Dnf:
     _install = ("dnf", "install", "--assumeyes", "--setopt=install_weak_deps=0")
 
     def has(self, package: str) -> bool:
-        """Whether it is installed."""
+        """Return whether the package is installed."""
         return told("rpm", "--query", package) != ""
 
     def install(self, *packages: str) -> None:
-        """From the distribution; what it lacks is left out, and `kage check` says so where it is needed."""
+        """Install packages from the distribution's repositories, and skip any that are unavailable.
+
+        `kage check` reports a skipped package if the configuration needs it.
+        """
         run(*self._install, "--setopt=strict=0", *packages)
 
     def install_file(self, file: str) -> None:
-        """The distribution is asked only if something is missing that the file depends on."""
-        command = (*self._install, "--setopt=localpkg_gpgcheck=0", file)  # it was checked already
+        """Install a package file. Use the repositories only if the installation fails without them."""
+        command = (*self._install, "--setopt=localpkg_gpgcheck=0", file)  # It is already verified.
         if not succeeds(*command, "--disablerepo=*"):
             run(*command)
 
 
 def packages_of(os_release: str) -> Apt | Dnf:
-    """How the system installs; Missing if it isn't a supported one."""
+    """Return the package manager for the content of /etc/os-release. Raise SetupError if it is
+    unsupported.
+    """
     facts = dict(re.findall(r"""^(\w+)=["']?(.*?)["']?$""", os_release, re.MULTILINE))
     rebuilt = {"rhel"}.intersection(facts.get("ID_LIKE", "").split())
     for system in (facts.get("ID", ""), *rebuilt):
@@ -293,25 +312,28 @@ def packages_of(os_release: str) -> Apt | Dnf:
                 return Apt() if system in {"debian", "ubuntu"} else Dnf()
     known = ", ".join(f"{system} {version}" for system, versions in SUPPORTED.items() for version in versions)
     raise Missing(
-        f"{facts.get('PRETTY_NAME', 'this system')} isn't supported. Take an image of one of: {known}"
+        f"{facts.get('PRETTY_NAME', 'this system')} is not supported. Use an image of one of: {known}"
     )
 
 
 def install(packages: Apt | Dnf, source: str, sha256: str | None, wanted: dict[str, Any]) -> None:
-    """Fetch a package, check it (without a digest: that AWS signed it), and install it with what it needs."""
+    """Download a package, verify it, and install it with its dependencies.
+
+    The package is verified against `sha256`, or against AWS's signature if `sha256` is None.
+    """
     if not source.endswith(packages.suffix):
-        raise Missing(f"{source}: this system installs {packages.suffix} files")
+        raise Missing(f"{source}: this system needs a {packages.suffix} file")
     if sha256 is None and shutil.which("gpgv") is None:
-        say("installs gpgv, which checks AWS's signature")
+        say("installing gpgv to verify AWS's signature")
         try:
             packages.install(packages.gpgv)
         except Missing as error:
-            remedy = "take an image that has it, or name `ssm_agent` with its SHA-256"
-            raise Missing(f"gpgv is missing, which checks AWS's signature, and {error}: {remedy}") from error
-    say(f"installs {source}")
-    with tempfile.TemporaryDirectory() as made:
-        Path(made).chmod(0o755)  # apt reads it as another user
-        file, signature = Path(made, f"package{packages.suffix}"), Path(made, "signature")
+            remedy = "use an image with gpgv, or set `ssm_agent` with its SHA-256"
+            raise Missing(f"gpgv is missing, and {error}. To verify the SSM agent, {remedy}") from error
+    say(f"installing {source}")
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory).chmod(0o755)  # apt reads the file as another user.
+        file, signature = Path(directory, f"package{packages.suffix}"), Path(directory, "signature")
         try:
             file.write_bytes(fetch(source, wanted["region"], wanted["domain"]))
             if sha256 is None:
@@ -321,58 +343,60 @@ def install(packages: Apt | Dnf, source: str, sha256: str | None, wanted: dict[s
         if sha256 is None:
             run("gpgv", "--keyring", SSM_KEY, str(signature), str(file))
         elif hashlib.sha256(file.read_bytes()).hexdigest() != sha256:
-            raise Missing(f"{source} isn't the file whose SHA-256 is {sha256}")
+            raise Missing(f"{source} does not match the SHA-256 {sha256}")
         packages.install_file(str(file))
 
 
 def fetch(source: str, region: str, domain: str) -> bytes:
-    """What is at https://… or, by the node's role, at s3://BUCKET/KEY."""
+    """Download an https:// URL, or an s3://BUCKET/KEY object with the credentials of the node's role."""
     if not source.startswith("s3://"):
         return read(urllib.request.Request(source))
     path = "/" + urllib.parse.quote(source[len("s3://") :])
     try:
         return read(signed(f"s3.{region}.{domain}", path, region, role()))
     except urllib.error.HTTPError as error:
-        elsewhere = error.headers.get("x-amz-bucket-region", region)
-        if elsewhere == region:
+        bucket_region = error.headers.get("x-amz-bucket-region", region)
+        if bucket_region == region:
             raise
-        return read(signed(f"s3.{elsewhere}.{domain}", path, elsewhere, role()))
+        return read(signed(f"s3.{bucket_region}.{domain}", path, bucket_region, role()))
 
 
 def read(request: urllib.request.Request) -> bytes:
-    """By TLS alone, wherever it is redirected to, and by the proxy that the environment names."""
+    """Return the response body, using the environment's proxy. Only HTTPS is allowed, even after a
+    redirect.
+    """
     opener = urllib.request.OpenerDirector()
-    for each in (
+    for handler in (
         "ProxyHandler",
         "HTTPSHandler",
         "HTTPRedirectHandler",
         "HTTPErrorProcessor",
         "HTTPDefaultErrorHandler",
     ):
-        opener.add_handler(getattr(urllib.request, each)())
+        opener.add_handler(getattr(urllib.request, handler)())
     opener.add_handler(urllib.request.UnknownHandler())
-    with opener.open(request, timeout=ANSWER_S) as answer:
-        return answer.read()
+    with opener.open(request, timeout=ANSWER_S) as response:
+        return response.read()
 
 
 def role() -> dict[str, str]:
-    """The keys of the node's role."""
+    """Return the temporary credentials of the node's role from the instance metadata service (IMDSv2)."""
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
-    def ask(path: str, headers: dict[str, str], method: str = "GET") -> str:
+    def call(path: str, headers: dict[str, str], method: str = "GET") -> str:
         request = urllib.request.Request(f"{METADATA}/latest/{path}", method=method, headers=headers)
-        with direct.open(request, timeout=ANSWER_S) as answer:
-            return answer.read().decode()
+        with direct.open(request, timeout=ANSWER_S) as response:
+            return response.read().decode()
 
     token = {
-        "X-aws-ec2-metadata-token": ask("api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "60"}, "PUT")
+        "X-aws-ec2-metadata-token": call("api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "60"}, "PUT")
     }
-    place = "meta-data/iam/security-credentials/"
-    return json.loads(ask(place + ask(place, token).strip(), token))
+    prefix = "meta-data/iam/security-credentials/"
+    return json.loads(call(prefix + call(prefix, token).strip(), token))
 
 
 def signed(host: str, path: str, region: str, keys: dict[str, str]) -> urllib.request.Request:
-    """A GET from S3 with Signature Version 4."""
+    """Return an S3 GET request that is signed with AWS Signature Version 4."""
     now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     headers = {
         "host": host,
@@ -382,32 +406,32 @@ def signed(host: str, path: str, region: str, keys: dict[str, str]) -> urllib.re
     }
     names, scope = ";".join(headers), f"{now[:8]}/{region}/s3/aws4_request"
     lines = "".join(f"{name}:{value}\n" for name, value in headers.items())
-    asked = hashlib.sha256(f"GET\n{path}\n\n{lines}\n{names}\nUNSIGNED-PAYLOAD".encode()).hexdigest()
+    digest = hashlib.sha256(f"GET\n{path}\n\n{lines}\n{names}\nUNSIGNED-PAYLOAD".encode()).hexdigest()
     key = f"AWS4{keys['SecretAccessKey']}".encode()
-    for part in (*scope.split("/"), f"AWS4-HMAC-SHA256\n{now}\n{scope}\n{asked}"):
+    for part in (*scope.split("/"), f"AWS4-HMAC-SHA256\n{now}\n{scope}\n{digest}"):
         key = hmac.new(key, part.encode(), "sha256").digest()
-    who = f"{keys['AccessKeyId']}/{scope}"
+    credential = f"{keys['AccessKeyId']}/{scope}"
     headers["Authorization"] = (
-        f"AWS4-HMAC-SHA256 Credential={who}, SignedHeaders={names}, Signature={key.hex()}"
+        f"AWS4-HMAC-SHA256 Credential={credential}, SignedHeaders={names}, Signature={key.hex()}"
     )
     return urllib.request.Request(f"https://{host}{path}", headers=headers)
 
 
 def run(*command: str) -> None:
-    """Its output is this program's; Missing if it fails."""
-    env, words = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}, " ".join(command)
+    """Run a command without capturing its output. Raise SetupError if it fails or times out."""
+    env, line = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}, " ".join(command)
     try:
-        done = subprocess.run(command, env=env, stdin=subprocess.DEVNULL, timeout=LIMIT_S, check=False)
+        result = subprocess.run(command, env=env, stdin=subprocess.DEVNULL, timeout=LIMIT_S, check=False)
     except subprocess.TimeoutExpired as error:
-        raise Missing(f"`{words}` didn't end within {LIMIT_S} s") from error
+        raise Missing(f"`{line}` timed out after {LIMIT_S} s") from error
     except FileNotFoundError as error:
-        raise Missing(f"there is no {command[0]}") from error
-    if done.returncode:
-        raise Missing(f"`{words}` failed")
+        raise Missing(f"{command[0]} is not installed") from error
+    if result.returncode:
+        raise Missing(f"`{line}` failed")
 
 
 def succeeds(*command: str) -> bool:
-    """The same, where it may fail."""
+    """Run a command and return whether it succeeded. A failure is logged instead of raised."""
     try:
         run(*command)
     except Missing as error:
@@ -417,13 +441,13 @@ def succeeds(*command: str) -> bool:
 
 
 def told(*command: str) -> str:
-    """What a question prints; "" if it fails."""
-    done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=False)
-    return "" if done.returncode else done.stdout
+    """Run a command and return its standard output, or "" if it fails."""
+    result = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=False)
+    return "" if result.returncode else result.stdout
 
 
 def say(text: str) -> None:
-    """To the journal and the machine's console."""
+    """Print a message, which the unit sends to the journal and the host's console."""
     print(f"kagemusha-first-boot: {text}", flush=True)
 
 

@@ -37,48 +37,48 @@ variables {
   }
 }
 
-run "a_node" {
+run "default_node_has_expected_interfaces_volumes_and_policies" {
   assert {
     condition     = aws_instance.this.metadata_options[0].http_tokens == "required" && aws_instance.this.metadata_options[0].http_put_response_hop_limit == 1
-    error_message = "IMDSv2 is required, and answers reach the host alone."
+    error_message = "The instance must require IMDSv2, with a hop limit of 1."
   }
   assert {
     condition     = aws_network_interface.first.source_dest_check == false
-    error_message = "The first interface takes packets for the virtual IP."
+    error_message = "The first interface must have the source/destination check disabled, to receive packets for the virtual IP."
   }
   assert {
     condition     = aws_instance.this.root_block_device[0].encrypted && aws_ebs_volume.data.encrypted
-    error_message = "Both volumes are encrypted."
+    error_message = "Both volumes must be encrypted."
   }
   assert {
     condition = {
       for each in aws_launch_template.interfaces.network_interfaces : each.device_index => each.network_interface_id
     } == { 0 = aws_network_interface.first.id, 1 = aws_network_interface.second.id }
-    error_message = "It has both interfaces from the start."
+    error_message = "The instance must have both interfaces at launch."
   }
   assert {
     condition     = toset(aws_network_interface.second.private_ips) == toset(["10.0.12.4"])
-    error_message = "The second comm path is another interface."
+    error_message = "The second interface must have the address of the second comm path."
   }
   assert {
     condition = alltrue([
       for sent in ["From=10.0.12.4", "Gateway=10.0.12.1", "from 10.0.12.4 table 2", "0.0.0.0/0,10.0.12.1"] : strcontains(local.user_data, sent)
     ])
-    error_message = "What is sent from the second interface's address leaves by it."
+    error_message = "Packets from the second interface's address must be routed through that interface."
   }
   assert {
     condition     = strcontains(local.second_interface.network, "[Network]\nAddress=10.0.12.4/24\nKeepConfiguration=static\n")
-    error_message = "systemd-networkd leaves a virtual address on the second interface alone."
+    error_message = "systemd-networkd must be configured to keep a virtual IP on the second interface."
   }
   assert {
     condition     = jsondecode(aws_iam_role_policy.agent[0].policy) == jsondecode(var.policy)
-    error_message = "The agent's policy is the one that was given."
+    error_message = "The agent's policy must equal var.policy."
   }
   assert {
     condition = [for each in jsondecode(aws_iam_role_policy.first_boot[0].policy).Statement : [each.Action, each.Resource]] == [
       [["ssm:GetParameter"], [var.parameters.config.arn]]
     ]
-    error_message = "A node reads its own cluster.toml and nothing else."
+    error_message = "The first_boot policy must allow reading only the node's cluster.toml."
   }
   assert {
     condition = [
@@ -86,30 +86,30 @@ run "a_node" {
       ] == [
       [["ssm:GetParameter"], [var.parameters.key.arn], { DateLessThan = { "aws:CurrentTime" = timeadd(terraform_data.created.output, "1h") } }]
     ]
-    error_message = "It reads the cluster key for an hour from its creation, and never after."
+    error_message = "The node must be able to read the cluster key only for one hour after its creation."
   }
   assert {
     condition     = timecmp(terraform_data.created.output, timestamp()) <= 0 && terraform_data.created.triggers_replace == [aws_instance.this.id]
-    error_message = "That hour begins when the instance is made, and again when another takes its place."
+    error_message = "The hour of key access must start when the instance is created, and again when it is replaced."
   }
   assert {
     condition     = output.data_disk == "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_vol0123456789abcdef0"
-    error_message = "The disk is named by its volume, however the kernel numbers it."
+    error_message = "The disk's path must be derived from the volume ID, not from the kernel's device numbering."
   }
 }
 
-run "with_an_instance_profile_of_yours_no_role_is_made" {
+run "custom_instance_profile_creates_no_role" {
   command = plan
   variables {
     iam_instance_profile = "ours"
   }
   assert {
     condition     = aws_instance.this.iam_instance_profile == "ours" && length(aws_iam_role.this) == 0 && output.policies.agent == var.policy
-    error_message = "It has that profile, and the output policies says what its role must allow."
+    error_message = "The instance must use the given profile, and the output policies must contain the required policy."
   }
 }
 
-run "a_package_in_a_bucket_may_be_read" {
+run "role_can_read_s3_package_and_uses_path_and_boundary" {
   variables {
     iam_role_path                 = "/clusters/"
     iam_role_permissions_boundary = "arn:aws:iam::123456789012:policy/bound"
@@ -120,15 +120,15 @@ run "a_package_in_a_bucket_may_be_read" {
   }
   assert {
     condition     = jsondecode(aws_iam_role_policy.first_boot[0].policy).Statement[1].Resource == ["arn:aws:s3:::example-packages/kagemusha.deb"]
-    error_message = "That object, and no other."
+    error_message = "The role must be able to read only the package's S3 object."
   }
   assert {
     condition     = aws_iam_role.this[0].path == "/clusters/" && aws_iam_role.this[0].permissions_boundary == "arn:aws:iam::123456789012:policy/bound"
-    error_message = "An account's rules for roles are kept."
+    error_message = "The role must use the given path and permissions boundary."
   }
 }
 
-run "a_pinned_ssm_agent_is_checked_at_the_first_boot" {
+run "pinned_ssm_agent_is_passed_to_first_boot" {
   command = plan
   variables {
     ssm_agent = {
@@ -138,11 +138,11 @@ run "a_pinned_ssm_agent_is_checked_at_the_first_boot" {
   }
   assert {
     condition     = jsondecode(local.settings["/etc/kagemusha/first-boot.json"]).ssm_agent == var.ssm_agent
-    error_message = "Both are given to the program of the first boot, which checks them."
+    error_message = "The first-boot settings must contain the SSM agent's source and SHA-256."
   }
 }
 
-run "everything_that_calls_out_takes_the_proxy_but_for_the_metadata_service" {
+run "services_use_proxy_except_for_metadata_service" {
   command = plan
   variables {
     package = null
@@ -155,11 +155,11 @@ run "everything_that_calls_out_takes_the_proxy_but_for_the_metadata_service" {
         "Environment=\"https_proxy=http://me:p%%40ss@10.0.0.5:3128\"\nEnvironment=\"no_proxy=169.254.169.254,fd00:ec2::254,localhost,127.0.0.1,ssm.ap-northeast-1.amazonaws.com\"\n"
       )
     ])
-    error_message = "The agent, the first boot and the SSM agent have it, and ask the metadata service directly."
+    error_message = "The agent, the first boot and the SSM agent must use the proxy, but bypass it for the metadata service."
   }
 }
 
-run "a_newer_package_replaces_no_node" {
+run "new_image_or_package_does_not_replace_instance" {
   variables {
     image_id        = "ami-1"
     root_volume_gib = 100
@@ -170,11 +170,11 @@ run "a_newer_package_replaces_no_node" {
   }
   assert {
     condition     = aws_instance.this.ami == "ami-0" && aws_instance.this.root_block_device[0].volume_size == 16
-    error_message = "Nodes are upgraded in place, never replaced by a new image or package."
+    error_message = "A new image or package must not replace the instance."
   }
 }
 
-run "a_package_over_plain_http_is_refused" {
+run "package_over_plain_http_is_rejected" {
   command = plan
   variables {
     package = {
@@ -185,7 +185,7 @@ run "a_package_over_plain_http_is_refused" {
   expect_failures = [var.package]
 }
 
-run "two_interfaces_in_one_subnet_are_refused" {
+run "two_interfaces_in_one_subnet_are_rejected" {
   command = plan
   variables {
     interfaces = [
@@ -196,7 +196,7 @@ run "two_interfaces_in_one_subnet_are_refused" {
   expect_failures = [var.interfaces]
 }
 
-run "wrong_values_are_refused" {
+run "invalid_values_are_rejected" {
   command = plan
   variables {
     name            = "db_01"
@@ -228,7 +228,7 @@ run "wrong_values_are_refused" {
   ]
 }
 
-run "iops_and_throughput_reach_the_data_volume" {
+run "data_volume_uses_requested_iops_and_throughput" {
   variables {
     data_volume_gib        = 100
     data_volume_iops       = 16000
@@ -236,11 +236,11 @@ run "iops_and_throughput_reach_the_data_volume" {
   }
   assert {
     condition     = aws_ebs_volume.data.iops == 16000 && aws_ebs_volume.data.throughput == 1000
-    error_message = "The volume has the requested IOPS and throughput."
+    error_message = "The data volume must have the requested IOPS and throughput."
   }
 }
 
-run "iops_beyond_500_per_gib_are_refused" {
+run "iops_above_500_per_gib_are_rejected" {
   command = plan
   variables {
     data_volume_gib  = 20
@@ -249,7 +249,7 @@ run "iops_beyond_500_per_gib_are_refused" {
   expect_failures = [var.data_volume_iops]
 }
 
-run "throughput_beyond_a_quarter_of_the_iops_is_refused" {
+run "throughput_above_quarter_of_iops_is_rejected" {
   command = plan
   variables {
     data_volume_throughput = 751

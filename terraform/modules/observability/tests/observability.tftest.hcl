@@ -13,36 +13,36 @@ variables {
   hierarchies = ["groupware"]
 }
 
-run "alarms" {
+run "alarms_cover_hierarchies_nodes_and_instances" {
   assert {
     condition     = aws_cloudwatch_metric_alarm.in_service["groupware"].treat_missing_data == "breaching" && aws_cloudwatch_metric_alarm.in_service["groupware"].statistic == "Maximum"
-    error_message = "In service nowhere is an alarm, and so is silence."
+    error_message = "The alarm must fire if no node runs the hierarchy, or if the metric is missing."
   }
   assert {
     condition     = aws_cloudwatch_metric_alarm.in_service["groupware"].dimensions == tomap({ Cluster = "test", Hierarchy = "groupware" })
-    error_message = "The alarm looks at the figure that the agents put."
+    error_message = "The alarm must use the dimensions that the agents publish."
   }
   assert {
     condition     = aws_cloudwatch_metric_alarm.alone["db-02"].threshold == 2 && length(aws_cloudwatch_metric_alarm.impaired) == 2
-    error_message = "A node that misses the other is an alarm; each instance has one of its own."
+    error_message = "There must be an alarm for a missing peer, and a status check alarm for each instance."
   }
   assert {
     condition     = length(aws_sns_topic_subscription.email) == 0
-    error_message = "Nobody is written to who wasn't named."
+    error_message = "No subscription may be created without emails."
   }
 }
 
-run "mail" {
+run "emails_are_subscribed_to_topic" {
   variables {
     emails = ["ops@example.com"]
   }
   assert {
     condition     = aws_sns_topic_subscription.email["ops@example.com"].topic_arn == output.topic_arn
-    error_message = "Who was named gets mail."
+    error_message = "Each address in emails must be subscribed to the topic."
   }
 }
 
-run "wrong_values_are_refused" {
+run "invalid_values_are_rejected" {
   command = plan
   variables {
     cluster     = "Test"
