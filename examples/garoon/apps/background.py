@@ -1,7 +1,7 @@
-"""Going to the background so that whoever waits knows the program works, and can tell when it has ended.
+"""Daemonize a program once it is ready, and let scripts detect when it has exited.
 
-The program's process number is in a lock file, and the lock is held while it lives: flock(1) on the
-file succeeds only when the program is certainly gone, whatever became of its number.
+The program holds a lock on a file that contains its PID. flock(1) on that file succeeds only after the
+program has exited, even if the PID has been reused.
 """
 
 import fcntl
@@ -10,9 +10,9 @@ import signal
 
 
 def detach(lock: str) -> None:
-    """Let the caller of this program go on; the rest runs in a session of its own until TERM.
+    """Fork into a new session and exit the parent. The child holds `lock` and runs until SIGTERM.
 
-    Raises BlockingIOError if the program runs already.
+    Raise BlockingIOError if the program is already running.
     """
     descriptor = os.open(lock, os.O_CREAT | os.O_RDWR, 0o600)
     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -22,6 +22,6 @@ def detach(lock: str) -> None:
         os._exit(0)
     os.setsid()
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    nothing = os.open(os.devnull, os.O_RDWR)
-    for standard in (0, 1, 2):
-        os.dup2(nothing, standard)
+    devnull = os.open(os.devnull, os.O_RDWR)
+    for stream in (0, 1, 2):
+        os.dup2(devnull, stream)

@@ -1,7 +1,7 @@
-"""cyss: a scheduler whose one job writes a tick into cyde each second.
+"""cyss: a scheduler whose only job writes a timestamp (a tick) to cyde every second.
 
-`cyss.py PORT LOCK` goes to the background once its first tick is stored (see background.py), and ends
-when cyde doesn't store a tick. Nothing but the standard library.
+`cyss.py PORT LOCK` daemonizes once its first tick is stored (see background.py), and exits when cyde fails to
+store a tick. Only the standard library is used.
 """
 
 import socket
@@ -15,7 +15,7 @@ ANSWER_LIMIT_S = 5.0
 
 
 def tick(port: int) -> None:
-    """Store one tick; raises OSError if cyde doesn't say that it is stored."""
+    """Store one tick. Raise OSError if cyde does not acknowledge it."""
     with socket.create_connection(("127.0.0.1", port), ANSWER_LIMIT_S) as engine:
         engine.sendall(b"cyss tick %.3f\n" % time.time())
         if not engine.recv(64).startswith(b"ok "):
@@ -23,7 +23,7 @@ def tick(port: int) -> None:
 
 
 def main(port: str, lock: str) -> None:
-    """One tick, then the others in the background."""
+    """Store the first tick, then daemonize and store one every second."""
     tick(int(port))
     detach(lock)
     while True:

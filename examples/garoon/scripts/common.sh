@@ -1,6 +1,6 @@
-# What the example's scripts share: sourced by each of them.
+# Shared code that each of the example's scripts sources.
 #
-# Called as LifeKeeper calls generic scripts: -t TAG -i ID, recover with -d TAG -n ID.
+# The scripts take LifeKeeper's arguments for generic scripts: -t TAG -i ID, or -d TAG -n ID for recover.
 
 tag= id=
 while getopts t:i:d:n: option; do
@@ -16,22 +16,22 @@ done
 }
 
 apps=${0%/*}/../../apps
-port=3770            # cyde's
+port=3770            # The port of cyde.
 data=/mnt/DIR1/cyde.data
-lock=/run/$id.lock   # held by the application while it lives; its process number is in it
-stop_within=10       # seconds that TERM has before KILL
+lock=/run/$id.lock   # The application holds this lock while it runs. The file contains its PID.
+stop_timeout=10      # Seconds between SIGTERM and SIGKILL.
 
-# Lean, so that a switchover takes no longer than it must: no site packages, no compiled files left.
+# Skip site packages for a faster start and switchover, and write no bytecode files.
 application() { python3 -BES "$apps/$id.py" "$@"; }
 
 is_running() { ! flock --nonblock "$lock" true; }
 
-# Returns 0 only when the application is certainly gone: its lock can be had.
+# Stop the application. Return 0 only once its lock is free, which proves that it has exited.
 stop() {
     is_running || return 0
     kill -TERM "$(cat "$lock")"
-    flock --timeout "$stop_within" "$lock" true && return 0
-    echo "$tag: still running after $stop_within s, killing it" >&2
+    flock --timeout "$stop_timeout" "$lock" true && return 0
+    echo "$tag: still running after $stop_timeout s, killing it" >&2
     kill -KILL "$(cat "$lock")"
     flock --timeout 2 "$lock" true
 }
