@@ -1,4 +1,5 @@
-# Runs the project's own ruff and mypy (`make lint` first): no network, the versions of requirements/dev.lock.
+# Runs ruff and mypy from .venv, at the versions in requirements/dev.lock and without network access.
+# Run `make lint` once to install them.
 repos:
   - repo: local
     hooks:

@@ -1,5 +1,5 @@
-# `make help` lists the targets. Each installs what it alone needs first: requirements/needs.toml.
-# `make test ONLY="tests/core -k lost"` runs a part of the tests.
+# `make help` lists the targets. Each target first installs its own dependencies (requirements/needs.toml).
+# `make test ONLY="tests/core -k lost"` runs a subset of the tests.
 .DEFAULT_GOAL := help
 .PHONY: help demo demo-lab test test-slow test-lab test-long test-fresh lab providers terraform lint bench soak simulate search \
 	mutants docs reference packages audit release setup lock clean
@@ -7,46 +7,46 @@
 PYTHON := .venv/bin/python
 SEEDS ?= 2000
 HOURS ?= 1
-unexport PYTHONDONTWRITEBYTECODE # each of the hundreds of processes would compile its modules again
+unexport PYTHONDONTWRITEBYTECODE # Otherwise, each of the hundreds of test processes would recompile its modules.
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-setup: ## Install what all targets need
+setup: ## Install the dependencies of all targets
 	@requirements/bootstrap.sh
 
-setup-%: # what the targets of these names need, parted by +
+setup-%: # Install the dependencies of the named targets, which are separated by +.
 	@requirements/bootstrap.sh $(subst +, ,$*)
 
 demo: setup-demo$(if $(WEB),+web) ## Fail over a local cluster (options: ARGS=--keep, CONSOLE=1, WEB=1)
 	$(PYTHON) -m tests.demo $(if $(CONSOLE),--console) $(if $(WEB),--web) $(ARGS)
 
-demo-lab: lab ## The demo in virtual machines, with a mirror (as root)
+demo-lab: lab ## Run the demo in virtual machines, with a mirror (as root)
 	$(PYTHON) -m tests.demo lab $(ARGS)
 
 PYTEST := $(PYTHON) -m pytest
-# More workers than processors, for tests wait half of their time.
+# Use two workers per processor, because the tests spend half of their time waiting.
 SHARED := $(PYTEST) --durations 10 --numprocesses $(shell expr 2 \* $$(nproc))
 BY_TEST := $(SHARED) --dist worksteal
 BY_FILE := $(SHARED) --dist loadfile --no-loadscope-reorder
-# What only calculates goes on beside the others at a low priority, so it has more time for each test.
+# CPU-bound tests run at a low priority in parallel with the others, so they get a longer timeout.
 BESIDE := nice -n 15 $(PYTEST) --durations 10 --timeout 1800 --numprocesses $$(nproc) --dist worksteal
 
 # tests/support/suites.py assigns each test to one of the suites quick, slow, lab and long.
 GUESTS := tests/lab tests/terraform
 IN_PROCESS := $(addprefix --ignore ,tests/cluster $(GUESTS))
 
-test: setup-lint+test$(if $(ONLY),+slow) lint $(if $(findstring tests/lab,$(ONLY)),lab) ## Lint, types and the quick tests (ONLY="tests/core -k lost" selects some)
+test: setup-lint+test$(if $(ONLY),+slow) lint $(if $(findstring tests/lab,$(ONLY)),lab) ## Run lint, type checks and the quick tests (select with ONLY="tests/core -k lost")
 ifdef ONLY
 	$(PYTEST) $(ONLY)
 else
 	$(call suite,quick)
 endif
 
-test-slow: setup-test+slow ## Packages, the console in a browser, real servers and more clusters
+test-slow: setup-test+slow ## Test the packages, the console in a browser, real servers and more clusters
 	$(call suite,slow)
 
-# CPU-bound tests run at a low priority beside the others, which mostly wait.
+# Run one suite. Its CPU-bound tests run in the background while the others, which mostly wait, run in the foreground.
 define suite
 	@status=0; mkdir -p build; \
 	$(BESIDE) -m "$(1) and cpu_bound" tests/core tests/scenarios tests/simulation >build/$@.log 2>&1 & \
@@ -56,14 +56,14 @@ define suite
 	exit $$status
 endef
 
-test-lab: lab setup-terraform ## Tests in virtual machines, and of Terraform (as root)
+test-lab: lab setup-terraform ## Run the virtual machine and Terraform tests (as root)
 ifdef ONLY
 	$(PYTEST) $(ONLY)
 else
 	@KAGE_KILLS=1 KAGE_TARGET_KILLS=1 $(BY_FILE) -m lab $(GUESTS)
 endif
 
-test-long: lab setup-test+slow ## The long and exhaustive tests, before a release (five hours)
+test-long: lab setup-test+slow ## Run the long and exhaustive tests before a release (five hours)
 	$(PYTHON) -m tests.lab.debian database
 	$(PYTHON) -m tests.cluster.servers
 	KAGE_EDITS=all KAGE_CHANGES=50 KAGE_SERVERS=all KAGE_BALANCER=all KAGE_REQUESTS_S=150 KAGE_PAGES=all \
@@ -82,10 +82,10 @@ providers: ## Fetch both major versions of Terraform's AWS provider (2 GB)
 			--override-channels --channel conda-forge --no-deps terraform-provider-aws=$$major || exit 1; \
 	done
 
-terraform: setup-terraform ## Test Terraform's modules, with checkov
+terraform: setup-terraform ## Test the Terraform modules, and scan them with checkov
 	KAGE_CHECKOV=1 $(PYTEST) -m lab tests/terraform
 
-lint: setup-lint ## Check format, lint and types
+lint: setup-lint ## Check formatting, lint rules and types
 	$(PYTHON) -m ruff format --check .
 	$(PYTHON) -m ruff check .
 	$(PYTHON) -m mypy
@@ -99,10 +99,10 @@ soak: setup-bench ## Inject random faults into a real cluster for HOURS=1
 simulate: setup-simulate ## Simulate SEEDS=2000 clusters with random faults
 	$(PRIORITY) $(PYTHON) -m tests.simulation.compiled --seeds $(SEEDS) --scale 100 $(ARGS)
 
-search: setup-simulate ## Check every order of events in a small cluster, up to a bound
+search: setup-simulate ## Model-check every order of events in a small cluster, up to a bound
 	$(PYTHON) -m tests.simulation.search
 
-mutants: setup-simulate ## Check that the simulator notices a broken protocol
+mutants: setup-simulate ## Check that the simulator detects bugs injected into the protocol
 	$(PYTHON) -m tests.simulation.mutants
 
 docs: setup-docs ## Build the manual in build/docs/site, and check its links

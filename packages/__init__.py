@@ -1,6 +1,7 @@
-"""What is installed on a node: a wheel, and a Debian package and an RPM made of it.
+"""Build scripts for the wheel, and for the Debian package and the RPM that are made from it.
 
-`python -m packages` (`make packages`) builds all three. Both packages hold one tree, see `tree.py`: a virtual
-environment of their own under /opt/kagemusha, filled from requirements/runtime.lock, so that no library of
-the distribution can change under the agent. docs/decisions/0020-packages.md says why.
+`python -m packages` (`make packages`) builds all three. Both native packages contain the same file tree (see
+`tree.py`): a private virtual environment in /opt/kagemusha, installed from requirements/runtime.lock. An
+update of the distribution's Python libraries therefore cannot affect the agent. See
+docs/decisions/0020-packages.md.
 """

@@ -1,4 +1,4 @@
-"""`python -m packages --out dist`: the wheel, the Debian package and the RPM of this source tree."""
+"""Build the wheel, the Debian package and the RPM from this source tree."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ TOOLS = {"dpkg-deb": "dpkg", "rpmbuild": "rpm"}
 
 
 def main(argv: Sequence[str]) -> None:
-    """Build what the options ask for and name each file made."""
+    """Build the artifacts that the command line selects, and print the path of each."""
     parser = _options()
     options = parser.parse_args(argv)
     if options.sign and not options.release:
-        parser.error("--sign is for a --release")
+        parser.error("--sign requires --release")
     if missing := [package for tool, package in TOOLS.items() if shutil.which(tool) is None]:
-        raise SystemExit(f"packages: install {' and '.join(missing)} first (make setup does, as root)")
+        raise SystemExit(f"packages: install {' and '.join(missing)} first, or run `make setup` as root")
     if options.release:
         _may_be_released()
     out: Path = options.out
@@ -36,46 +36,50 @@ def main(argv: Sequence[str]) -> None:
     epoch = source_date_epoch()
     wheel = build_wheel(out, epoch)
     targets = [MachineKind(python=options.python, machine=machine) for machine in options.machine]
-    made = {wheel}
+    artifacts = {wheel}
     for target in targets:
-        made |= _native(wheel, target, epoch, out, with_sbom=options.release)
+        artifacts |= _native(wheel, target, epoch, out, with_sbom=options.release)
     if options.release:
-        made.add(build_sdist(out, epoch))
-        sums = write_checksums(sorted(made), out)
-        made |= {sums, sign(sums, options.sign)} if options.sign else {sums}
-    sys.stdout.writelines(f"{path}\n" for path in sorted(made))
+        artifacts.add(build_sdist(out, epoch))
+        sums = write_checksums(sorted(artifacts), out)
+        artifacts |= {sums, sign(sums, options.sign)} if options.sign else {sums}
+    sys.stdout.writelines(f"{path}\n" for path in sorted(artifacts))
 
 
 def _native(wheel: Path, target: MachineKind, epoch: str, out: Path, *, with_sbom: bool) -> set[Path]:
+    """Build the Debian package, the RPM and optionally the SBOM for one target, and return their paths."""
     version = version_of(wheel)
-    with TemporaryDirectory(prefix="kagemusha-tree-") as made:
-        tree = Path(made)
+    with TemporaryDirectory(prefix="kagemusha-tree-") as directory:
+        tree = Path(directory)
         stage(tree, wheel, target, epoch)
         files = {build(tree, version, target, epoch=epoch, out=out) for build in (build_deb, build_rpm)}
         return files | {write_sbom(tree, version, epoch, out)} if with_sbom else files
 
 
 def _may_be_released() -> None:
+    """Exit unless the working tree is clean and the dependency audit passes."""
     if changed := call("git", "status", "--porcelain"):
-        raise SystemExit(f"packages: a release is of a commit, and these files are of none:\n{changed}")
+        raise SystemExit(f"packages: cannot build a release with uncommitted changes:\n{changed}")
     if audit.main([]) != 0:
-        raise SystemExit("packages: nothing is released before its audit has passed")
+        raise SystemExit("packages: cannot build a release: the dependency audit did not pass")
 
 
 def _options() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m packages", description=__doc__)
-    parser.add_argument("--out", type=Path, default=ROOT / "dist", help="where to (dist)")
+    parser.add_argument("--out", type=Path, default=ROOT / "dist", help="output directory (default: dist)")
     parser.add_argument(
         "--python",
         default=f"{sys.version_info.major}.{sys.version_info.minor}",
-        help="the target's Python, which is needed here too (%(default)s)",
+        help="Python version of the target, which the build host must also have (default: %(default)s)",
     )
     parser.add_argument("--machine", nargs="+", default=[platform.machine()], choices=DEBIAN_MACHINES)
     parser.add_argument(
-        "--release", action="store_true", help="audit first; add the sdist, an SBOM and SHA256SUMS"
+        "--release",
+        action="store_true",
+        help="audit the dependencies, and also write the sdist, an SBOM and SHA256SUMS (unsigned by default)",
     )
     parser.add_argument(
-        "--sign", type=Path, metavar="KEY", help="an SSH key, to sign a release's SHA256SUMS with"
+        "--sign", type=Path, metavar="KEY", help="sign the release's SHA256SUMS with this SSH key"
     )
     return parser
 

@@ -1,6 +1,7 @@
-"""Are there known vulnerabilities in what a node gets? `python -m packages.audit` asks PyPI's advisories.
+"""Check the agent's runtime dependencies against PyPI's vulnerability advisories.
 
-An audit that could ask nobody is a failure, not a pass: so it is first seen that a known hole is found.
+An audit that cannot reach the advisories must not pass. The audit therefore first checks that a version with
+a known vulnerability is reported as vulnerable.
 """
 
 from __future__ import annotations
@@ -17,43 +18,43 @@ from packages.target import ROOT
 LIMIT_S = 300
 LOCK = ROOT / "requirements/runtime.lock"
 KNOWN_HOLE = "urllib3==1.24.1"  # CVE-2019-11324
-# Advisories that don't concern the agent, each with the reason; there are none now.
+# Advisories that do not affect the agent, each with the reason for ignoring it.
 IGNORED: dict[str, str] = {}
 
 
 def main(argv: Sequence[str]) -> int:
-    """0 nothing known; 1 something is; 3 nobody could be asked (0 with --if-reachable, and loud)."""
+    """Run the audit and return the exit code.
+
+    The code is 0 if no vulnerability is known, 1 if pip-audit reports one or fails, and 3 if the advisories
+    are unreachable. With --if-reachable, unreachable advisories give a warning and 0.
+    """
     parser = argparse.ArgumentParser(prog="python -m packages.audit", description=__doc__)
-    parser.add_argument("--if-reachable", action="store_true", help="end well where the advisories aren't")
+    parser.add_argument(
+        "--if-reachable", action="store_true", help="warn and exit with 0 if the advisories are unreachable"
+    )
     options = parser.parse_args(argv)
     if not reachable():
         sys.stderr.write(
-            "audit: NOT AUDITED: PyPI's advisories can't be reached from here.\n"
-            "audit: run `make audit` where https://pypi.org/pypi/ answers; a release needs it.\n"
+            "audit: NOT AUDITED: PyPI's advisories are unreachable from this host.\n"
+            "audit: run `make audit` with access to https://pypi.org/pypi/. A release requires the audit.\n"
         )
         return 0 if options.if_reachable else 3
-    done = _pip_audit("--strict", "--require-hashes", "--requirement", str(LOCK), *_ignored())
-    sys.stdout.write(done.stdout + done.stderr)
-    return 1 if done.returncode else 0
+    result = _pip_audit("--strict", "--require-hashes", "--requirement", str(LOCK), *_ignored())
+    sys.stdout.write(result.stdout + result.stderr)
+    return 1 if result.returncode else 0
 
 
 def reachable() -> bool:
-    """Whether a version that is known to be vulnerable is found to be."""
-    with TemporaryDirectory(prefix="kagemusha-audit-") as made:
-        (hole := Path(made) / "hole.txt").write_text(KNOWN_HOLE)
-        words = (
-            "--no-deps",
-            "--aliases",
-            "--cache-dir",
-            made,
-            "--requirement",
-            str(hole),
-        )  # no old answer counts
-        return "CVE-2019-11324" in _pip_audit(*words).stdout
+    """Return whether the advisories are reachable, by auditing a version that is known to be vulnerable."""
+    with TemporaryDirectory(prefix="kagemusha-audit-") as directory:
+        (requirements := Path(directory) / "hole.txt").write_text(KNOWN_HOLE)
+        # The empty cache directory prevents a cached response from hiding an outage.
+        arguments = ("--no-deps", "--aliases", "--cache-dir", directory, "--requirement", str(requirements))
+        return "CVE-2019-11324" in _pip_audit(*arguments).stdout
 
 
 def _ignored() -> list[str]:
-    return [word for advisory in IGNORED for word in ("--ignore-vuln", advisory)]
+    return [argument for advisory in IGNORED for argument in ("--ignore-vuln", advisory)]
 
 
 def _pip_audit(*words: str) -> subprocess.CompletedProcess[str]:

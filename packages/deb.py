@@ -1,4 +1,4 @@
-"""The Debian package of a staged tree, by dpkg-deb."""
+"""Build the Debian package from a staged file tree with dpkg-deb."""
 
 from __future__ import annotations
 
@@ -21,20 +21,22 @@ Suggests: mdadm, dmsetup, fence-agents, nftables
 Section: admin
 Priority: optional
 Description: high-availability cluster agent for AWS
- Keeps a stateful application running on two or more EC2 instances: heartbeats over
- at least two networks, hierarchies of resources that are started, checked, repaired
- and stopped in order, and a virtual IP that clients reach by VPC routes.
+ Keeps a stateful application running on two or more EC2 instances. The nodes exchange
+ heartbeats over one or more networks, and start, monitor, recover and stop resources
+ in dependency order. Clients reach a virtual IP through VPC routes.
  .
- It has a Python environment of its own under /opt/kagemusha.
+ The package includes its own Python environment in /opt/kagemusha.
 """
 
 
 def build_deb(tree: Path, version: str, target: MachineKind, *, epoch: str, out: Path) -> Path:
-    """Make the package of `tree` in `out`; the tree is as it was afterwards."""
+    """Build the Debian package of `tree` in the directory `out` and return its path. `tree` is not
+    modified.
+    """
     native = f"{native_version(version)}-{target.release}"
     package = out / f"kagemusha_{native}_{target.debian_machine}.deb"
-    with TemporaryDirectory(prefix="kagemusha-deb-") as made:
-        root = Path(made) / "root"
+    with TemporaryDirectory(prefix="kagemusha-deb-") as directory:
+        root = Path(directory) / "root"
         shutil.copytree(tree, root, symlinks=True)
         control = root / "DEBIAN"
         control.mkdir(mode=0o755)
@@ -45,10 +47,11 @@ def build_deb(tree: Path, version: str, target: MachineKind, *, epoch: str, out:
         )
         common = (SCRIPTS / "common.sh").read_text()
         for script in sorted((SCRIPTS / "deb").iterdir()):
-            to = control / script.name
-            to.write_text(f"#!/bin/sh\nset -e\n{common}\n{script.read_text()}")
-            to.chmod(0o755)
-        # zstd: as small as xz here (what is large is compressed already) and ten times as fast.
+            destination = control / script.name
+            destination.write_text(f"#!/bin/sh\nset -e\n{common}\n{script.read_text()}")
+            destination.chmod(0o755)
+        # zstd is ten times as fast as xz and gives the same size, because the large files are already
+        # compressed.
         call(
             *(
                 "dpkg-deb",

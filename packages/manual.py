@@ -1,4 +1,4 @@
-"""kage(1), the manual page, made from the parser."""
+"""Generate the manual page kage(1) from the command-line parser."""
 
 from __future__ import annotations
 
@@ -10,40 +10,40 @@ from agent.cli.parser import CONFIG, KEY_FILE, SOCKET, STATE_DIR, build_parser
 from agent.cli.parser.introspection import explained, shared_options, shown, verbs
 
 FILES = {
-    CONFIG: "the cluster's configuration, the same on every node",
-    str(KEY_FILE): "the cluster's key",
-    SOCKET: "where the agent answers",
-    STATE_DIR: "what the node has promised its peers; never restore it from a backup",
+    CONFIG: "The cluster configuration, which is identical on every node.",
+    str(KEY_FILE): "The cluster key.",
+    SOCKET: "The agent's API socket.",
+    STATE_DIR: "The node's persistent state, including its votes. Never restore it from a backup.",
 }
 ENVIRONMENT = {
-    "KAGE_CONFIG": "in place of --config",
-    "KAGE_LANG": "ja: events, timelines and the first lines of status in Japanese",
-    "KAGE_SOCKET": "in place of --socket",
-    "NO_COLOR": "no colours on a terminal",
+    "KAGE_CONFIG": "The default for --config.",
+    "KAGE_LANG": "Set to ja to show events, timelines and the first lines of the status in Japanese.",
+    "KAGE_SOCKET": "The default for --socket.",
+    "NO_COLOR": "Disables colour output on a terminal.",
 }
 
 
 def page(version: str) -> str:
-    """The page in roff's man macros."""
+    """Return the manual page as roff source that uses the man macros."""
     parser = build_parser()
     return "\n".join(
         [
             f'.TH KAGE 1 "" "Kagemusha {_text(version)}" "Kagemusha"',
             ".SH NAME",
-            r"kage \- look after a cluster of services on AWS",
+            r"kage \- manage a Kagemusha high\-availability cluster on AWS",
             ".SH SYNOPSIS",
             r".B kage",
-            "VERB [ARGUMENTS] [OPTIONS]",
-            ".SH OPTIONS OF EVERY VERB",
+            "SUBCOMMAND [ARGUMENTS] [OPTIONS]",
+            ".SH GLOBAL OPTIONS",
             *_options(shared_options(parser)),
-            ".SH VERBS",
+            ".SH SUBCOMMANDS",
             *(
                 line
-                for verb in verbs(parser)
+                for subcommand in verbs(parser)
                 for line in (
-                    f".SS {_text(verb.usage)}",
-                    _text(f"{verb.summary[:1].upper()}{verb.summary[1:]}."),
-                    *_options((*verb.arguments, *verb.options)),
+                    f".SS {_text(subcommand.usage)}",
+                    _text(f"{subcommand.summary[:1].upper()}{subcommand.summary[1:]}."),
+                    *_options((*subcommand.arguments, *subcommand.options)),
                 )
             ),
             ".SH EXIT STATUS",
@@ -58,7 +58,7 @@ def page(version: str) -> str:
 
 
 def _options(actions: Iterable[Action]) -> Iterator[str]:
-    return _table({shown(each): explained(each) for each in actions})
+    return _table({shown(action): explained(action) for action in actions})
 
 
 def _table(rows: dict[str, str]) -> Iterator[str]:
@@ -67,6 +67,6 @@ def _table(rows: dict[str, str]) -> Iterator[str]:
 
 
 def _text(text: str) -> str:
-    """Text as roff prints it, also where it begins like a command of roff."""
+    """Escape `text` for roff, including a leading character that roff would interpret as a request."""
     escaped = text.replace("\\", r"\e").replace("-", r"\-").replace('"', r"\(dq").replace("…", "...")
     return rf"\&{escaped}" if escaped.startswith((".", "'")) else escaped

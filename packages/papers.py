@@ -1,4 +1,4 @@
-"""What goes with a release's files: what they are made of (an SBOM), what they hash to, and who says so."""
+"""Write the metadata of a release: the SBOM, the checksum file and its optional signature."""
 
 from __future__ import annotations
 
@@ -13,15 +13,17 @@ from pathlib import Path
 from packages.target import ROOT, call
 from packages.tree import HOME
 
-SIGNERS = ROOT / "packages/signers"  # ssh-keygen(1), "allowed signers"
-# What the keys may sign, and for whom: a signature of a commit isn't one of a release.
+SIGNERS = ROOT / "packages/signers"  # The "allowed signers" file; see ssh-keygen(1).
+# The namespace and principal of the signature. A signature for another purpose, such as a commit, is
+# therefore not valid for a release.
 NAMESPACE = "kagemusha"
 
 
 def write_sbom(tree: Path, version: str, epoch: str, out: Path) -> Path:
-    """CycloneDX of the environment that a package installs: each library, its licence, what needs it.
+    """Write a CycloneDX SBOM of the packaged environment, and return its path.
 
-    It is read from what is staged rather than from the lock, which also names what other systems would need.
+    The SBOM lists each library, its licence and its dependents. It is generated from the staged tree because
+    the lock file also lists libraries that only other platforms need.
     """
     sbom = out / f"kagemusha-{version}.cdx.json"
     call(
@@ -30,15 +32,15 @@ def write_sbom(tree: Path, version: str, epoch: str, out: Path) -> Path:
         env={**os.environ, "SOURCE_DATE_EPOCH": epoch},
     )
     document = json.loads(sbom.read_text())
-    [itself] = [each for each in document["components"] if each["name"] == "kagemusha"]
-    document["components"].remove(itself)
-    document["metadata"]["component"] = {**itself, "type": "application"}
+    [application] = [component for component in document["components"] if component["name"] == "kagemusha"]
+    document["components"].remove(application)
+    document["metadata"]["component"] = {**application, "type": "application"}
     sbom.write_text(json.dumps(document, indent=2) + "\n")
     return sbom
 
 
 def write_checksums(files: Sequence[Path], out: Path) -> Path:
-    """SHA256SUMS, for `sha256sum --check`."""
+    """Write SHA256SUMS for `files` in the format of `sha256sum --check`, and return its path."""
     sums = out / "SHA256SUMS"
     lines = [f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.name}\n" for file in sorted(files)]
     sums.write_text("".join(lines))
@@ -46,22 +48,27 @@ def write_checksums(files: Sequence[Path], out: Path) -> Path:
 
 
 def sign(sums: Path, key: Path, signers: Path = SIGNERS) -> Path:
-    """SHA256SUMS.sig by a maintainer's SSH key; refused unless whoever has a clone can check it."""
+    """Sign the checksum file with a maintainer's SSH key, and return the path of the signature.
+
+    Delete the signature and exit if it does not verify against `signers`, because users could not verify it
+    either.
+    """
     signature = sums.with_name(f"{sums.name}.sig")
-    signature.unlink(missing_ok=True)  # ssh-keygen would ask
+    signature.unlink(missing_ok=True)  # ssh-keygen would prompt before overwriting the file.
     call("ssh-keygen", "-Y", "sign", "-n", NAMESPACE, "-f", key.absolute(), sums.absolute())
     with sums.open("rb") as signed:
-        checked = subprocess.run(
+        verification = subprocess.run(
             ("ssh-keygen", "-Y", "verify", "-n", NAMESPACE, "-I", NAMESPACE, "-f", signers, "-s", signature),
             stdin=signed,
             capture_output=True,
             timeout=60,
             check=False,
         )
-    if checked.returncode:
+    if verification.returncode:
         signature.unlink()
         raise SystemExit(
-            f"packages: {signers} doesn't name this key, so nobody could check what it signs: add the line "
-            f'`{NAMESPACE} namespaces="{NAMESPACE}" PUBLIC-KEY`, with what its .pub file says, and commit it'
+            f"packages: {signers} does not list this key, so users could not verify the signature. "
+            f'To fix this, add the line `{NAMESPACE} namespaces="{NAMESPACE}" PUBLIC-KEY`, where PUBLIC-KEY '
+            "is the content of the key's .pub file, and commit it."
         )
     return signature

@@ -1,4 +1,4 @@
-"""The RPM of a staged tree, by rpmbuild."""
+"""Build the RPM from a staged file tree with rpmbuild."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ Version: {version}
 Release: {release}
 Summary: High-availability cluster agent for AWS
 License: Apache-2.0
-# What the compiled wheels need they bring, but for glibc.
+# The compiled wheels bundle every shared library that they need, except glibc.
 AutoReqProv: no
 Requires: python{python}, glibc >= 2.28, iproute, util-linux >= 2.33
 Suggests: mdadm, device-mapper, fence-agents-aws, nftables
 
 %description
-Keeps a stateful application running on two or more EC2 instances: heartbeats over
-at least two networks, hierarchies of resources that are started, checked, repaired
-and stopped in order, and a virtual IP that clients reach by VPC routes.
+Keeps a stateful application running on two or more EC2 instances. The nodes exchange
+heartbeats over one or more networks, and start, monitor, recover and stop resources
+in dependency order. Clients reach a virtual IP through VPC routes.
 
-It has a Python environment of its own under /opt/kagemusha.
+The package includes its own Python environment in /opt/kagemusha.
 
 %install
 cp --archive {tree}/. %{{buildroot}}/
@@ -33,7 +33,7 @@ cp --archive {tree}/. %{{buildroot}}/
 {scripts}
 %files -f {files}
 """
-# Owned by the distribution, or by nobody in particular.
+# Directories that are shared with other packages, and that this package must therefore not own.
 SHARED = {
     *("usr", "usr/bin", "usr/lib", "usr/share", "usr/share/doc", "usr/lib/systemd", "usr/lib/systemd/system"),
     *("usr/lib/tmpfiles.d", "etc", "opt", "usr/share/man", "usr/share/man/man1", "usr/share/bash-completion"),
@@ -42,10 +42,10 @@ SHARED = {
 
 
 def build_rpm(tree: Path, version: str, target: MachineKind, *, epoch: str, out: Path) -> Path:
-    """Make the package of `tree` in `out`."""
+    """Build the RPM of `tree` in the directory `out` and return its path."""
     native = native_version(version)
-    with TemporaryDirectory(prefix="kagemusha-rpm-") as made:
-        work = Path(made)
+    with TemporaryDirectory(prefix="kagemusha-rpm-") as directory:
+        work = Path(directory)
         (work / "files").write_text("\n".join(_files(tree)) + "\n")
         (work / "kagemusha.spec").write_text(
             SPEC.format(
@@ -65,7 +65,7 @@ def build_rpm(tree: Path, version: str, target: MachineKind, *, epoch: str, out:
             "_buildhost": "kagemusha",
             "_build_id_links": "none",
             "_binary_payload": "w3.zstdio",
-            "__os_install_post": "%{nil}",  # wheels stay as their makers built them
+            "__os_install_post": "%{nil}",  # Do not strip or otherwise modify the wheels' files.
             "debug_package": "%{nil}",
             "use_source_date_epoch_as_buildtime": "1",
             "clamp_mtime_to_source_date_epoch": "1",
@@ -80,6 +80,7 @@ def build_rpm(tree: Path, version: str, target: MachineKind, *, epoch: str, out:
 
 
 def _files(tree: Path) -> list[str]:
+    """Return the lines of the spec file's %files section."""
     lines = ["%defattr(-,root,root,-)"]
     for path in sorted(tree.rglob("*")):
         name = path.relative_to(tree)

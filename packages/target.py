@@ -1,4 +1,4 @@
-"""For which machine a package is, and what dpkg and rpm call that."""
+"""The target platform of a package, version conversion for dpkg and rpm, and a runner for build tools."""
 
 from __future__ import annotations
 
@@ -9,20 +9,23 @@ from pathlib import Path
 from packaging.version import Version
 
 ROOT = Path(__file__).parents[1]
-LIMIT_S = 600  # for each command that builds; the slowest fetches 30 MB of wheels
+LIMIT_S = 600  # Per build command. The slowest one downloads 30 MB of wheels.
 DEBIAN_MACHINES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
 @dataclass(frozen=True, kw_only=True)
 class MachineKind:
-    """One machine's kind: compiled libraries are for one Python and one processor."""
+    """The Python version and processor architecture that a package's compiled libraries are built for."""
 
-    python: str  # "3.11"
-    machine: str  # "x86_64", as uname and rpm call it
+    python: str  # For example, "3.11".
+    machine: str  # The architecture as uname and rpm name it, for example "x86_64".
 
     @property
     def release(self) -> str:
-        """What tells packages of one version apart; a newer Python's is an upgrade of an older one's."""
+        """Return the package's release field, which distinguishes builds of one version by their Python.
+
+        The build for a newer Python sorts as an upgrade of the build for an older Python.
+        """
         return f"1+py{self.python}"
 
     @property
@@ -31,9 +34,10 @@ class MachineKind:
 
 
 def native_version(version: str) -> str:
-    """A Python version as dpkg and rpm sort it: "0.2.0rc1" is "0.2.0~rc1", before "0.2.0".
+    """Convert a Python version to a version that dpkg and rpm sort in the same order.
 
-    Two tildes come before one, as .dev releases come before alphas. Source: PEP 440; deb-version(7).
+    For example, "0.2.0rc1" becomes "0.2.0~rc1", which sorts before "0.2.0". Two tildes sort before one, just
+    as .dev releases precede alphas. Source: PEP 440; deb-version(7).
     """
     parsed = Version(version)
     native = f"{parsed.epoch}:" if parsed.epoch else ""
@@ -48,9 +52,9 @@ def native_version(version: str) -> str:
 
 
 def call(*argv: str | Path, env: dict[str, str] | None = None, cwd: Path = ROOT) -> str:
-    """Run one tool to its end and return what it printed; a failure ends the build with what it said."""
-    done = subprocess.run(
-        [str(word) for word in argv],
+    """Run a build tool and return its output. If the tool fails, exit with its output as the message."""
+    result = subprocess.run(
+        [str(argument) for argument in argv],
         env=env,
         cwd=cwd,
         text=True,
@@ -59,6 +63,6 @@ def call(*argv: str | Path, env: dict[str, str] | None = None, cwd: Path = ROOT)
         timeout=LIMIT_S,
         check=False,
     )
-    if done.returncode != 0:
-        raise SystemExit(f"packages: {argv[0]} ended with {done.returncode}:\n{done.stdout}")
-    return done.stdout
+    if result.returncode != 0:
+        raise SystemExit(f"packages: {argv[0]} failed with exit code {result.returncode}:\n{result.stdout}")
+    return result.stdout

@@ -1,9 +1,10 @@
-"""The tree that both packages install, below one folder that stands for /.
+"""Stage the files that the Debian package and the RPM install, in a directory that represents /.
 
-- /opt/kagemusha is a virtual environment whose interpreter is the distribution's /usr/bin/pythonX.Y. It is
-  filled for the target's processor, which need not be the building machine's, and nothing in it knows where
-  it was built.
-- What is there has fixed modes and times, so the packages depend on the commit and the lock alone.
+Invariants:
+- /opt/kagemusha is a virtual environment whose interpreter is the distribution's /usr/bin/pythonX.Y. Its
+  libraries are for the target's architecture, which may differ from the build host's, and no file contains a
+  path of the build host.
+- File modes and timestamps are fixed, so the packages depend only on the commit and the lock file.
 """
 
 from __future__ import annotations
@@ -20,10 +21,11 @@ from packages.target import ROOT, MachineKind, call
 from packages.wheel import version_of
 
 HOME = Path("opt/kagemusha")
-# Wheels for these run wherever glibc is 2.28 or newer: Debian 12, Ubuntu 24.04, Amazon Linux 2023, RHEL 9.
+# Wheels with these tags need at most glibc 2.28, so they run on Debian 12, Ubuntu 24.04, Amazon Linux 2023
+# and RHEL 9.
 MANYLINUX = ("manylinux_2_28", "manylinux_2_17", "manylinux2014", "manylinux2010", "manylinux1")
 UNITS = {".service", ".slice", ".target", ".socket", ".timer"}
-# -I: neither the caller's PYTHON* variables nor his own site-packages reach the agent.
+# -I isolates the agent from the caller's PYTHON* variables and user site-packages.
 LAUNCHER = """\
 #!/opt/kagemusha/bin/python -I
 import sys
@@ -35,7 +37,7 @@ sys.exit(main())
 
 
 def stage(root: Path, wheel: Path, target: MachineKind, epoch: str) -> None:
-    """Fill the empty folder `root` with everything that a package installs."""
+    """Fill the empty directory `root` with all files that a package installs."""
     _environment(root / HOME, wheel, target)
     (root / "usr/bin").mkdir(parents=True)
     (root / "usr/bin/kage").symlink_to("/opt/kagemusha/bin/kage")
@@ -48,19 +50,27 @@ def stage(root: Path, wheel: Path, target: MachineKind, epoch: str) -> None:
 
 
 def _environment(home: Path, wheel: Path, target: MachineKind) -> None:
-    """A virtual environment as `python -m venv` makes it, for a Python that need not be here."""
+    """Create and populate a virtual environment like `python -m venv`, without running the target's
+    Python.
+    """
     packages = home / f"lib/python{target.python}/site-packages"
     packages.mkdir(parents=True)
     _install(packages, target, "--require-hashes", "--requirement", str(ROOT / "requirements/runtime.lock"))
-    # From a folder and by version: a path would be written into the environment.
-    ours = ("--no-index", "--find-links", str(wheel.parent.absolute()), f"kagemusha=={version_of(wheel)}")
-    _install(packages, target, *ours)
+    # Install by name and version, because pip would record the path of a wheel file in the environment.
+    arguments = (
+        "--no-index",
+        "--find-links",
+        str(wheel.parent.absolute()),
+        f"kagemusha=={version_of(wheel)}",
+    )
+    _install(packages, target, *arguments)
     (home / "pyvenv.cfg").write_text(
         "home = /usr/bin\n"
         "include-system-site-packages = false\n"
         f"executable = /usr/bin/python{target.python}\n"
     )
-    (home / "lib64").symlink_to("lib")  # where Amazon Linux and its kin look for compiled modules
+    # Amazon Linux and related distributions look for compiled modules in lib64.
+    (home / "lib64").symlink_to("lib")
     (home / "bin").mkdir()
     for name in ("python", "python3", f"python{target.python}"):
         (home / "bin" / name).symlink_to(f"/usr/bin/python{target.python}" if name == "python" else "python")
@@ -70,53 +80,68 @@ def _environment(home: Path, wheel: Path, target: MachineKind) -> None:
 
 
 def _install(packages: Path, target: MachineKind, *what: str) -> None:
-    """Install just that, for another Python than this one.
+    """Install the given requirements, without their dependencies, for the target's Python and architecture.
 
-    What an environment has beside its libraries is dropped: scripts that pip makes know this machine, and
-    documents go where the distribution has them.
+    Only the libraries are kept. The scripts that pip generates contain paths of the build host, and documents
+    are installed in the distribution's own location instead.
     """
-    platforms = [f"--platform={each}_{target.machine}" for each in MANYLINUX]
+    platforms = [f"--platform={tag}_{target.machine}" for tag in MANYLINUX]
     call(
         *(sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet", "install", "--no-compile"),
         *("--no-deps", "--only-binary=:all:", "--implementation=cp", f"--python-version={target.python}"),
         *(*platforms, f"--target={packages}", *what),
     )
-    for beside in ("bin", "share"):
-        if (packages / beside).exists():
-            shutil.rmtree(packages / beside)
+    for directory in ("bin", "share"):
+        if (packages / directory).exists():
+            shutil.rmtree(packages / directory)
 
 
 def _compile(root: Path, target: MachineKind) -> None:
-    """Bytecode that belongs to the package: nothing else is written below /opt/kagemusha, now or later.
+    """Precompile the bytecode, so that the package owns it and nothing is written to /opt/kagemusha later.
 
-    It isn't held against its source when it is loaded, so times don't matter. Needs the target's Python here.
+    Python does not check this bytecode against its source on import, so timestamps are irrelevant. The
+    target's Python version must be installed on the build host.
     """
     python = shutil.which(f"python{target.python}")
     if python is None:
-        raise SystemExit(f"packages: python{target.python} isn't on this machine to compile with; install it")
-    how = ("-m", "compileall", "-q", "-j0", "--invalidation-mode", "unchecked-hash", "-s", root, "-p", "/")
-    call(python, "-I", *how, root / HOME / "lib")
+        raise SystemExit(f"packages: cannot compile the bytecode: install python{target.python} on this host")
+    arguments = (
+        "-m",
+        "compileall",
+        "-q",
+        "-j0",
+        "--invalidation-mode",
+        "unchecked-hash",
+        "-s",
+        root,
+        "-p",
+        "/",
+    )
+    call(python, "-I", *arguments, root / HOME / "lib")
 
 
 def _units(lib: Path) -> None:
-    """What is below systemd/ by its kind: units, programs of theirs, and the .conf files of tmpfiles.d."""
+    """Copy the units, their helper programs and the tmpfiles.d configuration from systemd/ into `lib`."""
     for source in sorted((ROOT / "systemd").rglob("*")):
         if source.is_dir():
             continue
         if source.parent.suffix == ".d" and source.suffix == ".conf":
-            to = lib / source.relative_to(ROOT / "systemd")
+            destination = lib / source.relative_to(ROOT / "systemd")
         elif source.parent.name == "systemd" and source.suffix in UNITS:
-            to = lib / "systemd/system" / source.name
+            destination = lib / "systemd/system" / source.name
         elif source.parent.name == "systemd" and os.access(source, os.X_OK):
-            to = lib / "kagemusha" / source.name
+            destination = lib / "kagemusha" / source.name
         else:
             continue
-        to.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(source, to)
+        destination.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(source, destination)
 
 
 def _shells_and_manual(share: Path, version: str, target: MachineKind) -> None:
-    """What completes words, and kage(1). Debian's zsh and the others' look in different folders."""
+    """Write the shell completion scripts and the manual page kage(1).
+
+    The zsh script is written twice, because Debian searches a different directory than other distributions.
+    """
     program = Path("/") / HOME / f"lib/python{target.python}/site-packages/agent/cli/names.py"
     bash, zsh = (script(shell, f"/{HOME}/bin/python", program).encode() for shell in ("bash", "zsh"))
     for name, content in {
@@ -138,11 +163,11 @@ def _documents(to: Path) -> None:
 
 
 def _settle(root: Path, epoch_s: int) -> None:
-    """Modes and times that don't depend on who builds, where and when."""
+    """Set fixed modes and timestamps, so that the tree does not depend on the build user, host or time."""
     for path in sorted(root.rglob("*"), reverse=True):
         if not path.is_symlink():
-            runs = path.is_dir() or path.stat().st_mode & 0o100
-            path.chmod(0o755 if runs else 0o644)
+            executable = path.is_dir() or path.stat().st_mode & 0o100
+            path.chmod(0o755 if executable else 0o644)
         os.utime(path, (epoch_s, epoch_s), follow_symlinks=False)
-    (root / "etc/kagemusha").chmod(0o700)  # the cluster's key is there
+    (root / "etc/kagemusha").chmod(0o700)  # This directory holds the cluster key.
     root.chmod(0o755)

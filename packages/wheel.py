@@ -1,4 +1,4 @@
-"""The wheel: the same bytes from the same commit, wherever and whenever it is built."""
+"""Build the wheel and the source archive reproducibly: the same commit always gives the same bytes."""
 
 from __future__ import annotations
 
@@ -10,12 +10,16 @@ from packages.target import ROOT, call
 
 
 def source_date_epoch(root: Path = ROOT) -> str:
-    """The time that everything built is dated with, in seconds: as given, or the last commit's."""
-    given = os.environ.get("SOURCE_DATE_EPOCH")
-    if given:
-        return given
+    """Return the Unix timestamp for all built files: SOURCE_DATE_EPOCH if set, otherwise the last
+    commit's.
+    """
+    configured = os.environ.get("SOURCE_DATE_EPOCH")
+    if configured:
+        return configured
     if not (root / ".git").exists():
-        raise SystemExit("packages: without a git clone set SOURCE_DATE_EPOCH, e.g. to `date +%s`")
+        raise SystemExit(
+            "packages: the source tree is not a git clone. Set SOURCE_DATE_EPOCH, for example to `date +%s`."
+        )
     return call("git", "log", "-1", "--format=%ct", cwd=root).strip()
 
 
@@ -30,15 +34,15 @@ def build_sdist(out: Path, epoch: str, root: Path = ROOT) -> Path:
 
 
 def _build(target: str, out: Path, epoch: str, root: Path) -> Path:
-    printed = call(
+    output = call(
         sys.executable,
         *("-m", "hatchling", "build", "--target", target, "--directory", out.absolute()),
         env={**os.environ, "SOURCE_DATE_EPOCH": epoch},
         cwd=root,
     )
-    return out / Path(printed.split()[-1]).name
+    return out / Path(output.split()[-1]).name
 
 
 def version_of(wheel: Path) -> str:
-    """The version in a wheel's name."""
+    """Return the version in a wheel's file name."""
     return wheel.name.split("-")[1]

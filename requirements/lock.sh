@@ -1,11 +1,11 @@
 #!/bin/sh
-# Writes the lock files anew from pyproject.toml: exact versions, with hashes, for every Python from 3.11 on.
-#   runtime.lock    what an agent needs
-#   dev.lock        that, and all groups of pyproject.toml
-#   GROUP.lock      one group, of the same versions, for the targets that needs.toml names
-#   systemd.lock    systemd-python, built from source
-#   installer.lock  uv, which installs all these
-#   checkov.lock    checkov, whose environment is its own
+# Regenerate the lock files from pyproject.toml, with exact versions and hashes for Python 3.11 and later.
+#   runtime.lock    the agent's runtime dependencies
+#   dev.lock        the runtime dependencies and all dependency groups
+#   GROUP.lock      one dependency group at the versions of dev.lock, for the targets in needs.toml
+#   systemd.lock    systemd-python, which is built from source
+#   installer.lock  uv, which installs all other lock files
+#   checkov.lock    checkov, which has a separate environment
 set -eu
 cd "$(dirname "$0")/.."
 compile() {

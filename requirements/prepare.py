@@ -1,14 +1,15 @@
-"""Makes this machine ready for targets of the Makefile: `requirements/bootstrap.sh demo test`.
+"""Install the dependencies of Makefile targets on this host, as in `requirements/bootstrap.sh demo test`.
 
 Invariants:
-- what is installed is what the lock files pin, hash by hash: no version is chosen here, whatever is released
-  later, and what builds the project is pinned as well;
-- .venv says of itself what it holds; one whose setup was cut short, that was moved, or whose Python is gone
-  is made anew;
-- a second run changes nothing and asks no network;
-- every command has a time limit, and one setup at a time works on a checkout.
+- Only the versions and hashes pinned in the lock files are installed, regardless of later releases. The build
+  backends are pinned too.
+- .venv contains a manifest of its contents. The environment is recreated if its setup was interrupted, it was
+  moved, or its Python is gone.
+- A second run changes nothing and makes no network requests.
+- Every command has a timeout.
+- Only one setup at a time runs in a checkout.
 
-The standard library alone: this runs before anything is installed.
+This script runs before anything is installed, so it uses only the standard library.
 """
 
 from __future__ import annotations
@@ -35,12 +36,12 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 VENV = ROOT / ".venv"
-RECORD = "holds.json"  # in .venv
-EVERYTHING = "everything"  # the target of `make setup`
-ALWAYS = ("runtime", "build")  # locks that every target needs
-SBIN = ":/usr/local/sbin:/usr/sbin:/sbin"  # not in every user's PATH
+RECORD = "holds.json"  # The manifest's file name in .venv.
+EVERYTHING = "everything"  # The target that `make setup` uses.
+ALWAYS = ("runtime", "build")  # The lock files that every target needs.
+SBIN = ":/usr/local/sbin:/usr/sbin:/sbin"  # These directories are not in every user's PATH.
 LIMIT_S = 900.0
-# What pip is told of where packages are -> the variables by which uv is told the same.
+# Maps each of pip's index settings to the environment variables that give uv the same setting.
 INDEX_SETTINGS = {
     "index-url": ("UV_DEFAULT_INDEX",),
     "extra-index-url": ("UV_INDEX",),
@@ -54,29 +55,29 @@ INDEX_SETTINGS = {
 
 
 class CannotPrepare(Exception):
-    """Why this machine isn't ready, and what to do about it."""
+    """Setup failed. The message gives the reason and, if there is one, the remedy."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Needs:
-    """What some targets need together."""
+    """The combined dependencies of a set of Makefile targets."""
 
     locks: tuple[str, ...]
     debian: tuple[str, ...]
-    source: tuple[str, ...] = ()  # locks of what is built here; the agent does without it
+    source: tuple[str, ...] = ()  # Lock files of optional packages that are built from source.
 
 
 @dataclass(kw_only=True)
 class Record:
-    """What .venv holds, as it says itself."""
+    """The manifest in .venv that records which lock files and project definition are installed."""
 
-    whole: bool = True  # False while something is installed, and ever after if that was cut short
-    project: str = ""  # the hash of what the project's own installation was made from
-    locks: dict[str, str] = field(default_factory=dict)  # name -> hash
+    whole: bool = True  # False during an installation, and permanently if it was interrupted.
+    project: str = ""  # The hash of the pyproject.toml from which the project was installed.
+    locks: dict[str, str] = field(default_factory=dict)  # Maps each lock file's name to its hash.
 
 
 def main(targets: Sequence[str]) -> int:
-    """Prepare for these targets, for all of them if none is named; 1 and one sentence if that can't be."""
+    """Install the dependencies of `targets`, or of all targets if none is given, and return the exit code."""
     try:
         require_plain_path()
         table = tomllib.loads((ROOT / "requirements/needs.toml").read_text())
@@ -84,54 +85,61 @@ def main(targets: Sequence[str]) -> int:
             needs = needed(table, targets or (EVERYTHING,), root=os.geteuid() == 0)
             install_debian(missing(needs.debian, table["known-by"]))
             install_python(needs)
-    except CannotPrepare as problem:
-        print(f"setup: {problem}", file=sys.stderr)
+    except CannotPrepare as error:
+        print(f"setup: {error}", file=sys.stderr)
         return 1
-    except PermissionError as problem:
+    except PermissionError as error:
         print(
-            f"setup: {problem.filename} is another user's; remove it, or run this as its owner",
+            f"setup: permission denied for {error.filename}. Remove it, or run setup as its owner.",
             file=sys.stderr,
         )
         return 1
     except KeyboardInterrupt:
-        print("\nsetup: interrupted; the next run begins again", file=sys.stderr)
+        print("\nsetup: interrupted. The next run starts over.", file=sys.stderr)
         return 130
     return 0
 
 
 def require_plain_path() -> None:
-    """Python reads the checkout's path from .venv in the locale's encoding, and doesn't start if it can't."""
+    """Raise SetupError unless the locale's encoding can decode the checkout's path.
+
+    Python reads that path from .venv in the locale's encoding, and fails to start if it cannot decode it.
+    """
     try:
         os.fsencode(ROOT).decode(locale.getencoding())
     except UnicodeDecodeError:
         raise CannotPrepare(
-            "this locale can't spell the checkout's path: set LC_ALL=C.UTF-8, or move the checkout"
+            "the locale cannot encode the checkout's path: set LC_ALL=C.UTF-8, or move the checkout"
         ) from None
 
 
 def say(text: str) -> None:
-    """One line of what is being done."""
+    """Print a progress message."""
     print(f"setup: {text}", flush=True)
 
 
 @contextlib.contextmanager
 def alone() -> Iterator[None]:
-    """No other setup works on this checkout meanwhile; it leaves no file for that."""
+    """Hold an exclusive lock that keeps other setups out of this checkout.
+
+    The lock is taken on the requirements directory, so no lock file is left behind.
+    """
     folder = os.open(ROOT / "requirements", os.O_RDONLY)
     try:
-        told, end = False, time.monotonic() + LIMIT_S
+        announced, deadline = False, time.monotonic() + LIMIT_S
         while True:
             try:
                 fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
             except BlockingIOError:
-                if time.monotonic() > end:
+                if time.monotonic() > deadline:
                     raise CannotPrepare(
-                        f"another setup has worked here for {LIMIT_S:.0f} s; end it"
+                        f"timed out after {LIMIT_S:.0f} s waiting for another setup in this checkout. "
+                        "Stop that setup and retry."
                     ) from None
-                if not told:
-                    say("waiting for another setup of this checkout")
-                told = True
+                if not announced:
+                    say("waiting for another setup in this checkout to finish")
+                announced = True
                 time.sleep(0.2)
         yield
     finally:
@@ -139,44 +147,52 @@ def alone() -> Iterator[None]:
 
 
 def needed(table: Mapping[str, Any], targets: Sequence[str], *, root: bool) -> Needs:
-    """The needs of all these targets. Raises CannotPrepare for one that the table doesn't have."""
+    """Return the combined dependencies of `targets`. Raise SetupError if `table` lacks one of the targets."""
     known = table["target"]
     if unknown := sorted(set(targets) - set(known)):
-        raise CannotPrepare(f"requirements/needs.toml has no {', '.join(unknown)}; it has {', '.join(known)}")
-    chosen = list(known.values()) if EVERYTHING in targets else [known[each] for each in targets]
+        raise CannotPrepare(
+            f"unknown target {', '.join(unknown)}. requirements/needs.toml defines: {', '.join(known)}"
+        )
+    chosen = list(known.values()) if EVERYTHING in targets else [known[target] for target in targets]
 
     def union(*keys: str) -> tuple[str, ...]:
-        return tuple(dict.fromkeys(name for each in chosen for key in keys for name in each.get(key, ())))
+        return tuple(dict.fromkeys(name for target in chosen for key in keys for name in target.get(key, ())))
 
     debian = union("debian", "root") if root else union("debian")
     return Needs(locks=(*ALWAYS, *union("python")), debian=tuple(sorted(debian)), source=union("source"))
 
 
 def missing(packages: Sequence[str], known_by: Mapping[str, Sequence[str]]) -> list[str]:
-    """Those that aren't here."""
+    """Return the Debian packages that are not installed, including pythonX.Y-venv if ensurepip is missing."""
     path = os.environ.get("PATH", "") + SBIN
-    places = {"include": sysconfig.get_path("include")}
+    paths = {"include": sysconfig.get_path("include")}
 
-    def here(sign: str) -> bool:
-        sign = sign.format_map(places)
-        return Path(sign).exists() if sign.startswith("/") else shutil.which(sign, path=path) is not None
+    def exists(marker: str) -> bool:
+        marker = marker.format_map(paths)
+        return (
+            Path(marker).exists() if marker.startswith("/") else shutil.which(marker, path=path) is not None
+        )
 
     python = f"python{sys.version_info.major}.{sys.version_info.minor}"
-    lacking = [
-        each.replace("python3-", f"{python}-") for each in packages if not all(map(here, known_by[each]))
+    absent = [
+        package.replace("python3-", f"{python}-")
+        for package in packages
+        if not all(map(exists, known_by[package]))
     ]
     if importlib.util.find_spec("ensurepip") is None:
-        lacking.append(f"{python}-venv")
-    return lacking
+        absent.append(f"{python}-venv")
+    return absent
 
 
 def install_debian(packages: Sequence[str]) -> None:
-    """Install them as root; otherwise raise CannotPrepare, which names them in one line."""
+    """Install Debian packages with apt-get. Without root or apt-get, raise SetupError with their names."""
     if not packages:
         return
     names = " ".join(packages)
     if shutil.which("apt-get") is None:
-        raise CannotPrepare(f"install what Debian has in these packages, then run it again: {names}")
+        raise CannotPrepare(
+            f"apt-get not found. Install the equivalents of these Debian packages and retry: {names}"
+        )
     if os.geteuid() != 0:
         raise CannotPrepare(
             f"Debian packages are missing; install them with: sudo apt-get install -y {names}"
@@ -186,143 +202,152 @@ def install_debian(packages: Sequence[str]) -> None:
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
     if not run(install, environment).returncode:
         return
-    run(("apt-get", "update", "-qq"), environment)  # the list of packages was missing or old
-    if (done := run(install, environment)).returncode:
-        raise CannotPrepare(f"apt-get couldn't install {names}: {last_words(done)}")
+    run(("apt-get", "update", "-qq"), environment)  # The package index may be missing or out of date.
+    if (result := run(install, environment)).returncode:
+        raise CannotPrepare(f"apt-get failed to install {names}: {last_words(result)}")
 
 
 def install_python(needs: Needs) -> None:
-    """Make .venv hold at least what these locks pin, and the project itself."""
+    """Ensure that .venv contains the project and at least the packages in the required lock files."""
     wanted = {name: _hash(ROOT / f"requirements/{name}.lock") for name in needs.locks}
     project = _hash(ROOT / "pyproject.toml")
     record = read_record(VENV)
-    if VENV.exists() and (why := unfit(VENV, record, wanted)):
-        say(f"making .venv anew: {why}")
+    if VENV.exists() and (reason := unfit(VENV, record, wanted)):
+        say(f"recreating .venv: {reason}")
         shutil.rmtree(VENV)
         record = Record()
     new = [name for name, lock in wanted.items() if record.locks.get(name) != lock]
     if not new and record.project == project:
         return
-    begun = time.monotonic()
+    started = time.monotonic()
     write_record(VENV, replace(record, whole=False))
     if not (VENV / "bin/uv").exists():
-        say(f"making .venv with Python {sys.version.split()[0]}")
+        say(f"creating .venv with Python {sys.version.split()[0]}")
         make_venv(VENV)
-    say(f"installing Python packages: {', '.join(new)}" if new else "installing the project anew")
+    say(f"installing Python packages: {', '.join(new)}" if new else "reinstalling the project")
     python = VENV / "bin/python"
     if new:
-        locks = [word for name in new for word in ("--requirement", f"requirements/{name}.lock")]
+        locks = [argument for name in new for argument in ("--requirement", f"requirements/{name}.lock")]
         fetch(*uv_install(python, "--require-hashes", "--no-build", *locks))
     fetch(*uv_install(python, "--no-build-isolation", "--offline", "--editable", "."))
     for name in needs.source:
         source = ("--no-build-isolation", "--require-hashes", "--requirement", f"requirements/{name}.lock")
         if run(*uv_install(python, *source)).returncode:
-            say(f"{name} couldn't be built; the agent does without it")
+            say(f"cannot build the optional Python package {name}; the agent works without it")
     write_record(VENV, Record(whole=True, project=project, locks=record.locks | wanted))
-    say(f"Python packages are ready after {time.monotonic() - begun:.0f} s")
+    say(f"Python packages are ready after {time.monotonic() - started:.0f} s")
 
 
 def uv_install(python: Path, *what: str) -> tuple[list[str], dict[str, str]]:
-    """The command and environment that install just `what` for that Python, from where pip would take it."""
+    """Return the uv command and environment that install packages for `python`, without their dependencies.
+
+    uv is configured to use the same package indexes as pip.
+    """
     uv = [str(VENV / "bin/uv"), "pip", "install", "--quiet", "--no-deps", "--python", str(python)]
     return [*uv, *what], {**os.environ, **index_settings(pip_settings(VENV), os.environ)}
 
 
 def unfit(venv: Path, record: Record, wanted: Mapping[str, str]) -> str:
-    """Why this environment can be neither used nor added to; "" if it can."""
+    """Return the reason why the virtual environment must be recreated, or "" if it can be reused."""
     if not record.whole:
-        return "its setup was cut short"
+        return "its setup was interrupted"
     if any(name in wanted and wanted[name] != lock for name, lock in record.locks.items()):
         return "the lock files have changed"
     python = venv / "bin/python"
     usable = "import pip, sys; sys.exit(sys.version_info < (3, 11))"
     if not python.exists() or run((str(python), "-I", "-c", usable)).returncode:
-        return "its Python is gone, too old, or without pip"
+        return "its Python is missing, is too old or has no pip"
     pip = venv / "bin/pip"
     if not pip.exists() or str(venv) not in "".join(pip.read_text().splitlines()[:2]):
-        return "it was made elsewhere, and moved here"
+        return "it was moved from another location"
     return ""
 
 
 def make_venv(venv: Path) -> None:
-    """An environment with pip, and uv by pip from its lock: pip's settings alone say where it comes from."""
+    """Create a virtual environment and install the locked version of uv with pip, using pip's index
+    settings.
+    """
     if (
         not (venv / "bin/pip").exists()
-        and (done := run((sys.executable, "-m", "venv", str(venv)))).returncode
+        and (result := run((sys.executable, "-m", "venv", str(venv)))).returncode
     ):
-        raise CannotPrepare(f"{sys.executable} couldn't make {venv}: {last_words(done)}")
-    if places := [name for name in ("target", "prefix", "root") if pip_settings(venv).get(name)]:
+        raise CannotPrepare(f"{sys.executable} failed to create {venv}: {last_words(result)}")
+    if overrides := [name for name in ("target", "prefix", "root") if pip_settings(venv).get(name)]:
         raise CannotPrepare(
-            f"pip is set to install outside {venv}: unset {', '.join(f'PIP_{p.upper()}' for p in places)}, "
-            f"or take {', '.join(places)} out of pip's files (`pip config debug` lists them)"
+            f"pip is configured to install outside {venv}: "
+            f"unset {', '.join(f'PIP_{name.upper()}' for name in overrides)}, "
+            f"or remove {', '.join(overrides)} from pip's configuration files (`pip config debug` lists them)"
         )
     pip = (str(venv / "bin/python"), "-m", "pip", "--disable-pip-version-check", "--quiet", "--retries", "2")
-    how = ("--no-deps", "--require-hashes", "--only-binary", ":all:")
-    here = {**os.environ, "PIP_USER": "0"}  # counts more than pip's files
-    fetch((*pip, "install", *how, "--requirement", "requirements/installer.lock"), here)
+    options = ("--no-deps", "--require-hashes", "--only-binary", ":all:")
+    environment = {**os.environ, "PIP_USER": "0"}  # The variable overrides pip's configuration files.
+    fetch((*pip, "install", *options, "--requirement", "requirements/installer.lock"), environment)
 
 
 @functools.cache
 def pip_settings(venv: Path) -> dict[str, str]:
-    """What pip has been told, in its files and by PIP_ variables; the latter count most."""
-    done = run((str(venv / "bin/python"), "-m", "pip", "config", "list"))
-    told: dict[str, str] = {}
+    """Return pip's effective settings. PIP_ variables override the configuration files."""
+    result = run((str(venv / "bin/python"), "-m", "pip", "config", "list"))
+    settings: dict[str, str] = {}
     for section in ("global.", "install.", ":env:."):
-        for line in done.stdout.splitlines():
+        for line in result.stdout.splitlines():
             name, _, value = line.partition("=")
             if name.startswith(section):
-                told[name.removeprefix(section)] = ast.literal_eval(value)
-    return told
+                settings[name.removeprefix(section)] = ast.literal_eval(value)
+    return settings
 
 
 def index_settings(pip: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
-    """The same for uv, which reads none of pip's settings. Variables of its `own` count more."""
-    told = {
-        variable: ("," if name == "find-links" else " ").join(places)
+    """Translate pip's index settings into environment variables for uv, which does not read pip's settings.
+
+    UV_ variables that are already set in `environment` take precedence.
+    """
+    translated = {
+        variable: ("," if name == "find-links" else " ").join(values)
         for name, variables in INDEX_SETTINGS.items()
         for variable in variables
-        if (places := [each for each in pip.get(name, "").split() if _may_be(each)])
+        if (values := [value for value in pip.get(name, "").split() if _may_be(value)])
         and not (variable.startswith("UV_") and variable in own)
     }
-    # As pip looks: for any place that has what the lock pins.
-    return {"UV_INDEX_STRATEGY": "unsafe-best-match", "UV_PYTHON_DOWNLOADS": "never"} | told
+    # Like pip, search all indexes for the version that the lock file pins.
+    return {"UV_INDEX_STRATEGY": "unsafe-best-match", "UV_PYTHON_DOWNLOADS": "never"} | translated
 
 
 def _may_be(place: str) -> bool:
-    """Whether it isn't a folder that isn't there, which pip passes over and uv refuses."""
+    """Return False for a local path that does not exist, which pip would skip but uv would reject."""
     path = place.removeprefix("file://")
     return not path.startswith("/") or Path(path).exists()
 
 
 def read_record(venv: Path) -> Record:
-    """What an environment says that it holds; one that was made by hand holds nothing for certain."""
+    """Return the manifest of a virtual environment, or an empty manifest if it was created by hand."""
     try:
         return Record(**json.loads((venv / RECORD).read_text()))
     except FileNotFoundError:
         return Record()
-    except (TypeError, ValueError):  # cut short while it was written, or of another version of this program
+    except (TypeError, ValueError):  # The file is truncated, or another version of this script wrote it.
         return Record(whole=False)
 
 
 def write_record(venv: Path, record: Record) -> None:
-    """Say what it holds."""
+    """Write the manifest of a virtual environment."""
     venv.mkdir(exist_ok=True)
     (venv / RECORD).write_text(json.dumps(asdict(record), indent=2) + "\n")
 
 
 def fetch(command: Sequence[str], environment: Mapping[str, str]) -> None:
-    """Run what gets packages from an index. Raises CannotPrepare with its own last words."""
-    if (done := run(command, environment)).returncode:
+    """Run a command that installs Python packages. Raise SetupError with its last output if it fails."""
+    if (result := run(command, environment)).returncode:
         raise CannotPrepare(
-            f"Python packages couldn't be installed: {last_words(done)}\n"
-            "setup: they come from where pip's settings say (pip config list), by default from PyPI"
+            f"cannot install the Python packages: {last_words(result)}\n"
+            "setup: they are downloaded from the index in pip's settings (`pip config list`), by default PyPI"
         )
 
 
 def run(
     command: Sequence[str], environment: Mapping[str, str] | None = None
 ) -> subprocess.CompletedProcess[str]:
-    """Run it to its end in the checkout. Raises CannotPrepare if that takes too long."""
+    """Run a command in the checkout and capture its output. Raise SetupError on a timeout."""
     try:
         return subprocess.run(
             command,
@@ -334,12 +359,14 @@ def run(
             timeout=LIMIT_S,
             check=False,
         )
-    except subprocess.TimeoutExpired as late:
-        raise CannotPrepare(f"{' '.join(command[:3])} … didn't end within {LIMIT_S:.0f} s") from late
+    except subprocess.TimeoutExpired as error:
+        raise CannotPrepare(f"{' '.join(command[:3])} … timed out after {LIMIT_S:.0f} s") from error
 
 
 def last_words(done: subprocess.CompletedProcess[str]) -> str:
-    """The end of what a command said, which is mostly why it failed."""
+    """Return the last three lines of a command's output, which usually explain a failure, or its exit
+    code.
+    """
     lines = [line.strip() for line in (done.stdout + done.stderr).splitlines() if line.strip()]
     return "\n  ".join(["", *lines[-3:]]) if lines else f"exit code {done.returncode}"
 

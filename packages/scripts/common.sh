@@ -1,37 +1,39 @@
-# What both packages' scripts do, where it is the same. POSIX sh, under `set -e`.
+# Functions shared by the maintainer scripts of the Debian package and the RPM. POSIX sh, run with `set -e`.
 #
-# Keeps: no script starts, stops or touches what the agent protects. An agent that is stopped says goodbye and
-# its applications run on (KillMode=process); peers leave them alone meanwhile.
+# Invariants:
+# - No script starts, stops or modifies a protected application. A stopping agent notifies its peers, which then do
+#   not take over, and its applications keep running (KillMode=process).
 
 unit=kagemusha.service
 console=kagemusha-console.service
 other_units="kagemusha-softdog.service kagemusha-metadata.service $console"
 was_running=/run/kagemusha.was-running
 
-has_systemd() { # not so in a chroot or a container
+has_systemd() { # False in a chroot or a container.
     [ -d /run/systemd/system ]
 }
 
-# An owner whose standbys have its own version still is upgraded too early: it goes on, and is told the better order.
+# Warn if this node owns a hierarchy whose standbys have not been upgraded yet. The upgrade continues regardless.
 warn_of_older_standbys() {
     timeout 5 kage --json status 2>/dev/null | /opt/kagemusha/bin/python -I -S -c '
 import json, sys
 try:
     status = json.load(sys.stdin)
     version = status["version"]
-    mine = [each for each in status["hierarchies"] if each["owner"] == status["node"]]
-    same = {each["name"] for each in status["nodes"] if each["standing"] == "alive" and each["version"] == version}
-    older = ", ".join(sorted({name for each in mine for name in each["nodes"]} & same))
-    runs = ", ".join(each["name"] for each in mine)
+    owned = [hierarchy for hierarchy in status["hierarchies"] if hierarchy["owner"] == status["node"]]
+    same = {node["name"] for node in status["nodes"] if node["standing"] == "alive" and node["version"] == version}
+    older = ", ".join(sorted({name for hierarchy in owned for name in hierarchy["nodes"]} & same))
+    names = ", ".join(hierarchy["name"] for hierarchy in owned)
 except (ValueError, LookupError):
-    sys.exit()  # no agent answers
+    sys.exit()  # The agent did not respond.
 if older:
-    print(f"kagemusha: this node runs {runs}, and {older} still has version {version}. The upgrade goes on;")
-    print("kagemusha: standbys first would be better. `kage upgrade --plan` prints the order.")
+    print(f"kagemusha: this node runs {names}, and {older} still has version {version}. The upgrade continues,")
+    print("kagemusha: but standbys should be upgraded first. `kage upgrade --plan` prints the recommended order.")
 ' || :
 }
 
-# Before the files change: an old agent must not import new modules, nor end without a goodbye.
+# Stop the agent before its files are replaced. The old agent must not import new modules, or exit without notifying
+# its peers.
 pause_agent() {
     has_systemd || return 0
     case $(systemctl is-active $unit || :) in
@@ -43,21 +45,22 @@ pause_agent() {
     esac
 }
 
-# After that. A failure is the package manager's to show; the mark stays, so that configuring again tries again.
+# Start the agent after the upgrade if it was running before. On failure, the package manager reports the error and
+# the marker file remains, so that configuring the package again retries the start.
 resume_agent() {
     has_systemd || return 0
     systemctl daemon-reload
-    systemctl try-restart $console || echo "kagemusha: see journalctl --unit $console" >&2
+    systemctl try-restart $console || echo "kagemusha: cannot restart the console. See journalctl --unit $console" >&2
     [ -e $was_running ] || return 0
     systemctl start $unit || {
-        echo "kagemusha: the agent was running before and doesn't start now; what it protects goes on." >&2
-        echo "kagemusha: see journalctl --unit $unit, and kage check" >&2
+        echo "kagemusha: the agent failed to start after the upgrade. The protected applications keep running." >&2
+        echo "kagemusha: see journalctl --unit $unit, and run kage check" >&2
         return 1
     }
     rm -f $was_running
 }
 
-# Those that somebody has enabled, each for its hierarchy.
+# List the enabled drill timers. Each belongs to one hierarchy.
 drill_timers() {
     for link in /etc/systemd/system/*.wants/kagemusha-drill@*.timer; do
         [ ! -L "$link" ] || printf '%s\n' "${link##*/}"
@@ -77,15 +80,16 @@ make_console_user() {
     useradd --system --user-group --no-create-home --home-dir / --shell /usr/sbin/nologin kagemusha-console
 }
 
-# The modes that tmpfiles.d states, also where nobody reads it: containers and minimal images have no systemd.
+# Create the console's user, and the directories listed in tmpfiles.d. The directories are created explicitly because
+# containers and minimal images have no systemd to read that file.
 set_up() {
     getent passwd kagemusha-console >/dev/null || make_console_user ||
-        echo "kagemusha: without the user kagemusha-console there is no console" >&2
+        echo "kagemusha: cannot create the user kagemusha-console, so the web console is unavailable" >&2
     sed -n 's/^d //p' /usr/lib/tmpfiles.d/kagemusha.conf | while read -r folder mode owner group _; do
         install -d -m "$mode" -o "$owner" -g "$group" "$folder"
     done
     command -v systemctl >/dev/null || {
-        echo "kagemusha: systemd is missing, so nothing starts the agent, at boot or after it has ended."
-        echo "kagemusha: install systemd, or run \`kage agent\` yourself and start it again whenever it ends."
+        echo "kagemusha: systemd is missing, so the agent will not be started at boot or restarted after it exits."
+        echo "kagemusha: install systemd, or run \`kage agent\` under a supervisor that restarts it whenever it exits."
     }
 }
