@@ -1,9 +1,10 @@
-"""An LVM volume group, active on one node.
+"""The recovery kit for an LVM volume group that is active on one node at a time.
 
 Invariants:
-- what is active is what the kernel's device mapper has: LVM's commands end well also where they did nothing;
-- disks that this node has never seen are found: LVM's list of known devices isn't used;
-- where LVM doesn't answer, nobody can tell.
+- Each action verifies its result against the kernel's device mapper, because LVM commands also exit with 0
+  when they did nothing.
+- LVM's devices file is bypassed, so that LVM finds disks that this node has never seen.
+- If an LVM query fails, the quick check reports an unknown state instead of a failure.
 """
 
 from __future__ import annotations
@@ -41,92 +42,113 @@ class LvmParameters:
 
 
 class LvmKit(Kit[LvmParameters]):
-    """A volume group, such as one of several EBS volumes."""
+    """Activates and deactivates an LVM volume group, such as one that spans several EBS volumes."""
 
     kind = "lvm"
     brings, looks_at = ("disks",), ("disks",)
-    summary = "an LVM volume group: several disks as one"
+    summary = "an LVM volume group, which combines several disks"
     Parameters = LvmParameters
     is_application = False
 
     @classmethod
     def touches(cls, parameters: LvmParameters) -> tuple[Thing, ...]:
-        """The group. Another node may have one of that name on disks of its own."""
+        """Return the volume group as a node-local object.
+
+        Another node may have its own group of the same name.
+        """
         return (Thing(f"volume group {parameters.group}", local=True),)
 
     async def restore(self) -> None:
-        """Activate all of its volumes; active already is success."""
+        """Activate all logical volumes of the group. Succeeds if they are already active."""
         await self._activate("restore", "y")
         check = await self.quick_check()
         if check.why:
             raise self.error("restore", check.why)
 
     async def remove(self) -> None:
-        """Deactivate them; refused by LVM while one is open, such as by a mount."""
+        """Deactivate all logical volumes of the group.
+
+        LVM refuses while a volume is mounted or otherwise open.
+        """
         try:
             if self._active():
                 await self._activate("remove", "n")
             names = self._active()
-        except OSError as problem:
-            raise self.error("remove", f"the kernel doesn't tell: {problem}") from problem
+        except OSError as error:
+            raise self.error("remove", f"cannot list the device-mapper devices: {error}") from error
         if names:
-            raise self.error("remove", f"still active: {', '.join(names)}")
+            raise self.error("remove", f"logical volumes are still active after vgchange: {', '.join(names)}")
 
     async def quick_check(self) -> Check:
-        """Look whether each volume is active."""
+        """Check that every logical volume of the group is active, except those marked to skip activation."""
         try:
             if not self._active():
-                return Check.failed(f"volume group {self.parameters.group} isn't active")
+                return Check.failed(f"volume group {self.parameters.group} is not active")
             volumes = await self._tell("lvs", _COLUMNS)
-        except (CommandFailed, OSError, ValueError) as problem:
-            return Check.unknown(f"LVM doesn't answer: {problem}")
-        wanted = [each for each in volumes if not each["lv_skip_activation"]]
-        missing = [each["lv_name"] for each in wanted if each["lv_active"] != "active"]
-        return Check.failed(f"not active: {', '.join(missing)}") if missing else Check.ok()
+        except (CommandFailed, OSError, ValueError) as error:
+            return Check.unknown(f"cannot query the state of the logical volumes: {error}")
+        wanted = [volume for volume in volumes if not volume["lv_skip_activation"]]
+        missing = [volume["lv_name"] for volume in wanted if volume["lv_active"] != "active"]
+        return Check.failed(f"inactive logical volumes: {', '.join(missing)}") if missing else Check.ok()
 
     async def validate(self) -> list[Finding]:
-        """The group is here, and no boot activates it."""
+        """Check that LVM is installed, that the volume group exists, and that it is not activated at boot."""
         group = self.parameters.group
         if find_program("vgs") is None:
-            return [Finding("LVM isn't installed", "apt install lvm2")]
+            return [Finding("LVM is not installed", "apt install lvm2")]
         try:
-            (found,) = await self._tell("vgs", "vg_autoactivation")
-        except (CommandFailed, OSError, ValueError) as problem:
-            return [Finding(f"no volume group {group}: {problem}", "attach its disks, or correct `group`")]
-        if found["vg_autoactivation"]:
+            (row,) = await self._tell("vgs", "vg_autoactivation")
+        except (CommandFailed, OSError, ValueError) as error:
             return [
-                Finding(f"{group} is active after each boot", f"vgchange --setautoactivation n {group}"),
+                Finding(f"cannot find volume group {group}: {error}", "attach its disks, or correct `group`")
+            ]
+        if row["vg_autoactivation"]:
+            return [
+                Finding(
+                    f"volume group {group} is activated automatically at boot",
+                    f"vgchange --setautoactivation n {group}",
+                ),
             ]
         return []
 
     def _active(self) -> list[str]:
-        """The group's volumes that the kernel has, by its names, with hyphens doubled. Raises OSError."""
-        ours = re.compile(rf"{re.escape(self.parameters.group.replace('-', '--'))}-(?!-)")
-        return sorted(name for name in map(_name, entries(BLOCK, "dm-*")) if ours.match(name))
+        """Return the device-mapper names of the group's active logical volumes. Raises OSError.
+
+        Such a name has the form GROUP-VOLUME, with each hyphen inside either part doubled.
+        """
+        prefix = re.compile(rf"{re.escape(self.parameters.group.replace('-', '--'))}-(?!-)")
+        return sorted(name for name in map(_name, entries(BLOCK, "dm-*")) if prefix.match(name))
 
     async def _activate(self, action: str, how: str) -> None:
         argv = ("vgchange", *_EVERY_DEVICE, "--activate", how, self.parameters.group)
         try:
             await self.tools.run(*argv, log=self.tools.log)
-        except (CommandFailed, OSError) as problem:
-            raise self.error(action, str(problem)) from problem
+        except (CommandFailed, OSError) as error:
+            raise self.error(action, str(error)) from error
 
     async def _tell(self, program: str, columns: str) -> list[dict[str, Any]]:
-        """Raises CommandFailed, OSError, or ValueError for an answer that isn't LVM's."""
+        """Run the LVM reporting command `program` for the volume group, and return the report's rows.
+
+        Raises CommandFailed or OSError if the command fails, and ValueError if its output is not an LVM
+        report.
+        """
         argv = (program, *_EVERY_DEVICE, "--reportformat", "json", "--options", columns)
-        told = msgspec.json.decode(await self.tools.run(*argv, self.parameters.group))
+        output = msgspec.json.decode(await self.tools.run(*argv, self.parameters.group))
         try:
-            ((rows,),) = (each.values() for each in told["report"])
-        except (KeyError, TypeError, AttributeError) as problem:
-            raise ValueError(f"an answer without a report: {told}") from problem
+            ((rows,),) = (report.values() for report in output["report"])
+        except (KeyError, TypeError, AttributeError) as error:
+            raise ValueError(f"the output of {program} contains no report: {output}") from error
         return list(rows)
 
 
 def _name(device: Path) -> str:
-    """Of a device of the mapper; "" for one that goes meanwhile, such as a backup's snapshot."""
+    """Return the name of a device-mapper device, or "" if it has just disappeared.
+
+    A backup snapshot, for example, can be removed at any time.
+    """
     try:
         return (device / "dm/name").read_text().strip()
-    except OSError as problem:
-        if is_shortage(problem):
+    except OSError as error:
+        if is_shortage(error):
             raise
         return ""

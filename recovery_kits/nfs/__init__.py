@@ -1,4 +1,4 @@
-"""Exports of a protected filesystem; see README.md beside this file."""
+"""The `nfs` kit: NFS exports of a protected filesystem. See README.md in this directory."""
 
 from recovery_kits.nfs.kit import NfsKit
 from recovery_kits.nfs.parameters import NfsParameters

@@ -1,10 +1,12 @@
-"""Exports of a protected filesystem by the kernel's NFS server, with what lets clients get their locks back.
+"""The recovery kit that exports a protected filesystem with the kernel's NFS server, with lock recovery.
 
 Invariants:
-- a client finds on another node what it had: the same file handles (a fixed fsid), the same server (its scope
-  and owner follow from the tag), and a server that knows from the protected filesystem who may reclaim locks;
-- `remove` returns only when no thread of the server is left and the kernel holds nothing of the filesystem;
-- a server that isn't ours is neither used nor stopped.
+- File handles stay valid after a failover, because each export has a fixed fsid.
+- Clients see the same server on every node, because the NFS server scope and owner are derived from the
+  resource's tag.
+- The record of which clients may reclaim locks is stored on the protected filesystem.
+- `remove` returns only when no server thread is left and the kernel holds no reference to the filesystem.
+- An NFS server that this resource did not start is neither used nor stopped.
 """
 
 from __future__ import annotations
@@ -20,12 +22,12 @@ from recovery_kits.nfs.parameters import NfsParameters
 from recovery_kits.nfs.server import CANT_LOOK, NfsServer, ServerState
 from recovery_kits.nfs.validation import findings
 
-_STARTS = 3  # the kernel waits a second for nfsdcld, which may be too short on a busy machine
+_STARTS = 3  # The kernel waits only one second for nfsdcld, which may be too short on a busy host.
 _LOOPBACK = "127.0.0.1"
 
 
 class NfsKit(Kit[NfsParameters]):
-    """Exports, e.g. /mnt/DIR1/share to 10.0.0.0/16."""
+    """Exports directories of a protected filesystem over NFS, such as /mnt/DIR1/share to 10.0.0.0/16."""
 
     kind = "nfs"
     brings, looks_at = (), ()
@@ -34,7 +36,7 @@ class NfsKit(Kit[NfsParameters]):
 
     @classmethod
     def touches(cls, parameters: NfsParameters) -> tuple[Thing, ...]:  # noqa: ARG003
-        """The kernel's NFS server, of which each node has one."""
+        """Return the kernel's NFS server as the managed object. Each node has only one such server."""
         return (Thing("the NFS server", local=True),)
 
     def __init__(self, parameters: NfsParameters, tools: Tools) -> None:
@@ -42,57 +44,70 @@ class NfsKit(Kit[NfsParameters]):
         self._server = NfsServer(parameters, tools)
 
     async def restore(self) -> None:
-        """Export and serve; what of it is there already stays as it is."""
-        standing = await self._standing("restore")
-        if standing.threads and not standing.ours:
-            raise self.error("restore", "another NFS server runs here: stop and disable it")
+        """Start nfsdcld, the exports, rpc.mountd and the server threads, unless they already run."""
+        state = await self._standing("restore")
+        if state.threads and not state.ours:
+            raise self.error(
+                "restore", f"another NFS server is running on {self.tools.node}. Stop and disable it"
+            )
         if path := self._server.unmounted():
-            raise self.error("restore", f"{path} is on the root filesystem: its own filesystem isn't mounted")
+            raise self.error(
+                "restore", f"{path} is on the root filesystem. Check that the protected filesystem is mounted"
+            )
         await self._do("restore", self._server.prepare())
-        if not standing.tracker:
+        if not state.tracker:
             await self._do("restore", self._server.start_tracker())
-        fresh = not standing.threads
-        exports = self.parameters.each_export() if fresh else standing.missing
+        fresh = not state.threads
+        exports = self.parameters.each_export() if fresh else state.missing
         await self._do("restore", self._server.export(exports, alone=fresh))
-        if not standing.mountd:
+        if not state.mountd:
             await self._do("restore", self._server.start_mountd())
         if fresh:
             await self._serve()
-        if trouble := (await self._standing("restore")).trouble:
-            raise self.error("restore", f"everything was started, but {trouble}")
+        if problem := (await self._standing("restore")).trouble:
+            raise self.error("restore", f"all start commands succeeded, but {problem}")
 
     async def remove(self) -> None:
-        """Stop to serve, forget the filesystem, end the daemons; needs no network."""
-        standing = await self._standing("remove")
-        if not standing.ours:
+        """Stop the NFS server threads, remove the exports and kill the daemons.
+
+        This does not need the network.
+        """
+        state = await self._standing("remove")
+        if not state.ours:
             return
         await self._do("remove", self._server.stop_threads())
         await self._do("remove", self._server.unexport())
         await self._do("remove", self._server.end_daemons())
-        standing = await self._standing("remove")
-        if standing.threads or standing.ours:
-            raise self.error("remove", "it was stopped, and runs again: what else starts it?")
+        state = await self._standing("remove")
+        if state.threads or state.ours:
+            raise self.error(
+                "remove",
+                "the NFS server was stopped but is running again. Check whether another service starts it",
+            )
 
     async def quick_check(self) -> Check:
-        """Both daemons and every export are there, and the server answers a call.
+        """Check that nfsdcld, rpc.mountd and all exports are present, and that a NULL call succeeds.
 
-        Waits for that as long as it takes: the agent's time limit is what tells a hang.
+        The call has no timeout of its own. The agent's timeout for the quick check detects a hung server.
         """
         try:
-            standing = await self._server.look()
-        except CANT_LOOK as problem:
-            return Check.unknown(f"the NFS server can't be checked: {problem}")
-        if standing.trouble:
-            return Check.failed(standing.trouble)
+            state = await self._server.look()
+        except CANT_LOOK as error:
+            return Check.unknown(f"cannot check the NFS server: {error}")
+        if state.trouble:
+            return Check.failed(state.trouble)
         try:
             await null_call(_LOOPBACK)
-        except (OSError, ValueError) as problem:
-            health = Check.unknown if is_shortage(problem) else Check.failed
-            return health(f"port {PORT} doesn't answer: {problem}")
+        except (OSError, ValueError) as error:
+            health = Check.unknown if is_shortage(error) else Check.failed
+            return health(f"the NFS server does not respond on port {PORT}: {error}")
         return Check.ok()
 
     async def recover(self) -> None:
-        """Start what is missing, which clients don't notice; if that isn't enough, everything anew."""
+        """Start any missing NFS components without disrupting clients.
+
+        If that is not enough, restart the whole server.
+        """
         if (await self._standing("recover")).threads:
             await self.restore()
             if await self.quick_check() == Check.ok():
@@ -100,7 +115,7 @@ class NfsKit(Kit[NfsParameters]):
         await super().recover()
 
     async def validate(self) -> list[Finding]:
-        """The programs, the kernel's module, and no server of the machine's own."""
+        """Check that the NFS programs and kernel module exist, and that the host runs no other NFS server."""
         return await findings(self._server, self.tools.run)
 
     async def _serve(self) -> None:
@@ -110,17 +125,17 @@ class NfsKit(Kit[NfsParameters]):
             await self._do("restore", self._server.stop_threads())
         raise self.error(
             "restore",
-            "the kernel doesn't find nfsdcld; that needs Linux 5.2 or later, see the kernel's messages",
+            "the kernel did not connect to nfsdcld, which requires Linux 5.2 or later. Check the kernel log",
         )
 
     async def _standing(self, action: str) -> ServerState:
         try:
             return await self._server.look()
-        except CANT_LOOK as problem:
-            raise self.error(action, f"the NFS server can't be checked: {problem}") from problem
+        except CANT_LOOK as error:
+            raise self.error(action, f"cannot check the NFS server: {error}") from error
 
     async def _do(self, action: str, step: Awaitable[bool | None]) -> bool | None:
         try:
             return await step
-        except (CommandFailed, OSError) as problem:
-            raise self.error(action, str(problem)) from problem
+        except (CommandFailed, OSError) as error:
+            raise self.error(action, str(error)) from error

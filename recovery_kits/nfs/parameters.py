@@ -1,7 +1,8 @@
-"""What an `nfs` resource exports, and to whom.
+"""The parameters of an `nfs` resource, and the parser for its export lines.
 
-Invariant: an export's fsid follows from its path alone, so that a client's file handles mean the same on
-every node, whatever else is exported and in whatever order.
+Invariants:
+- An export's default fsid depends only on its path. A client's file handles are therefore valid on every
+  node, regardless of which other directories are exported and in which order.
 """
 
 from __future__ import annotations
@@ -24,23 +25,23 @@ _EVERYBODY = "*"
 
 @dataclass(frozen=True)
 class NfsExport:
-    """One directory for one client or network of clients."""
+    """The NFS export of one directory to one client or network."""
 
     path: str
-    client: str  # a network, "10.0.0.0/16", or "*"
-    options: str  # as for exportfs -o
+    client: str  # A network such as "10.0.0.0/16", or "*".
+    options: str  # The argument of `exportfs -o`.
 
     @property
     def argument(self) -> str:
-        """What exportfs(8) calls it; an IPv6 address stands in brackets."""
+        """Return the export as the CLIENT:PATH argument of exportfs(8), with an IPv6 address in brackets."""
         address, slash, length = self.client.partition("/")
         return f"{f'[{address}]' if ':' in address else address}{slash}{length}:{self.path}"
 
     @property
     def fsid(self) -> str:
-        """What stands for the filesystem in every file handle."""
+        """Return the export's `fsid` option, which identifies the filesystem in every NFS file handle."""
         return next(
-            word.removeprefix("fsid=") for word in self.options.split(",") if word.startswith("fsid=")
+            option.removeprefix("fsid=") for option in self.options.split(",") if option.startswith("fsid=")
         )
 
 
@@ -51,10 +52,10 @@ class NfsParameters:
     exports: Annotated[
         tuple[str, ...],
         Meta(
-            description="Each as a line of exports(5): a directory of the protected filesystem, made when it "
-            "is missing, then its clients with their options. A client is an address, a network or *; names "
-            "would need DNS at a failover. Added where nothing else is said: no_subtree_check, and an fsid "
-            "made of the path.",
+            description="The exports, each as a line of exports(5): a directory on the protected filesystem, "
+            "followed by its clients and their options. A missing directory is created. A client is an "
+            "address, a network or *. Host names are not allowed, because a failover would then depend on "
+            "DNS. By default, each export gets no_subtree_check and an fsid derived from its path.",
             min_length=1,
             examples=["/mnt/DIR1/share 10.0.1.0/24(rw) 10.0.4.0/24(ro)"],
         ),
@@ -62,15 +63,22 @@ class NfsParameters:
     state: Annotated[
         Path,
         Meta(
-            description="A directory of the protected filesystem, made when it is missing: which clients "
-            "the server has, so that they get their locks back on another node. Best not inside an export."
+            description="A directory on the protected filesystem in which the server records its clients, so "
+            "that they can reclaim their locks on another node. It is created if it is missing. It should "
+            "not be inside an exported directory."
         ),
     ]
-    threads: Annotated[int, Meta(description="How many requests are served at a time.", ge=1, le=4_096)] = 8
+    threads: Annotated[
+        int,
+        Meta(
+            description="The number of NFS server threads, which limits concurrent requests.", ge=1, le=4_096
+        ),
+    ] = 8
     lease_ms: Annotated[
         int,
         Meta(
-            description="How long a client may be silent before others may have its locks; whole seconds.",
+            description="The NFS lease time, in whole seconds. A client that does not renew its lease within "
+            "this time may lose its locks to other clients.",
             ge=10_000,
             le=3_600_000,
         ),
@@ -78,8 +86,9 @@ class NfsParameters:
     grace_ms: Annotated[
         int,
         Meta(
-            description="How long, after a takeover, nothing new can be opened or locked while clients claim "
-            "what they had; at least `lease`. It ends sooner once every client is done.",
+            description="The NFS grace period after a takeover, during which clients reclaim their open "
+            "files and locks, and new opens and locks wait. It must be at least as long as `lease`. It ends "
+            "early once every client has finished reclaiming.",
             ge=10_000,
             le=3_600_000,
         ),
@@ -88,17 +97,19 @@ class NfsParameters:
     def __post_init__(self) -> None:
         for key, duration_ms in (("lease", self.lease_ms), ("grace", self.grace_ms)):
             if duration_ms % 1_000:
-                raise BadParameter(key, "the kernel takes whole seconds")
+                raise BadParameter(key, "must be a whole number of seconds, as the kernel requires")
         if self.grace_ms < self.lease_ms:
             raise BadParameter(
-                "grace", "is shorter than lease: an idle client would notice the takeover too late"
+                "grace",
+                "must be at least as long as `lease`. Otherwise an idle client would notice a takeover too "
+                "late to reclaim its locks",
             )
         if str(self.state) != posixpath.normpath(self.state) or self.state == Path("/"):
-            raise BadParameter("state", f"{self.state}: write the plain path of a directory other than /")
+            raise BadParameter("state", f"{self.state} must be a normalized directory path other than /")
         _check(self.each_export())
 
     def each_export(self) -> list[NfsExport]:
-        """One for each client of each directory; raises BadParameter."""
+        """Parse `exports` into one `NfsExport` per directory and client. Raises BadParameter."""
         return [export for line in self.exports for export in _read(line)]
 
 
@@ -106,31 +117,33 @@ def _read(line: str) -> list[NfsExport]:
     path, *clients = line.split() or [""]
     if not path.startswith("/") or path != posixpath.normpath(path) or path == "/":
         raise BadParameter(
-            "exports", f"{line!r} doesn't begin with the plain path of a directory other than /"
+            "exports", f"{line!r} must start with an absolute, normalized directory path other than /"
         )
     if not clients:
-        raise BadParameter("exports", f"{path} has no client: write for example {path} 10.0.0.0/16(rw)")
+        raise BadParameter("exports", f"{path} has no clients. Add one, for example: {path} 10.0.0.0/16(rw)")
     return [NfsExport(path, *_read_client(path, client)) for client in clients]
 
 
 def _read_client(path: str, text: str) -> tuple[str, str]:
-    found = _CLIENT.fullmatch(text)
-    if found is None:
-        raise BadParameter("exports", f"{text!r} is not a client: write for example 10.0.0.0/16(rw)")
-    name, options = found[1], [word for word in (found[2] or "").split(",") if word]
+    match = _CLIENT.fullmatch(text)
+    if match is None:
+        raise BadParameter("exports", f"{text!r} is not a valid client. Use the form 10.0.0.0/16(rw)")
+    name, options = match[1], [option for option in (match[2] or "").split(",") if option]
     if "async" in options:
-        raise BadParameter("exports", f"{path} with async would lose acknowledged writes; delete async")
+        raise BadParameter(
+            "exports", f"{path} has the option async, which can lose acknowledged writes. Remove it"
+        )
     if not {"subtree_check", "no_subtree_check"} & set(options):
         options.append("no_subtree_check")
-    if not any(word.startswith("fsid=") for word in options):
+    if not any(option.startswith("fsid=") for option in options):
         options.append(f"fsid={uuid.uuid5(uuid.NAMESPACE_URL, f'file://{path}')}")
     if name == _EVERYBODY:
         return name, ",".join(options)
     try:
         network = ip_network(name)
-    except ValueError as problem:
-        raise BadParameter("exports", f"{name} is not an address, a network or *: {problem}") from problem
-    # An address alone would be looked up in DNS: exportfs(8) wants its name.
+    except ValueError as error:
+        raise BadParameter("exports", f"{name} is not an address, a network or *: {error}") from error
+    # A single address is written as a network, because exportfs(8) would look up a bare address in DNS.
     return str(network), ",".join(options)
 
 
@@ -145,4 +158,4 @@ def _check(exports: list[NfsExport]) -> None:
         if (other := paths.setdefault(export.fsid, export.path)) != export.path:
             raise BadParameter("exports", f"{other} and {export.path} have the same fsid")
         if fsids.setdefault(export.path, export.fsid) != export.fsid:
-            raise BadParameter("exports", f"{export.path} has two fsids")
+            raise BadParameter("exports", f"{export.path} is exported with two different fsids")

@@ -1,10 +1,10 @@
-"""The kernel's NFS server and its two daemons: what of them is here, and each step of starting and ending it.
+"""Inspects, starts and stops the kernel's NFS server and its two daemons, nfsdcld and rpc.mountd.
 
 Invariants:
-- the agent's own process never reads below /proc/fs/nfsd, nor on the protected filesystem: both can hang,
-  so commands do, which are left behind;
-- a server counts as ours when its nfsdcld keeps its state where ours does, or when one of our exports is in
-  its list; any other server is left alone.
+- The agent's own process never reads from /proc/fs/nfsd or the protected filesystem, because both can hang.
+  Subprocesses do that instead, and can be abandoned if they hang.
+- A server belongs to this resource if its nfsdcld uses the resource's state directory, or if it has one of
+  the resource's exports. Any other server is left alone.
 """
 
 from __future__ import annotations
@@ -24,62 +24,63 @@ from recovery_kits.linux.processes import Process
 from recovery_kits.nfs.parameters import NfsExport, NfsParameters
 
 NFSD = "/proc/fs/nfsd"
-END_LIMIT_S = 5.0  # for a killed daemon to be gone
-# NFS 3 would need rpcbind, statd and lockd's state as well for locks that survive a failover. A client of 4.0
-# lost its lock in the lab at the second of two failovers.
+END_LIMIT_S = 5.0  # How long a killed daemon may take to exit.
+# For locks to survive a failover, NFS 3 would also need rpcbind, statd and lockd's state. In lab tests, an
+# NFS 4.0 client lost its lock in the second of two failovers.
 NOT_3 = ("--no-nfs-version", "3")
 ONLY_SESSIONS = (*NOT_3, "--no-nfs-version", "4.0")  # NFS 4.1 and later
-MOUNTD = ("rpc.mountd", "--no-nfs-version", "2", *NOT_3)  # else it would listen, and want rpcbind
-_PIPES = "/run/rpc_pipefs"  # where nobody has mounted it elsewhere
+# With NFS 2 or 3 enabled, rpc.mountd would listen on the network and need rpcbind.
+MOUNTD = ("rpc.mountd", "--no-nfs-version", "2", *NOT_3)
+_PIPES = "/run/rpc_pipefs"  # The mount point of rpc_pipefs, unless it is already mounted elsewhere.
 _HOST_NAME = 'printf %s "$0" >/proc/sys/kernel/hostname && exec "$@"'
-_LONGEST_NAME = 64  # of a UTS namespace, and so of a scope
+_LONGEST_NAME = 64  # The maximum length of a host name, which the kernel uses as the server scope.
 _EXPORTED = re.compile(r"(\S+)\s+(\S+)\(")  # a line of `exportfs -s`
 
 
 @dataclass(frozen=True)
 class ServerState:
-    """What there is of a server on this machine."""
+    """The observed state of the NFS server, its daemons and this resource's exports on this host."""
 
-    threads: int  # 0: no server runs
-    tracker: bool  # our nfsdcld is there
-    mountd: bool  # an rpc.mountd as we start it is there
-    missing: tuple[NfsExport, ...]  # of our exports
-    exported: bool  # at least one of them is there
+    threads: int  # The number of server threads, or 0 if no server is running.
+    tracker: bool  # This resource's nfsdcld, the client tracking daemon, is running.
+    mountd: bool  # An rpc.mountd with this kit's command line is running.
+    missing: tuple[NfsExport, ...]  # This resource's exports that are not exported.
+    exported: bool  # At least one of this resource's exports is exported.
 
     @property
     def ours(self) -> bool:
-        """Something of this resource is active."""
+        """Return whether this resource owns the NFS server: its nfsdcld or an export is active."""
         return self.tracker or self.exported
 
     @property
     def trouble(self) -> str:
-        """Why it doesn't serve as it should, or ""."""
+        """Return a description of the first missing component of the NFS server, or "" if none is missing."""
         if not self.threads:
-            return "no NFS server runs here"
+            return "the NFS server is not running"
         if not self.tracker:
-            return "nfsdcld doesn't run: clients would not get their locks back on another node"
+            return "nfsdcld is not running, so clients could not reclaim their locks after a failover"
         if not self.mountd:
-            return "rpc.mountd doesn't run"
+            return "rpc.mountd is not running"
         if self.missing:
-            return f"not exported: {', '.join(each.argument for each in self.missing)}"
+            return f"exports are missing: {', '.join(export.argument for export in self.missing)}"
         return ""
 
 
 class NfsServer:
-    """The one NFS server of this machine. Its steps raise CommandFailed and OSError."""
+    """Controls the host's single kernel NFS server. Its methods raise CommandFailed and OSError."""
 
     def __init__(self, parameters: NfsParameters, tools: Tools) -> None:
         self._parameters, self._run, self._log = parameters, tools.run, tools.log
         self._exports = parameters.each_export()
-        # Clients of NFS 4.1 take two servers for one exactly if they call themselves the same.
+        # NFS 4.1 clients treat two servers as the same one only if both report the same scope and owner.
         self._scope = f"{tools.tag}.{tools.site.cluster}"[:_LONGEST_NAME]
-        # One thread, so that what was cut short is over before the next action begins.
+        # With a single worker thread, the work of a cancelled action finishes before the next action's work.
         self._thread = ThreadPoolExecutor(1, "nfs")
 
     async def look(self) -> ServerState:
-        """What there is; changes nothing."""
+        """Return the current state of the NFS server, its daemons and the exports."""
         listed = set(_EXPORTED.findall(await self._run("exportfs", "-s")))
-        missing = tuple(each for each in self._exports if (each.path, each.client) not in listed)
+        missing = tuple(export for export in self._exports if (export.path, export.client) not in listed)
         return ServerState(
             threads=await self._threads(),
             tracker=await self._runs("nfsdcld", self._is_tracker),
@@ -89,16 +90,19 @@ class NfsServer:
         )
 
     def unmounted(self) -> str:
-        """A path of ours that lies on the root filesystem, since its own isn't mounted; or ""."""
+        """Return the first export or state path that is on the root filesystem, or "" if there is none.
+
+        Such a path means that the protected filesystem is not mounted.
+        """
         mounts = read_mounts()
-        for path in (str(self._parameters.state), *(each.path for each in self._exports)):
-            around = [mount.mount_point for mount in mounts if mount.covers(path)]
-            if max(around, key=len, default="/") == "/":
+        for path in (str(self._parameters.state), *(export.path for export in self._exports)):
+            mount_points = [mount.mount_point for mount in mounts if mount.covers(path)]
+            if max(mount_points, key=len, default="/") == "/":
                 return path
         return ""
 
     async def prepare(self) -> None:
-        """Have the kernel's part, and the directories: a filesystem that was just made has none."""
+        """Load the nfsd module, mount nfsd and rpc_pipefs, and create the state and export directories."""
         if _mount_of("nfsd") is None:
             await self._run("modprobe", "nfsd")
             if _mount_of("nfsd") is None:  # systemd may have mounted it at once
@@ -107,27 +111,34 @@ class NfsServer:
             await self._run("mkdir", "-p", _PIPES)
             await self._run("mount", "-t", "rpc_pipefs", "rpc_pipefs", _PIPES)
         await self._run("mkdir", "-p", "-m", "700", str(self._parameters.state))
-        await self._run("mkdir", "-p", *dict.fromkeys(each.path for each in self._exports))
+        await self._run("mkdir", "-p", *dict.fromkeys(export.path for export in self._exports))
 
     async def start_tracker(self) -> None:
-        """Start nfsdcld, which keeps on the protected filesystem what the server must know of its clients."""
+        """Start nfsdcld, which stores the NFS server's client records on the protected filesystem."""
         pipes = _mount_of("rpc_pipefs")
-        at = pipes.mount_point if pipes is not None else _PIPES
-        await self._run("nfsdcld", "-p", at, "-s", str(self._parameters.state), log=self._log)
+        mount_point = pipes.mount_point if pipes is not None else _PIPES
+        await self._run("nfsdcld", "-p", mount_point, "-s", str(self._parameters.state), log=self._log)
 
     async def start_mountd(self) -> None:
-        """Start rpc.mountd, which tells the kernel what is exported to whom."""
+        """Start rpc.mountd, which answers the kernel's queries about which client may access which export."""
         await self._run(*MOUNTD, log=self._log)
 
     async def export(self, exports: Sequence[NfsExport], *, alone: bool) -> None:
-        """Export these; `alone`: and nothing else that an earlier server has left in the list."""
+        """Add `exports` to the NFS server.
+
+        With `exclusive`, first remove all exports left by an earlier server.
+        """
         if alone:
             await self._run("exportfs", "-au")
-        for each in exports:
-            await self._run("exportfs", "-i", "-o", each.options, each.argument, log=self._log)
+        for export in exports:
+            await self._run("exportfs", "-i", "-o", export.options, export.argument, log=self._log)
 
     async def start_threads(self) -> bool:
-        """Start to serve, under a name that is the same on every node; whether the clients are tracked."""
+        """Start the NFS server threads, and return whether the kernel tracks clients through nfsdcld.
+
+        rpc.nfsd runs in a UTS namespace with a fixed host name, so that the server has the same identity on
+        every node.
+        """
         seconds = (self._parameters.lease_ms // 1_000, self._parameters.grace_ms // 1_000)
         times = ("--lease-time", str(seconds[0]), "--grace-time", str(seconds[1]))
         serve = ("rpc.nfsd", *ONLY_SESSIONS, *times, str(self._parameters.threads))
@@ -135,18 +146,24 @@ class NfsServer:
         return _is_tracking()
 
     async def stop_threads(self) -> None:
-        """End every connection and all that the server holds; over when this returns."""
+        """Stop the NFS server threads.
+
+        On return, all connections are closed and the server's state is released.
+        """
         if _mount_of("nfsd") is not None:
             await self._run("rpc.nfsd", "0", log=self._log)
 
     async def unexport(self) -> None:
-        """Export nothing, and let the kernel forget what it holds of the filesystem for that."""
+        """Remove all exports and flush the kernel's export cache, which keeps the filesystem busy."""
         await self._run("exportfs", "-au", log=self._log)
         if _mount_of("nfsd") is not None:
             await self._run("exportfs", "-f", log=self._log)
 
     async def end_daemons(self) -> None:
-        """End both, nfsdcld last: by it a server is known as ours."""
+        """Kill rpc.mountd and then nfsdcld.
+
+        The order matters, because nfsdcld identifies the server as belonging to this resource.
+        """
         await self._in_thread(partial(processes.end, "rpc.mountd", _is_mountd, END_LIMIT_S))
         await self._in_thread(partial(processes.end, "nfsdcld", self._is_tracker, END_LIMIT_S))
 
@@ -171,14 +188,17 @@ def _is_mountd(process: Process) -> bool:
 
 
 def _is_tracking() -> bool:
-    """The kernel makes a pipe when it begins to serve, and takes it away when nfsdcld doesn't open it."""
+    """Return whether the kernel tracks NFS clients through nfsdcld.
+
+    The kernel creates the pipe nfsd/cld when the server starts, and removes it if nfsdcld does not open it.
+    """
     pipes = _mount_of("rpc_pipefs")
     return pipes is not None and Path(pipes.mount_point, "nfsd/cld").exists()
 
 
 def _mount_of(type_: str) -> Mount | None:
-    """Where a filesystem of the kernel's is mounted that there is only one of."""
+    """Return the mount of a singleton kernel filesystem, such as nfsd, or None if it is not mounted."""
     return next((mount for mount in read_mounts() if mount.type == type_), None)
 
 
-CANT_LOOK = (CommandFailed, OSError, ValueError)  # what `look` raises
+CANT_LOOK = (CommandFailed, OSError, ValueError)  # The exceptions that `NfsServer.inspect` raises.

@@ -1,4 +1,4 @@
-"""What would keep an NFS server from being started here, or start another one behind the agent's back."""
+"""Finds host problems for the `nfs` kit: missing prerequisites, or a competing NFS server."""
 
 from __future__ import annotations
 
@@ -11,30 +11,40 @@ _UNIT = "nfs-server.service"
 
 
 async def findings(server: NfsServer, run: Run) -> list[Finding]:
-    """Look at the programs, the kernel's module, systemd's unit, and what runs."""
+    """Check the NFS programs, kernel module and systemd unit, and look for another NFS server."""
     missing = [name for name in _PROGRAMS if find_program(name) is None]
     if missing:
         return [
-            Finding(f"there is no {', '.join(missing)}", "install nfs-kernel-server (nfs-utils elsewhere)")
+            Finding(
+                f"required programs are not installed: {', '.join(missing)}",
+                "install nfs-kernel-server (Debian, Ubuntu) or nfs-utils",
+            )
         ]
-    found = []
+    results = []
     try:
         await run("modprobe", "--dry-run", "nfsd")
-    except CommandFailed as problem:
-        found.append(Finding(f"the kernel has no module nfsd: {problem}", "install this kernel's modules"))
+    except CommandFailed as error:
+        results.append(
+            Finding(f"the nfsd kernel module is unavailable: {error}", "install this kernel's modules")
+        )
     if await _starts_by_itself(run):
-        found.append(Finding(f"{_UNIT} starts automatically at boot", f"systemctl disable --now {_UNIT}"))
+        results.append(Finding(f"{_UNIT} starts automatically at boot", f"systemctl disable --now {_UNIT}"))
     try:
-        standing = await server.look()
-    except CANT_LOOK as problem:
-        return [*found, Finding(f"the NFS server can't be checked: {problem}", "see `exportfs -s`")]
-    if standing.threads and not standing.ours:
-        found.append(Finding("another NFS server runs here", f"systemctl disable --now {_UNIT}"))
-    return found
+        state = await server.look()
+    except CANT_LOOK as error:
+        return [
+            *results,
+            Finding(f"cannot check the NFS server: {error}", "check the output of `exportfs -s`"),
+        ]
+    if state.threads and not state.ours:
+        results.append(
+            Finding("another NFS server is running on this node", f"systemctl disable --now {_UNIT}")
+        )
+    return results
 
 
 async def _starts_by_itself(run: Run) -> bool:
     try:
         return (await run("systemctl", "is-enabled", "--", _UNIT)).strip().startswith("enabled")
-    except (CommandFailed, FileNotFoundError):  # it is disabled or masked, or systemd isn't there
+    except (CommandFailed, FileNotFoundError):  # The unit is disabled or masked, or the host has no systemd.
         return False

@@ -1,1 +1,1 @@
-"""Network block devices: the kernel's, what is said on the wire, and the server of a leg."""
+"""The NBD (network block device) protocol, the client handshake, and control of the kernel's NBD devices."""

@@ -1,13 +1,16 @@
-"""The kernel's nbd devices: give one a negotiated socket, give it another, take it away, hear of its death.
+"""Connects, reconnects and disconnects the kernel's NBD devices over netlink, and reports dead connections.
 
-Needs root (CAP_SYS_ADMIN, in the initial user namespace), Linux 5.14 or newer, and the nbd module
-loaded (with nbds_max=0: devices are made as they are needed). Facts the kernel's interface has:
-- every device gets an identifier, by which an agent that restarted finds it again: `find`;
-- a new socket is taken only once the kernel knows that the old one is dead: `DeadLinks` tells;
-- `connected` says that the device is set up or held open, also when its socket is dead;
-- a device that is held open (by md) keeps its identifier after `disconnect`, until it is let go.
+This needs root (CAP_SYS_ADMIN in the initial user namespace), Linux 5.14 or newer, and the nbd module. The
+module is loaded with nbds_max=0, so that devices are created on demand.
 
-All requests are made in threads, because one that hangs in the kernel holds up the others.
+The kernel's interface has these properties:
+- Every device gets an identifier, by which a restarted agent finds the device again (`find`).
+- The kernel accepts a new socket only after it has noticed that the old one is dead (`DeadLinkListener`).
+- `is_connected` is true while the device is configured or held open, even if its socket is dead.
+- A device that md holds open keeps its identifier after `disconnect`, until md closes it.
+
+Every netlink request runs in a worker thread, because a request that hangs in the kernel blocks the others.
+
 Source: include/uapi/linux/nbd-netlink.h, drivers/block/nbd.c.
 """
 
@@ -53,75 +56,90 @@ async def connect(
     block_bytes: int = 512,
     limit_s: float = 10.0,
 ) -> int:
-    """Make a device of a socket from `Session.detach`; its index. The caller closes the socket.
+    """Create an NBD device from a socket that `Session.detach` returned, and return the device's index.
 
-    A request unanswered after `request_timeout_s` makes the link dead, requests then wait for another
-    socket for `dead_connection_timeout_s` before they fail. Without an index a free device is taken.
-    Raises NbdError; out of time, the device may yet come: `find` it.
+    If a request gets no reply within `request_timeout_s`, the kernel marks the connection as dead. Requests
+    then wait up to `dead_connection_timeout_s` for a new socket before they fail. Without an `index`, the
+    kernel picks a free device. The caller closes the socket.
+
+    Raises NbdError. After a timeout the device may still appear, so look for it with `find`.
     """
-    assert request_timeout_s > 0, "without it a dead link is noticed after a minute or never"
-    asked = b"" if index is None else u32(_INDEX, index)
-    asked += u64(_SIZE_BYTES, size_bytes) + u64(_BLOCK_SIZE_BYTES, block_bytes)
-    asked += u64(_TIMEOUT_S, request_timeout_s) + u64(_DEAD_TIMEOUT_S, dead_connection_timeout_s)
-    asked += u64(_SERVER_FLAGS, flags & _USED_FLAGS) + _identified(identifier)
-    what = f"nbd {identifier}: connect"
-    answers, _ = await _within(limit_s, what, lambda: _with_socket(_CONNECT, asked, sock))
-    return genetlink.as_u32(answers[0].attributes[_INDEX])
+    assert request_timeout_s > 0, "without a timeout, the kernel detects a dead link after a minute or never"
+    payload = b"" if index is None else u32(_INDEX, index)
+    payload += u64(_SIZE_BYTES, size_bytes) + u64(_BLOCK_SIZE_BYTES, block_bytes)
+    payload += u64(_TIMEOUT_S, request_timeout_s) + u64(_DEAD_TIMEOUT_S, dead_connection_timeout_s)
+    payload += u64(_SERVER_FLAGS, flags & _USED_FLAGS) + _identified(identifier)
+    subject = f"nbd {identifier}: connect"
+    replies, _ = await _within(limit_s, subject, lambda: _with_socket(_CONNECT, payload, sock))
+    return genetlink.as_u32(replies[0].attributes[_INDEX])
 
 
 async def reconfigure(index: int, sock: socket.socket, *, identifier: str, limit_s: float = 10.0) -> None:
-    """Give a device whose link is dead another socket; waiting requests go on. The caller closes it.
+    """Replace the dead socket of an NBD device, so that its waiting requests continue.
 
-    Raises NbdError, with EALREADY when the kernel doesn't know yet that the old link is dead.
+    The caller closes `sock`. Raises NbdError, with EALREADY if the kernel has not yet noticed that the old
+    connection is dead.
     """
-    what = f"nbd{index}: reconfigure"
-    asked = u32(_INDEX, index) + _identified(identifier)
-    _, taken = await _within(limit_s, what, lambda: _with_socket(_RECONFIGURE, asked, sock))
-    if not taken:
-        raise NbdError(what, "the kernel doesn't take the link for dead yet", errno.EALREADY)
+    subject = f"nbd{index}: reconfigure"
+    payload = u32(_INDEX, index) + _identified(identifier)
+    _, accepted = await _within(limit_s, subject, lambda: _with_socket(_RECONFIGURE, payload, sock))
+    if not accepted:
+        raise NbdError(subject, "the kernel does not consider the old connection dead yet", errno.EALREADY)
 
 
 async def disconnect(index: int, *, limit_s: float = 30.0) -> None:
-    """Take the link away; requests that wait fail. Nothing to take away is success. Raises NbdError."""
-    what = f"nbd{index}: disconnect"
-    await _within(limit_s, what, lambda: _ask(_DISCONNECT, u32(_INDEX, index)))
+    """Disconnect an NBD device, which fails its waiting requests.
+
+    The call also succeeds if the device is not connected. Raises NbdError.
+    """
+    subject = f"nbd{index}: disconnect"
+    await _within(limit_s, subject, lambda: _ask(_DISCONNECT, u32(_INDEX, index)))
 
 
 async def connected(index: int, *, limit_s: float = 10.0) -> bool | None:
-    """Whether the device is set up (its link may be dead) or held open; None: no such device."""
-    what = f"nbd{index}: status"
-    (answer,) = await _within(limit_s, what, lambda: _ask(_STATUS, u32(_INDEX, index)))
-    for _, device in attributes(answer.attributes.get(_DEVICES, b"")):
+    """Return whether an NBD device is configured or held open, or None if the device does not exist.
+
+    A configured device counts as connected even if its socket is dead.
+    """
+    subject = f"nbd{index}: status"
+    (reply,) = await _within(limit_s, subject, lambda: _ask(_STATUS, u32(_INDEX, index)))
+    for _, device in attributes(reply.attributes.get(_DEVICES, b"")):
         return dict(attributes(device))[_DEVICE_CONNECTED] != b"\0"
     return None
 
 
 def find(identifier: str) -> int | None:
-    """The index of the device that was connected with this identifier. Raises NbdError if there are two."""
-    found = [
+    """Return the index of the NBD device that has this identifier, or None if there is none.
+
+    Raises NbdError if several devices have the identifier.
+    """
+    indexes = [
         int(device.name.removeprefix("nbd"))
         for device in entries(_BLOCK_DEVICES, "nbd*")
         if _first_line(device / "backend") == identifier
     ]
-    if len(found) > 1:
-        raise NbdError(f"nbd {identifier}", f"several devices are connected to it: {sorted(found)}")
-    return found[0] if found else None
+    if len(indexes) > 1:
+        raise NbdError(f"nbd {identifier}", f"several devices have this identifier: {sorted(indexes)}")
+    return indexes[0] if indexes else None
 
 
 def identifiers() -> list[str]:
-    """Those of all devices that have one."""
-    return [found for device in entries(_BLOCK_DEVICES, "nbd*") if (found := _first_line(device / "backend"))]
+    """Return the identifiers of all NBD devices that have one."""
+    return [name for device in entries(_BLOCK_DEVICES, "nbd*") if (name := _first_line(device / "backend"))]
 
 
 class DeadLinks:
-    """Tells which devices' links die, from `listen` on. A context manager; `next` is for one task."""
+    """A subscription to the kernel's events about NBD devices whose connection has died.
+
+    Create it with `listen` and use it as a context manager. Only one task may call `next`.
+    """
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock, self._heard = sock, list[int]()
 
     @classmethod
     async def listen(cls, *, limit_s: float = 10.0) -> DeadLinks:
-        """Begin to listen. Raises NbdError."""
+        """Subscribe to the kernel's events about dead NBD connections. Raises NbdError."""
 
         def subscribe() -> socket.socket:
             return genetlink.listener(genetlink.family(_FAMILY), _EVENTS)
@@ -137,9 +155,10 @@ class DeadLinks:
         self._sock.close()
 
     async def next(self) -> int:
-        """The index of the next device whose link is dead; waits as long as it takes.
+        """Wait, without a timeout, until an NBD connection dies, and return the index of its device.
 
-        Raises NbdError with ENOBUFS when the kernel had to drop some: any link may be dead then.
+        Raises NbdError with ENOBUFS if the kernel had to drop events. Any connection may be dead in that
+        case.
         """
         while not self._heard:
             try:
@@ -153,12 +172,12 @@ class DeadLinks:
 
 
 async def _within(limit_s: float, what: str, request: Callable[[], T]) -> T:
-    """Make a request in a thread; it isn't waited for any longer than this."""
+    """Run a blocking netlink request in a worker thread. Raises NbdError on failure or after `timeout_s`."""
     try:
         async with asyncio.timeout(limit_s):
             return await asyncio.to_thread(request)
     except TimeoutError:
-        raise NbdError(what, f"the kernel hasn't done it within {limit_s:g} s", errno.ETIMEDOUT) from None
+        raise NbdError(what, f"the kernel did not respond within {limit_s:g} s", errno.ETIMEDOUT) from None
     except OSError as error:
         raise _error(what, error) from error
 
@@ -168,15 +187,18 @@ def _ask(command: int, payload: bytes) -> list[Message]:
 
 
 def _with_socket(command: int, payload: bytes, sock: socket.socket) -> tuple[list[Message], bool]:
-    """The answers, and whether the kernel took the socket: it sets the limit for sending on those it takes.
+    """Send a command that passes `sock` to the kernel.
 
-    The socket is this thread's own meanwhile: its number would be another file's if the caller gave up.
+    Return the replies and whether the kernel took the socket. The kernel sets a send timeout (SO_SNDTIMEO) on
+    each socket that it takes, which reveals the outcome. The thread works on a duplicate of the socket,
+    because a caller that times out closes the original, whose descriptor number could then be reused for
+    another file.
     """
-    with sock.dup() as own:
-        given = nested(_SOCKETS, nested(_SOCKET, u32(_SOCKET_FD, own.fileno())))
-        answers = _ask(command, payload + given)
-        taken = any(own.getsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _TIMEVAL_BYTES))
-    return answers, taken
+    with sock.dup() as duplicate:
+        sockets = nested(_SOCKETS, nested(_SOCKET, u32(_SOCKET_FD, duplicate.fileno())))
+        replies = _ask(command, payload + sockets)
+        accepted = any(duplicate.getsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _TIMEVAL_BYTES))
+    return replies, accepted
 
 
 def _identified(identifier: str) -> bytes:
@@ -186,12 +208,12 @@ def _identified(identifier: str) -> bytes:
 def _first_line(file: Path) -> str | None:
     try:
         return file.read_text().rstrip("\n")
-    except OSError:  # just disconnected
+    except OSError:  # The device has just been disconnected.
         return None
 
 
 def _error(what: str, error: OSError) -> NbdError:
     number = error.errno or 0
     if number == errno.ENOENT:
-        return NbdError(what, "the kernel has no nbd: load its module (modprobe nbd nbds_max=0)", number)
+        return NbdError(what, "the nbd kernel module is not loaded. Run `modprobe nbd nbds_max=0`", number)
     return NbdError(what, error.strerror or os.strerror(number), number)

@@ -1,6 +1,7 @@
-"""Generic netlink, as much of it as nbd needs: one request, its answers, and groups of events.
+"""A minimal generic netlink client for the kernel's NBD driver: commands, replies and multicast events.
 
-Everything here blocks until the kernel has done what was asked: call it in a thread.
+A command blocks until the kernel has executed it, so send commands from a worker thread.
+
 Source: include/uapi/linux/genetlink.h; Documentation/userspace-api/netlink/intro.rst.
 """
 
@@ -42,7 +43,7 @@ __all__ = [
     "u64",
 ]
 
-_GENERIC = 16  # the netlink protocol
+_GENERIC = 16  # The netlink protocol number, NETLINK_GENERIC.
 _CONTROL_FAMILY, _GET_FAMILY = 16, 3
 _FAMILY_ID, _FAMILY_NAME, _FAMILY_GROUPS = 1, 2, 7
 _GROUP_NAME, _GROUP_ID = 1, 2
@@ -53,7 +54,7 @@ _U16 = struct.Struct("=H")
 
 @dataclass(frozen=True)
 class Family:
-    """A family of commands, and its groups of events by name."""
+    """A generic netlink family: its id, and the ids of its multicast groups by name."""
 
     number: int
     groups: dict[str, int]
@@ -61,42 +62,48 @@ class Family:
 
 @dataclass(frozen=True)
 class Message:
-    """An answer or an event: its command and its attributes by kind."""
+    """A generic netlink reply or event: its command, and its attributes by type."""
 
     command: int
     attributes: dict[int, bytes]
 
 
 def family(name: str) -> Family:
-    """Look a family up; raises FileNotFoundError when the kernel hasn't it (its module isn't loaded)."""
-    asked = attribute(_FAMILY_NAME, name.encode() + b"\0")
-    (found,) = ask(Family(_CONTROL_FAMILY, {}), _GET_FAMILY, asked)
-    groups = [dict(attributes(each)) for _, each in attributes(found.attributes.get(_FAMILY_GROUPS, b""))]
-    (number,) = _U16.unpack(found.attributes[_FAMILY_ID])
-    return Family(number, {text(each[_GROUP_NAME]): as_u32(each[_GROUP_ID]) for each in groups})
+    """Look up a generic netlink family by name.
+
+    Raises FileNotFoundError if the kernel does not have the family, because its module is not loaded.
+    """
+    payload = attribute(_FAMILY_NAME, name.encode() + b"\0")
+    (reply,) = ask(Family(_CONTROL_FAMILY, {}), _GET_FAMILY, payload)
+    groups = [dict(attributes(group)) for _, group in attributes(reply.attributes.get(_FAMILY_GROUPS, b""))]
+    (number,) = _U16.unpack(reply.attributes[_FAMILY_ID])
+    return Family(number, {text(group[_GROUP_NAME]): as_u32(group[_GROUP_ID]) for group in groups})
 
 
 def ask(of: Family, command: int, payload: bytes) -> list[Message]:
-    """Have the kernel do a command; its answers. Raises OSError with the kernel's errno."""
-    answers = request(_GENERIC, of.number, ACKNOWLEDGE, _HEADER.pack(command, 1, 0) + payload)
-    return [message(each.content) for each in answers]
+    """Send a generic netlink command and return the replies. Raises OSError with the kernel's errno."""
+    replies = request(_GENERIC, of.number, ACKNOWLEDGE, _HEADER.pack(command, 1, 0) + payload)
+    return [message(reply.content) for reply in replies]
 
 
 def listener(of: Family, group: str) -> socket.socket:
-    """A non-blocking socket that gets a group's events from now on; `events` takes them apart."""
+    """Return a non-blocking socket that is subscribed to a multicast group.
+
+    Use `parse_events` to decode its data.
+    """
     if group not in of.groups:
-        raise OSError(errno.ENOENT, f"the kernel has no group of events {group}")
+        raise OSError(errno.ENOENT, f"the kernel has no netlink multicast group {group}")
     sock = open_socket(_GENERIC, [of.groups[group]])
     sock.setblocking(False)
     return sock
 
 
 def events(data: bytes) -> list[Message]:
-    """What one `recv` of a listener brought."""
-    return [message(each.content) for each in messages(data)]
+    """Parse the events that one `recv` on a subscribed netlink socket returned."""
+    return [message(event.content) for event in messages(data)]
 
 
 def message(content: bytes) -> Message:
-    """Take a message apart; of attributes of one kind the last one counts."""
+    """Parse a generic netlink message. If an attribute type occurs several times, the last value wins."""
     command, _, _ = _HEADER.unpack_from(content)
     return Message(command, dict(attributes(content[_HEADER.size :])))

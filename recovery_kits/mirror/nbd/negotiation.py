@@ -1,7 +1,11 @@
-"""An NBD session as a client: agrees on an export, reads from it, hands its socket to the kernel.
+"""An NBD client that negotiates an export, reads from it, and then hands its socket to the kernel.
 
-The kernel can't negotiate, and a leg's superblock and bitmap are wanted before the kernel gets the leg.
-Invariant: every length is checked before it is used, and what a server may say has a bound.
+The kernel's NBD client cannot perform the handshake. The source also has to read a leg's md superblock and
+bitmap before the kernel gets the leg.
+
+Invariants:
+- Every length that the server sends is checked before it is used.
+- The number and the size of the server's replies are bounded.
 """
 
 from __future__ import annotations
@@ -17,15 +21,15 @@ from recovery_kits.mirror.nbd import protocol
 from recovery_kits.mirror.nbd.protocol import Flag, NbdError
 from recovery_kits.mirror.nbd.wire import Wire, dialling, end_soon
 
-_OPTION_ANSWERS = 32  # to one option; servers send about three
-_ANSWER_BYTES = 4_096  # of one of them; the longest is a text
-_READ_BYTES = 1 << 20  # in one request; servers take at least 32 MiB
-_SHOWN = 200  # characters of a server's text
+_OPTION_ANSWERS = 32  # The most replies to one option. Servers send about three.
+_ANSWER_BYTES = 4_096  # The largest option reply. The longest ones carry a text.
+_READ_BYTES = 1 << 20  # The largest read request. Servers accept at least 32 MiB.
+_SHOWN = 200  # Longer error texts from a server are truncated to this many characters.
 
 
 @dataclass(frozen=True)
 class ExportInfo:
-    """An export as its server tells it."""
+    """The properties of an NBD export, as its server reports them in the handshake."""
 
     size_bytes: int
     flags: Flag
@@ -36,20 +40,24 @@ class ExportInfo:
 async def negotiate(
     address: str, port: int, export: str, *, limit_s: float, local: str | None = None
 ) -> Session:
-    """Agree with the server at this IP address on an export; from the address `local`, if given.
+    """Connect to the NBD server at an IP address without TLS, and negotiate a session for `export`.
 
-    Raises NbdError, at the latest after `limit_s` seconds; each later read has that long, too.
+    `local` is the source address to bind to, if any. Raises NbdError after `timeout_s` at the latest. The
+    same timeout applies to each later read.
     """
     wire = dialling(address, port, export, limit_s)
     async with wire.step():
         await wire.connect(address, port, local)
         await greet(wire)
-        found = await agree(wire, export)
-    return Session(wire, found)
+        info = await agree(wire, export)
+    return Session(wire, info)
 
 
 class Session:
-    """An export that was agreed on: `size_bytes` long, of the server's `flags`; `async with` closes it."""
+    """An NBD client connection whose handshake is complete. Leaving `async with` closes the connection.
+
+    The attributes `size_bytes`, `flags`, `description` and `sector_bytes` are those of `ExportInfo`.
+    """
 
     def __init__(self, wire: Wire, found: ExportInfo) -> None:
         self._wire, self.size_bytes, self.flags = wire, found.size_bytes, found.flags
@@ -65,30 +73,32 @@ class Session:
         self.close()
 
     async def read(self, offset: int, length: int) -> bytes:
-        """`length` bytes from `offset`, all within the export; one read at a time.
+        """Read `length` bytes at `offset`.
 
-        Raises NbdError, and then the session is closed.
+        The range must lie within the export, and reads must not overlap in time. On failure, close the
+        session and raise NbdError.
         """
         assert 0 <= offset <= offset + length <= self.size_bytes, (offset, length, self.size_bytes)
-        found = bytearray()
+        data = bytearray()
         async with self._wire.step():
-            while len(found) < length:
-                found += await self._piece(offset + len(found), min(length - len(found), _READ_BYTES))
-        return bytes(found)
+            while len(data) < length:
+                data += await self._piece(offset + len(data), min(length - len(data), _READ_BYTES))
+        return bytes(data)
 
     async def rewrite(self, offset: int, length: int) -> None:
-        """Write what is there already: returns when the disk has taken it.
+        """Read a range and write the same data back, to test that the server's disk accepts writes.
 
-        Raises NbdError, and then the session is closed.
+        Return when the server has acknowledged the write. On failure, close the session and raise NbdError.
         """
-        found = await self.read(offset, length)
+        data = await self.read(offset, length)
         async with self._wire.step():
-            await self._ask(protocol.WRITE, offset, length, found)
+            await self._ask(protocol.WRITE, offset, length, data)
 
     def detach(self, *, user_timeout_ms: int) -> socket.socket:
-        """The socket, blocking, ready for the kernel; the session is over, the caller closes the socket.
+        """End the session and return its socket in blocking mode, ready for the kernel.
 
-        A TCP connection ends soon after its peer's death (`wire.end_soon`); a relay sees to its own.
+        The caller closes the socket. A TCP socket is configured to fail soon after the peer dies
+        (`wire.enable_fast_failure`). A Unix socket leads to a relay, which configures its own TCP connection.
         """
         sock = self._wire.release()
         if sock.family != socket.AF_UNIX:
@@ -97,7 +107,7 @@ class Session:
         return sock
 
     def close(self) -> None:
-        """Leave; again is fine."""
+        """Send NBD_CMD_DISC and close the connection. Calling this again has no effect."""
         self._wire.close(protocol.REQUEST.pack(protocol.REQUEST_MAGIC, 0, protocol.DISCONNECT, 0, 0, 0))
 
     async def _piece(self, offset: int, length: int) -> bytes:
@@ -105,90 +115,96 @@ class Session:
         return await self._wire.exactly(length)
 
     async def _ask(self, command: int, offset: int, length: int, data: bytes = b"") -> None:
-        """Returns when the server says that it is done."""
+        """Send one NBD request and wait for its reply header.
+
+        Raises NbdError if the server reports an error.
+        """
         wire, self._cookie = self._wire, self._cookie + 1
         await wire.send(
             protocol.REQUEST.pack(protocol.REQUEST_MAGIC, 0, command, self._cookie, offset, length) + data
         )
         magic, errno, cookie = protocol.REPLY.unpack(await wire.exactly(protocol.REPLY.size))
         if (magic, cookie) != (protocol.REPLY_MAGIC, self._cookie):
-            raise wire.error("the server sent something else than the answer to a request")
-        if errno:  # the protocol's numbers are Linux's
-            what = "write" if command == protocol.WRITE else "read"
-            reason = f"can't {what} {length} bytes from {offset}: {os.strerror(errno)}"
+            raise wire.error("the server sent an invalid reply to a request")
+        if errno:  # NBD uses the error numbers of Linux.
+            action = "write" if command == protocol.WRITE else "read"
+            reason = f"cannot {action} {length} bytes at offset {offset}: {os.strerror(errno)}"
             raise NbdError(wire.subject, reason, errno)
 
 
 async def greet(line: Wire) -> None:
-    """Take the server's greeting and answer it."""
+    """Read and validate the NBD server's greeting, and reply with the client flags."""
     magic, option_magic, flags = protocol.GREETING.unpack(await line.exactly(protocol.GREETING.size))
     if (magic, option_magic) != (protocol.MAGIC, protocol.OPTION_MAGIC):
-        raise line.error("this is no NBD server of the newstyle protocol")
+        raise line.error("the peer is not an NBD server that uses the newstyle protocol")
     if not flags & protocol.FIXED_NEWSTYLE:
         raise line.error("the NBD server is too old for fixed newstyle negotiation")
     await line.send(protocol.CLIENT_FLAGS.pack(protocol.FIXED_NEWSTYLE))
 
 
 async def ask_for_tls(line: Wire) -> None:
-    """Have the server expect a TLS handshake next; what follows is the same inside."""
+    """Send NBD_OPT_STARTTLS.
+
+    The caller then performs the TLS handshake and continues to negotiate inside TLS.
+    """
     await line.send(protocol.OPTION.pack(protocol.OPTION_MAGIC, protocol.OPTION_START_TLS, 0))
     kind, _ = await _answer(line, protocol.OPTION_START_TLS)
     if kind != protocol.ACK:
-        remedy = "`kage mirror encrypt` turns it on; the first release needs `tls = true`"
-        raise line.error(f"the server has no TLS: {remedy}")
+        remedy = "Run `kage mirror encrypt`, or set `tls = true` if that node runs the first release"
+        raise line.error(f"the disk server does not offer TLS. {remedy}")
 
 
 async def agree(line: Wire, name: str) -> ExportInfo:
-    """Agree on an export; the next thing on the line is a request.
+    """Select the export `name` with NBD_OPT_GO, which ends the handshake, and return the export's properties.
 
-    Raises NbdError; its errno is ENOKEY where the server wants TLS first.
+    Raises NbdError, with ENOKEY if the server requires TLS first.
     """
     export = name.encode()
     assert len(export) <= protocol.MAX_NAME_BYTES, name
-    wanted = struct.pack(">HHH", 2, protocol.INFO_DESCRIPTION, protocol.INFO_REPLICA)
-    asked = struct.pack(">I", len(export)) + export + wanted
-    await line.send(protocol.OPTION.pack(protocol.OPTION_MAGIC, protocol.OPTION_GO, len(asked)) + asked)
-    found: ExportInfo | None = None
+    info_requests = struct.pack(">HHH", 2, protocol.INFO_DESCRIPTION, protocol.INFO_REPLICA)
+    payload = struct.pack(">I", len(export)) + export + info_requests
+    await line.send(protocol.OPTION.pack(protocol.OPTION_MAGIC, protocol.OPTION_GO, len(payload)) + payload)
+    info: ExportInfo | None = None
     description, sector_bytes = "", None
     for _ in range(_OPTION_ANSWERS):
-        kind, answer = await _answer(line, protocol.OPTION_GO)
+        kind, reply = await _answer(line, protocol.OPTION_GO)
         if kind == protocol.ACK:
-            if found is None:
-                raise line.error("the server agreed without saying the export's size")
-            return replace(found, description=description, sector_bytes=sector_bytes)
+            if info is None:
+                raise line.error("the server accepted the export without reporting its size")
+            return replace(info, description=description, sector_bytes=sector_bytes)
         if kind == protocol.ERROR_TLS_REQUIRED:
-            why = "the server wants TLS: `tls` differs between the nodes' configurations"
-            raise NbdError(line.subject, why, errno.ENOKEY)
+            reason = "the disk server requires TLS. Check that `tls` is the same in all nodes' configurations"
+            raise NbdError(line.subject, reason, errno.ENOKEY)
         if kind & protocol.ERROR:
-            said = answer.decode(errors="replace")[:_SHOWN]
-            raise line.error(f"the server refused: {said!r} ({kind & ~protocol.ERROR})")
-        if kind == protocol.INFO and len(answer) >= protocol.INFO_TYPE.size:
-            (about,) = protocol.INFO_TYPE.unpack_from(answer)
-            if about == protocol.INFO_EXPORT:
-                found = _export(line, answer)
-            elif about == protocol.INFO_DESCRIPTION:
-                description = answer[protocol.INFO_TYPE.size :].decode(errors="replace")
-            elif about == protocol.INFO_REPLICA and len(answer) >= protocol.REPLICA.size:
-                _, sector_bytes = protocol.REPLICA.unpack_from(answer)
-    raise line.error(f"the server gave {_OPTION_ANSWERS} answers and didn't come to an end")
+            text = reply.decode(errors="replace")[:_SHOWN]
+            raise line.error(f"the server refused the export: {text!r} (NBD error {kind & ~protocol.ERROR})")
+        if kind == protocol.INFO and len(reply) >= protocol.INFO_TYPE.size:
+            (info_type,) = protocol.INFO_TYPE.unpack_from(reply)
+            if info_type == protocol.INFO_EXPORT:
+                info = _export(line, reply)
+            elif info_type == protocol.INFO_DESCRIPTION:
+                description = reply[protocol.INFO_TYPE.size :].decode(errors="replace")
+            elif info_type == protocol.INFO_REPLICA and len(reply) >= protocol.REPLICA.size:
+                _, sector_bytes = protocol.REPLICA.unpack_from(reply)
+    raise line.error(f"the server sent {_OPTION_ANSWERS} replies without completing the handshake")
 
 
 async def _answer(line: Wire, asked: int) -> tuple[int, bytes]:
-    """The type and the data of one answer to an option."""
+    """Read one reply to the handshake option `expected_option`, and return its type and data."""
     magic, option, kind, length = protocol.OPTION_REPLY.unpack(await line.exactly(protocol.OPTION_REPLY.size))
     if (magic, option) != (protocol.OPTION_REPLY_MAGIC, asked):
-        raise line.error("the server sent something else than the answer to an option")
+        raise line.error("the server sent an invalid reply to a handshake option")
     if length > _ANSWER_BYTES:
-        raise line.error(f"the server's answer is {length} bytes long; {_ANSWER_BYTES} are the most")
+        raise line.error(f"the server's handshake reply has {length} bytes; the maximum is {_ANSWER_BYTES}")
     return kind, await line.exactly(length)
 
 
 def _export(line: Wire, answer: bytes) -> ExportInfo:
     if len(answer) != protocol.EXPORT.size:
         raise line.error(
-            f"the server describes the export in {len(answer)} bytes instead of {protocol.EXPORT.size}"
+            f"the server's export information has {len(answer)} bytes instead of {protocol.EXPORT.size}"
         )
     _, size_bytes, flags = protocol.EXPORT.unpack(answer)
     if size_bytes >= 1 << 63:
-        raise line.error(f"the server says that the export has {size_bytes} bytes")
+        raise line.error(f"the server reports an invalid export size of {size_bytes} bytes")
     return ExportInfo(size_bytes, Flag(flags))

@@ -40,20 +40,21 @@ MAX_REQUEST_BYTES = 32 << 20
 
 
 class Flag(IntFlag):
-    """What a server says of an export (the protocol's transmission flags); others are kept as they are."""
+    """The NBD transmission flags with which a server describes an export. Unknown bits are preserved."""
 
     HAS_FLAGS = 1 << 0
     READ_ONLY = 1 << 1
-    FLUSH = 1 << 2  # NBD_CMD_FLUSH makes durable whatever was answered before
-    FUA = 1 << 3  # a write may ask to be durable when it is answered
+    FLUSH = 1 << 2  # NBD_CMD_FLUSH makes all previously acknowledged writes durable.
+    FUA = 1 << 3  # A write can request that it is durable before it is acknowledged.
     TRIM = 1 << 5
-    MULTI_CONNECTION = 1 << 8  # what one connection flushes is durable for all of them
+    MULTI_CONNECTION = 1 << 8  # A flush on one connection applies to the writes of all connections.
 
 
 class NbdError(Exception):
-    """Something about a network block device failed. Reads `10.0.3.4:10809/dir1: no answer within 5 s`.
+    """A failure of an NBD device, connection or server.
 
-    `errno` is the system's, 0 where there is none.
+    The message has the form `SUBJECT: REASON`, such as `10.0.3.4:10809/dir1: no response within 5 s`. `errno`
+    is the system's error number, or 0 if there is none.
     """
 
     def __init__(self, subject: str, reason: str, errno: int = 0) -> None:

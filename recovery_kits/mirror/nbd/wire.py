@@ -1,8 +1,8 @@
-"""A connection to an NBD server on which each step is bounded in time.
+"""An unbuffered asyncio wrapper for the socket of an NBD connection, with timeouts and optional TLS.
 
 Invariants:
-- a step that fails closes the connection: what comes next would be taken for something else;
-- nothing beyond what was asked for is read, so whoever gets the socket finds a message's start.
+- A step that fails closes the connection, because the rest of the stream would be misinterpreted.
+- No more bytes are read than the caller requested, so the socket can be handed over at a message boundary.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ T = TypeVar("T")
 
 
 class Wire:
-    """One stream socket; `subject` is what its errors are about, `limit_s` what each step has."""
+    """An unbuffered, asynchronous stream socket for NBD.
+
+    `subject` names the connection in error messages. `timeout_s` is the timeout of each `step` block.
+    """
 
     def __init__(self, sock: socket.socket, subject: str, limit_s: float) -> None:
         self._sock: socket.socket | None = sock
@@ -32,21 +35,25 @@ class Wire:
 
     @asynccontextmanager
     async def step(self) -> AsyncIterator[None]:
-        """Bound what is done inside; whatever goes wrong closes the connection, an OSError is an NbdError."""
+        """Apply the timeout to the enclosed I/O, and close the connection if the block raises any exception.
+
+        An OSError or a timeout is converted to NbdError.
+        """
         try:
             async with asyncio.timeout(self._limit_s):
                 yield
         except OSError as error:
             self.close()
-            within = f"no answer within {self._limit_s:g} s"
-            reason = os.strerror(error.errno) if error.errno else within  # asyncio has its own words
+            timed_out = f"no response within {self._limit_s:g} s"
+            # asyncio replaces the system's error text, so the text is looked up by errno.
+            reason = os.strerror(error.errno) if error.errno else timed_out
             raise NbdError(self.subject, reason, error.errno or 0) from error
         except BaseException:
             self.close()
             raise
 
     async def connect(self, address: str, port: int, local: str | None) -> None:
-        """Connect a TCP socket, from the address `local` if there is one."""
+        """Connect the TCP socket, binding it to the source address `local` if that is given."""
         sock = self._open()
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if local is not None:
@@ -54,29 +61,36 @@ class Wire:
         await asyncio.get_running_loop().sock_connect(sock, (address, port))
 
     async def secure(self, context: ssl.SSLContext, *, as_server: bool = False) -> None:
-        """Go on inside TLS. No name is told or checked: whoever has the cluster's key is believed."""
+        """Perform a TLS handshake and continue the connection inside TLS.
+
+        No host name is sent or verified: any peer with a certificate derived from the cluster key is trusted.
+        """
         sock = context.wrap_socket(self._open(), server_side=as_server, do_handshake_on_connect=False)
         self._sock = sock
         await self._do(sock.do_handshake, writes=False)
 
     async def send(self, message: bytes) -> None:
-        """Send all of it; one at a time."""
-        sock, left = self._open(), memoryview(message)
-        while left:
-            left = left[await self._do(sock.send, left, writes=True) :]
+        """Send the whole message. Only one task may send at a time."""
+        sock, remaining = self._open(), memoryview(message)
+        while remaining:
+            remaining = remaining[await self._do(sock.send, remaining, writes=True) :]
 
     async def exactly(self, length: int) -> bytes:
-        """The next `length` bytes."""
-        sock, found = self._open(), bytearray(length)
-        missing = memoryview(found)
+        """Read exactly `length` bytes. Raises NbdError if the peer closes the connection first."""
+        sock, data = self._open(), bytearray(length)
+        missing = memoryview(data)
         while missing:
             if not (count := await self._do(sock.recv_into, missing, writes=False)):
                 raise self.error("the server closed the connection")
             missing = missing[count:]
-        return bytes(found)
+        return bytes(data)
 
     async def _do(self, act: Callable[..., T], *what: object, writes: bool) -> T:
-        """What comes of it, as soon as the socket is ready for it; inside TLS it may say itself for what."""
+        """Call a non-blocking socket operation until it succeeds, waiting for readiness between attempts.
+
+        `writes` selects whether to wait until the socket is writable or readable. TLS can ask for the
+        opposite.
+        """
         while True:
             try:
                 return act(*what)
@@ -89,36 +103,42 @@ class Wire:
             await self._ready(writes=writes)
 
     async def _ready(self, *, writes: bool) -> None:
-        loop, number, ready = asyncio.get_running_loop(), self._open().fileno(), asyncio.Event()
+        loop, descriptor, ready = asyncio.get_running_loop(), self._open().fileno(), asyncio.Event()
         add, remove = (
             (loop.add_writer, loop.remove_writer) if writes else (loop.add_reader, loop.remove_reader)
         )
-        add(number, ready.set)
+        add(descriptor, ready.set)
         try:
             await ready.wait()
         finally:
-            remove(number)
+            remove(descriptor)
 
     async def line(self, limit_bytes: int) -> bytes:
-        """What comes before the next newline, at most `limit_bytes`."""
-        found = bytearray()
+        """Read a line of at most `max_bytes` and return it without the newline.
+
+        Raises NbdError if it is longer.
+        """
+        data = bytearray()
         while (byte := await self.exactly(1)) != b"\n":
-            if len(found) == limit_bytes:
-                raise self.error(f"a line of more than {limit_bytes} bytes")
-            found += byte
-        return bytes(found)
+            if len(data) == limit_bytes:
+                raise self.error(f"received a line that is longer than {limit_bytes} bytes")
+            data += byte
+        return bytes(data)
 
     def error(self, reason: str) -> NbdError:
-        """An error about this connection."""
+        """Return an NbdError whose subject is this connection."""
         return NbdError(self.subject, reason)
 
     def release(self) -> socket.socket:
-        """Give the socket away."""
+        """Return the socket and transfer its ownership to the caller. This object is unusable afterwards."""
         sock, self._sock = self._open(), None
         return sock
 
     def close(self, goodbye: bytes = b"") -> None:
-        """Close, after a message that needn't arrive; again is fine."""
+        """Send `final_message` on a best-effort basis and close the socket.
+
+        Calling this again has no effect.
+        """
         if self._sock is None:
             return
         sock = self.release()
@@ -136,19 +156,19 @@ class Wire:
 
 
 def dialling(address: str, port: int, export: str, limit_s: float) -> Wire:
-    """A wire that isn't connected yet, to this IP address."""
+    """Return an unconnected `Wire` with a TCP socket of the right family for the IP address `address`."""
     family = socket.AF_INET6 if ip_address(address).version == 6 else socket.AF_INET
-    at = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
-    return Wire(socket.socket(family, socket.SOCK_STREAM), f"{at}/{export}", limit_s)
+    endpoint = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+    return Wire(socket.socket(family, socket.SOCK_STREAM), f"{endpoint}/{export}", limit_s)
 
 
 def end_soon(sock: socket.socket, user_timeout_ms: int) -> None:
-    """Have a TCP connection whose peer is dead end by itself, and leave nothing behind when it is closed.
+    """Configure a TCP socket to fail soon after its peer dies, and to discard unsent data when it is closed.
 
-    What was sent and isn't acknowledged after `user_timeout_ms` ends it (tcp(7), TCP_USER_TIMEOUT), and so
-    does silence while nothing is sent. When its last user closes it, nothing that is still queued is sent
-    any more (SO_LINGER): unanswered requests are repeated on the next connection, and late first copies
-    must not overwrite what was written after them.
+    The connection fails when sent data or keepalive probes stay unacknowledged for `user_timeout_ms`
+    (TCP_USER_TIMEOUT in tcp(7)). The last close resets the connection (SO_LINGER with a zero timeout). The
+    kernel resends pending NBD requests on the next connection, so a late original must not arrive and
+    overwrite newer data.
     """
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, user_timeout_ms)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

@@ -1,7 +1,11 @@
-"""A process between the kernel's network block device and a target's server: for TLS, and to be behind.
+"""The relay: a process on the source between the kernel's NBD client and a target's disk server.
 
-One relay is one connection: it ends with either side of it, and never makes another one. So whoever holds
-the other side sees the same as if the network had failed, and decides. It decides nothing itself.
-The standard library alone is needed here, and all of it is loaded at the start: an agent that is being
-replaced takes nothing away from it.
+The relay encrypts the connection with TLS. In async mode it also acknowledges writes before the target has
+them.
+
+A relay serves exactly one connection. It exits when either side closes, and it never reconnects. The other
+side therefore sees an ordinary network failure, and the agent decides how to recover.
+
+The relay needs no third-party packages and imports everything at startup, so a package upgrade does not
+affect a running relay.
 """

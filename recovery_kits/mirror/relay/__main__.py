@@ -1,6 +1,8 @@
-"""`python -I -S …/relay SOCKET NAME`: connects to the agent's socket, ends there, and goes on by itself.
+"""The relay's entry point: `python -I -S …/relay SOCKET NAME`.
 
-What takes long to load comes after that. sys.path[0] is this directory; modules are named from further up.
+The program connects to the agent's Unix socket and forks. The parent exits at once, and the child performs
+the slow imports and runs the relay. Python sets sys.path[0] to this directory, so the child replaces that
+entry with the directory that contains `recovery_kits`.
 """
 
 import os

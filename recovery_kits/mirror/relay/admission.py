@@ -1,8 +1,9 @@
-"""Admission control for async mode: limits the backlog to what the target can write in time.
+"""Admission control for async mode: limits the backlog to the amount that the target can write in time.
 
-Once the oldest write exceeds `lag_within`, all writes wait. After a burst that the target needs long to
-absorb, that wait looks like a hung target, which is dropped, and a full copy to it would never finish. The
-relay therefore measures the target and accepts only what the target can write in half of `lag_within`.
+Once the oldest unconfirmed write is older than `max_lag_time`, all writes wait. After a burst that the target
+needs a long time to absorb, that wait looks like a hung target. The source would drop the target, and a full
+resync to it would never finish. The relay therefore measures the target's speed and accepts only as much as
+the target can write in half of `max_lag_time`.
 
 A target can be limited by its throughput, its IOPS or the latency of a barrier, so each has its own rate.
 """
@@ -12,13 +13,16 @@ from __future__ import annotations
 from recovery_kits.mirror.relay.backlog import Bound, Load
 
 _MIN_HORIZON_MS = 500
-_SAMPLE_MS = 250  # of time in which the target has work
+_SAMPLE_MS = 250  # The length of one speed sample. Only time in which the target has work counts.
 _SATURATED_MS = 500  # a write that waited this long was queued behind others
 _MIN_RATES = (2_000.0, 0.1, 0.02)  # per millisecond: 2 MB/s, 100 writes/s and 20 barriers/s
 
 
 class Admission:
-    """The estimated speed of one connection's target. `Backlog` enforces the configured bound itself."""
+    """Estimates the write speed of an async target, and decides whether its backlog may grow.
+
+    `Backlog` separately enforces the configured lag limit.
+    """
 
     def __init__(self, bound: Bound) -> None:
         self._horizon_ms = max(bound.within_ms // 2, _MIN_HORIZON_MS)
@@ -27,15 +31,16 @@ class Admission:
         self._confirmed_at_ms = 0
 
     def admits(self, backlog: Load) -> bool:
-        """Return whether the target can write this backlog in time."""
+        """Return whether the target, at its estimated speed, can write `backlog` within the time horizon."""
         return all(
             amount <= rate * self._horizon_ms for amount, rate in zip(backlog, self._rates, strict=True)
         )
 
     def record(self, confirmed: Load, waited_ms: int, now_ms: int) -> None:
-        """Learn from writes that the target has confirmed, the oldest of them after `waited_ms`.
+        """Update the speed estimate with newly confirmed writes, the oldest of which waited for `waited_ms`.
 
-        A target that keeps up shows a lower bound of its speed, so only a saturated one lowers the rates.
+        A target that keeps up reveals only a lower bound of its speed, so the estimate is lowered only when
+        the target is saturated.
         """
         self._sample = self._sample.plus(confirmed)
         self._sample_ms += min(waited_ms, now_ms - self._confirmed_at_ms)

@@ -1,10 +1,13 @@
-"""What the kernel was told is written and the target hasn't confirmed yet: in order, bounded, and on record.
+"""The backlog of an async relay: writes acknowledged to the kernel but not yet durable on the target.
 
-Keeps:
-- nothing is accepted beyond the bound: bytes, and how long the oldest of them has been waiting;
-- it is on record before it is accepted, and off the record when the target has made it durable. The record
-  is memory of a file below /run: it outlives a killed relay. Where a relay has ended, whatever isn't on its
-  record has reached the target's disk.
+The regions that these writes touch are marked in a write record, a memory-mapped file under /run that
+survives if the relay is killed.
+
+Invariants:
+- No write is accepted beyond the lag limit, which bounds the backlog's size and the age of its oldest write.
+- A write is marked in the record before it is acknowledged, and is cleared only when it is durable on the
+  target. After a relay has exited, every acknowledged write outside the marked regions is on the target's
+  disk.
 """
 
 from __future__ import annotations
@@ -20,13 +23,13 @@ from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import NamedTuple
 
-_REGION = struct.Struct("=Q")  # bytes of a region; the file begins with it
+_REGION = struct.Struct("=Q")  # The header of a write record: the size of one region in bytes.
 _LEAST_REGION_BYTES, _MOST_REGIONS = 1 << 16, 1 << 20
 
 
 @dataclass(frozen=True)
 class Bound:
-    """How far a target may be behind."""
+    """The maximum replication lag of an async target: the backlog's size, and the age of its oldest write."""
 
     most_bytes: int
     within_ms: int
@@ -34,7 +37,7 @@ class Bound:
 
 @dataclass(frozen=True)
 class Accepted:
-    """One write."""
+    """A write that the relay has accepted from the kernel and that the target has not yet confirmed."""
 
     offset: int
     length: int
@@ -43,14 +46,14 @@ class Accepted:
 
 
 class Load(NamedTuple):
-    """An amount of work for the target."""
+    """An amount of write work for the target, in bytes, write requests and flush barriers."""
 
     size_bytes: int = 0
     writes: int = 0
     barriers: int = 0
 
     def plus(self, other: Load, sign: int = 1) -> Load:
-        """Add another amount, or subtract it with a sign of -1."""
+        """Return the sum of this load and `other`, or their difference if `sign` is -1."""
         return Load(
             self.size_bytes + sign * other.size_bytes,
             self.writes + sign * other.writes,
@@ -60,44 +63,56 @@ class Load(NamedTuple):
 
 @dataclass(frozen=True)
 class LagReport:
-    """What the agent may know of it."""
+    """The replication lag that an async relay reports to the agent through a JSON file.
 
-    at_ms: int  # of CLOCK_MONOTONIC
+    A relay can outlive an upgrade of the agent, so the fields must not be renamed.
+    """
+
+    at_ms: int  # The time of the report, on CLOCK_MONOTONIC.
     lag_bytes: int
-    lag_ms: int  # for how long the oldest has been waiting
-    drained: bool = False  # the relay has ended, and the target has everything
+    lag_ms: int  # The age of the oldest unconfirmed write.
+    drained: bool = False  # The relay has finished, and the target has confirmed every write.
 
     def write(self, path: Path) -> None:
-        """All of it or nothing; raises OSError. Not by `replace_file`: this mustn't wait for a disk."""
+        """Replace the report file atomically. Raises OSError.
+
+        This does not use `replace_file`, which syncs to disk, because the relay must not block on a disk.
+        """
         new = path.with_suffix(".new")
         new.write_text(json.dumps(asdict(self)))
         new.replace(path)
 
     @classmethod
     def read(cls, path: Path) -> LagReport | None:
-        """None: there is none that can be read. A later version's relay may say more."""
+        """Read a report file, or return None if it is missing or invalid.
+
+        Unknown fields, which a relay of a later release may write, are ignored.
+        """
         try:
-            said = json.loads(path.read_text())
-            return cls(**{each.name: said[each.name] for each in fields(cls) if each.name in said})
+            values = json.loads(path.read_text())
+            return cls(**{field.name: values[field.name] for field in fields(cls) if field.name in values})
         except (OSError, ValueError, TypeError):
             return None
 
 
 def clock_ms() -> int:
-    """Milliseconds of CLOCK_MONOTONIC."""
+    """Return the time of CLOCK_MONOTONIC in milliseconds."""
     return time.monotonic_ns() // 1_000_000
 
 
 class WriteRecord:
-    """Regions of the leg with outstanding writes: one byte each in a file, and a count here."""
+    """A memory-mapped file that marks the regions of a leg that have unconfirmed writes.
+
+    The file has one byte per region. The number of unconfirmed writes in each region is kept in memory.
+    """
 
     def __init__(self, path: Path, size_bytes: int) -> None:
-        """A new one; raises OSError."""
+        """Create an empty, locked write record at `path` for a leg of `size_bytes`. Raises OSError."""
         self._region_bytes = max(_LEAST_REGION_BYTES, -(-size_bytes // _MOST_REGIONS))
         self._counts = dict[int, int]()
         new = path.with_suffix(".new")
         with new.open("w+b") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)  # as long as the map is there: it holds the file, too
+            fcntl.flock(file, fcntl.LOCK_EX)  # The mapping keeps the file open, and so holds the lock.
             file.write(_REGION.pack(self._region_bytes))
             file.truncate(_REGION.size + -(-size_bytes // self._region_bytes))
             file.flush()
@@ -105,13 +120,13 @@ class WriteRecord:
         new.replace(path)
 
     def add(self, write: Accepted) -> None:
-        """It is outstanding."""
+        """Mark the regions that `write` touches as having an unconfirmed write."""
         for region in self._regions(write):
             self._counts[region] = self._counts.get(region, 0) + 1
             self._map[_REGION.size + region] = 1
 
     def drop(self, write: Accepted) -> None:
-        """It isn't any more."""
+        """Remove a confirmed write, and clear each of its regions that has no other unconfirmed write."""
         for region in self._regions(write):
             self._counts[region] -= 1
             if not self._counts[region]:
@@ -124,16 +139,22 @@ class WriteRecord:
 
 
 def recorded(path: Path) -> Iterator[tuple[int, int]]:
-    """The first and the last byte of each region on a record that was left behind; raises OSError."""
+    """Yield the first and last byte offset of each marked region in a relay's write record.
+
+    Raises OSError.
+    """
     with path.open("rb") as file:
         (region_bytes,) = _REGION.unpack(file.read(_REGION.size))
         marks = file.read()
-    for region in (at for at, mark in enumerate(marks) if mark):
+    for region in (index for index, mark in enumerate(marks) if mark):
         yield region * region_bytes, (region + 1) * region_bytes - 1
 
 
 def is_kept(path: Path) -> bool:
-    """Whether the relay that keeps this record lives; raises OSError."""
+    """Return whether the relay that owns this write record is running, by testing its lock.
+
+    Raises OSError.
+    """
     with path.open("rb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -143,7 +164,7 @@ def is_kept(path: Path) -> bool:
 
 
 class Backlog:
-    """The outstanding writes of one connection."""
+    """The FIFO queue of one connection's writes that are acknowledged but not yet durable on the target."""
 
     def __init__(self, bound: Bound, record: WriteRecord) -> None:
         self._bound, self._record = bound, record
@@ -152,11 +173,14 @@ class Backlog:
 
     @property
     def bytes(self) -> int:
-        """The total length of the writes."""
+        """Return the total size of the unconfirmed writes."""
         return self.load.size_bytes
 
     def has_room(self, length: int, now_ms: int) -> bool:
-        """Whether so much more may be answered now; a write that is larger than the bound goes alone."""
+        """Return whether a write of `length` bytes can be accepted without exceeding the lag limit.
+
+        An empty backlog accepts any write, so that a write larger than the limit can proceed on its own.
+        """
         if not self._writes:
             return True
         return (
@@ -164,14 +188,14 @@ class Backlog:
         )
 
     def accept(self, offset: int, length: int, now_ms: int, *, after_flush: bool = False) -> None:
-        """Add a write before it is acknowledged."""
+        """Add a write to the backlog and the write record. Call this before acknowledging the write."""
         write = Accepted(offset, length, now_ms, after_flush)
         self._record.add(write)
         self._writes.append(write)
         self.load = self.load.plus(Load(length, 1, after_flush))
 
     def confirm(self, count: int) -> Load:
-        """Remove the oldest `count` writes, which are durable on the target, and return their amount."""
+        """Remove the oldest `count` writes, now durable on the target, and return their total load."""
         size_bytes = barriers = 0
         for _ in range(count):
             write = self._writes.popleft()
@@ -183,5 +207,5 @@ class Backlog:
         return confirmed
 
     def oldest_ms(self, now_ms: int) -> int:
-        """For how long the oldest has been waiting; 0: none is."""
+        """Return the age of the oldest unconfirmed write, or 0 if the backlog is empty."""
         return now_ms - self._writes[0].at_ms if self._writes else 0

@@ -1,4 +1,4 @@
-"""The relay's connection to the target's server: agreed on, and inside TLS if so ordered."""
+"""Connects a relay to the target's disk server and negotiates the export, over TLS if configured."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from recovery_kits.mirror.relay.handshake import RelayCredentials, RelayOrder
 
 
 async def dial(order: RelayOrder) -> tuple[Wire, ExportInfo]:
-    """Connect, and agree on the export. Raises NbdError."""
+    """Connect to the disk server, start TLS if there are credentials, and select the export.
+
+    Raises NbdError.
+    """
     wire = dialling(order.address, order.port, order.export, order.limit_s)
     try:
         async with wire.step():
@@ -21,23 +24,23 @@ async def dial(order: RelayOrder) -> tuple[Wire, ExportInfo]:
             if order.credentials is not None:
                 await ask_for_tls(wire)
                 await wire.secure(trust(order.credentials))
-            found = await agree(wire, order.export)
+            info = await agree(wire, order.export)
     except NbdError as error:
-        if isinstance(error.__cause__, ssl.SSLError):  # its numbers aren't the system's
-            raise NbdError(wire.subject, f"TLS: {_reason(error.__cause__)}") from error
+        if isinstance(error.__cause__, ssl.SSLError):  # The errno of an SSLError is not a system errno.
+            raise NbdError(wire.subject, f"TLS error: {_reason(error.__cause__)}") from error
         raise
     sock = wire.release()
     end_soon(sock, order.user_timeout_ms)
-    return Wire(sock, wire.subject, order.limit_s), found
+    return Wire(sock, wire.subject, order.limit_s), info
 
 
 def trust(credentials: RelayCredentials, *, serves: bool = False) -> ssl.SSLContext:
-    """For a client that shows and trusts these, or for its server."""
+    """Create a mutual TLS 1.3 context from `credentials`, for a client or, with `as_server`, for a server."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if serves else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname, context.verify_mode = False, ssl.CERT_REQUIRED
     context.load_verify_locations(cadata=credentials.trusted)
-    # OpenSSL reads keys from files alone: this one is in memory, and nobody else's.
+    # OpenSSL loads keys only from files. A memfd keeps the key in memory and private to this process.
     descriptor = os.memfd_create("credentials")
     try:
         os.write(descriptor, (credentials.certificate + credentials.private_key).encode())
@@ -48,6 +51,6 @@ def trust(credentials: RelayCredentials, *, serves: bool = False) -> ssl.SSLCont
 
 
 def _reason(error: ssl.SSLError) -> str:
-    """Such as "certificate verify failed"."""
-    said = (error.reason or str(error)).lower().replace("_", " ")
-    return f"{said}: do all nodes have the same cluster key?"
+    """Return a readable cause of a TLS error, such as "certificate verify failed", with advice."""
+    cause = (error.reason or str(error)).lower().replace("_", " ")
+    return f"{cause}. Check that all nodes have the same cluster key"

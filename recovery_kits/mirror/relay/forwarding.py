@@ -1,7 +1,7 @@
-"""Carries bytes between two connections, either of which may be inside TLS.
+"""Forwards bytes in both directions between two sockets, either of which may use TLS.
 
-One thread, and the sockets themselves: asyncio's streams copy each byte several times and take two to three
-times as long, and every write to the mirror waits for that.
+One thread polls the sockets directly. asyncio's streams copy each byte several times and take two to three
+times as long, and that delay would be added to every write to the mirror.
 """
 
 from __future__ import annotations
@@ -10,25 +10,26 @@ import select
 import socket
 import ssl
 
-_RECORD_BYTES = 1 << 14  # of TLS, the most; where less is asked for, `poll` doesn't see what is left of it
+# The maximum size of a TLS record. A smaller read would leave data in the TLS layer, invisible to `poll`.
+_RECORD_BYTES = 1 << 14
 _ROOM_BYTES = 4 * _RECORD_BYTES
-_OVER = select.POLLHUP | select.POLLERR  # it tells that of a connection in any case
+_OVER = select.POLLHUP | select.POLLERR  # `poll` reports these events even if they were not requested.
 
 
 def carry(near: socket.socket, far: socket.socket) -> socket.socket:
-    """Both ways, as bytes come, until a connection ends or fails: that one."""
+    """Forward bytes in both directions until a connection closes or fails, and return that socket."""
     for sock in (near, far):
         sock.setblocking(False)
-    ways = _Way(near, far), _Way(far, near)
+    directions = _Way(near, far), _Way(far, near)
     try:
         while True:
-            _wait({near: 0, far: 0}, *(way.go_on() for way in ways))
-    except _Ended as end:
-        return end.sock
+            _wait({near: 0, far: 0}, *(direction.go_on() for direction in directions))
+    except _Ended as closed:
+        return closed.sock
 
 
 class _Ended(Exception):
-    """A connection has."""
+    """Raised to stop forwarding when the connection of `sock` has closed or failed."""
 
     def __init__(self, sock: socket.socket) -> None:
         super().__init__()
@@ -36,15 +37,18 @@ class _Ended(Exception):
 
 
 class _Way:
-    """One direction."""
+    """One direction of forwarding, from a source socket through a buffer to a sink socket."""
 
     def __init__(self, source: socket.socket, sink: socket.socket) -> None:
         self._source, self._sink = source, sink
         self._room = memoryview(bytearray(_ROOM_BYTES))
-        self._held = self._room[:0]  # the sink hasn't taken it yet
+        self._held = self._room[:0]  # Data that has been received but not yet sent to the sink.
 
     def go_on(self) -> tuple[socket.socket, int]:
-        """One piece further if it can be: the other way has its turn, too. What has to be waited for then."""
+        """Forward at most one buffer without blocking, and return the socket and event to poll next.
+
+        The limit of one buffer keeps this direction from starving the other one.
+        """
         sock = self._sink if self._held else self._source
         try:
             if not self._held:
@@ -63,31 +67,39 @@ class _Way:
         return self._source, select.POLLIN
 
     def _take(self) -> int:
-        """As much as has come, and there is room for; an end or an error is met again where something has."""
+        """Fill the buffer with the data that is available on the source, and return the number of bytes.
+
+        If an error or the end of the stream follows some data, return the data. The next call then sees the
+        condition again.
+        """
         count = 0
         while _ROOM_BYTES - count >= _RECORD_BYTES:
             try:
-                piece = self._source.recv_into(self._room[count:])
+                received = self._source.recv_into(self._room[count:])
             except OSError:
                 if count:
                     break
                 raise
-            if not piece and not count:
+            if not received and not count:
                 raise _Ended(self._source)
-            if not piece:
+            if not received:
                 break
-            count += piece
+            count += received
         return count
 
 
 def _wait(events: dict[socket.socket, int], *waits: tuple[socket.socket, int]) -> None:
-    """For one of these, or the end of a connection that nobody reads from: what it still has goes nowhere."""
+    """Block until one of the `waits`, each a socket and a poll event, is ready.
+
+    Raises `_ConnectionClosedError` if a socket that is not being read has hung up or failed. Its unread data
+    is discarded.
+    """
     poll = select.poll()
     for sock, event in waits:
         events[sock] |= event
     for sock, wanted in events.items():
         poll.register(sock, wanted)
-    seen = dict(poll.poll())
+    ready = dict(poll.poll())
     for sock, wanted in events.items():
-        if seen.get(sock.fileno(), 0) & _OVER and not wanted & select.POLLIN:
+        if ready.get(sock.fileno(), 0) & _OVER and not wanted & select.POLLIN:
             raise _Ended(sock)

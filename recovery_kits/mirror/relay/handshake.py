@@ -1,6 +1,8 @@
-"""What a relay is told, and what it answers: a line of JSON each, before the first request.
+"""The startup handshake between the agent and a relay: one JSON line each way, before the first NBD request.
 
-The order goes through a socket that only its two ends have: there is a private key in it.
+The agent sends a `RelaySettings`, and the relay replies with the export's properties or an error. The
+settings contain a private key, so they are sent over a private Unix socket. The agent and the relay can be of
+different releases, so the JSON keys must not change.
 """
 
 from __future__ import annotations
@@ -18,11 +20,14 @@ LINE_BYTES = 65_536
 
 @dataclass(frozen=True)
 class RelayCredentials:
-    """What one end of a connection shows and trusts, in PEM. Whoever has it leaves no core dump."""
+    """The TLS certificate, private key and trusted certificates of one end of a mirror connection, in PEM.
+
+    Creating an instance disables core dumps of the process, to protect the key.
+    """
 
     certificate: str
     private_key: str = field(repr=False)
-    trusted: str  # certificates, one after the other
+    trusted: str  # The concatenated certificates that this end trusts.
 
     def __post_init__(self) -> None:
         keep_from_dumps()
@@ -30,7 +35,11 @@ class RelayCredentials:
 
 @dataclass(frozen=True)
 class Behindhand:
-    """How far the target may be behind, and where that is told: `record` and `report` in a directory."""
+    """The relay's settings for async mode: the target's maximum lag, and where to record the lag.
+
+    `most_bytes` limits the size of the backlog, and `within_ms` the age of its oldest write. The relay writes
+    the files `record` and `report` in `directory`.
+    """
 
     most_bytes: int
     within_ms: int
@@ -39,46 +48,51 @@ class Behindhand:
 
 @dataclass(frozen=True, kw_only=True)
 class RelayOrder:
-    """Where to connect to, and how."""
+    """The settings that the agent sends to a new relay: which disk server to connect to, and how."""
 
     address: str
     port: int
     export: str
-    local: str | None  # the address to connect from
-    limit_s: float  # for each step until the export is agreed on
-    user_timeout_ms: int  # see wire.end_soon
-    credentials: RelayCredentials | None  # None: without TLS
-    behind: Behindhand | None  # None: bytes are carried as they come
+    local: str | None  # The source address to bind to, if any.
+    limit_s: float  # The timeout for connecting and negotiating the export.
+    user_timeout_ms: int  # The TCP user timeout; see `wire.enable_fast_failure`.
+    credentials: RelayCredentials | None  # None disables TLS.
+    behind: Behindhand | None  # None in sync mode, where the relay forwards bytes unchanged.
 
     def line(self) -> bytes:
-        """For the relay."""
+        """Serialize the settings as the JSON line that the agent sends to the relay."""
         return json.dumps(asdict(self)).encode() + b"\n"
 
     @classmethod
     def of(cls, line: bytes) -> RelayOrder:
-        """As it was told."""
-        told = json.loads(line)
-        shown, behind = told.pop("credentials"), told.pop("behind")
+        """Parse the JSON line of settings that the relay has received from the agent."""
+        values = json.loads(line)
+        credentials, behind = values.pop("credentials"), values.pop("behind")
         return cls(
-            **told,
-            credentials=None if shown is None else RelayCredentials(**shown),
+            **values,
+            credentials=None if credentials is None else RelayCredentials(**credentials),
             behind=None if behind is None else Behindhand(**behind),
         )
 
 
 def answer(found: ExportInfo | NbdError) -> bytes:
-    """What has come of it."""
-    told: dict[str, Any]
+    """Encode the relay's reply to the agent as a JSON line: the export's properties, or an error."""
+    values: dict[str, Any]
     if isinstance(found, NbdError):
-        told = {"subject": found.subject, "reason": found.reason, "errno": found.errno}
+        values = {"subject": found.subject, "reason": found.reason, "errno": found.errno}
     else:
-        told = asdict(found)
-    return json.dumps(told).encode() + b"\n"
+        values = asdict(found)
+    return json.dumps(values).encode() + b"\n"
 
 
 def answered(line: bytes) -> ExportInfo:
-    """The same at the other end; raises NbdError."""
-    told = json.loads(line)
-    if "reason" in told:
-        raise NbdError(told["subject"], told["reason"], told["errno"])
-    return ExportInfo(told["size_bytes"], Flag(told["flags"]), told["description"], told.get("sector_bytes"))
+    """Decode the relay's reply into the export's properties.
+
+    Raises NbdError if the relay reported an error.
+    """
+    values = json.loads(line)
+    if "reason" in values:
+        raise NbdError(values["subject"], values["reason"], values["errno"])
+    return ExportInfo(
+        values["size_bytes"], Flag(values["flags"]), values["description"], values.get("sector_bytes")
+    )

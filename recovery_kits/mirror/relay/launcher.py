@@ -1,10 +1,10 @@
-"""Starts relays (see `recovery_kits.mirror.relay`): a session whose other end is a process of its own.
+"""Starts relay processes and opens NBD sessions through them (see `recovery_kits.mirror.relay`).
 
-Keeps:
-- a relay lives as long as the socket that it was started for, whoever holds it: this agent at first, then
-  the kernel. So none is left behind, and an agent that restarts has nothing to look for;
-- one is kept ready where the mirror is in service: a connection that died must be replaced before writes have
-  waited too long, and to load an interpreter and TLS takes seconds on a busy machine.
+Invariants:
+- A relay lives as long as its Unix socket is open, first in the agent and then in the kernel. No relay is
+  orphaned, and a restarted agent does not have to find any.
+- The source keeps one spare relay running. A dead connection must be replaced before writes have waited too
+  long, and loading Python and TLS can take seconds on a busy host.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from recovery_kits.mirror.relay.handshake import (
 )
 
 _PROGRAM = Path(relay.__file__).parent
-_START_S = 30.0  # for an interpreter; it takes a tenth of a second
-_PAUSE_S = 5.0  # before another spare one: the one that was taken connects first
+_START_S = 30.0  # Starting the interpreter normally takes a tenth of a second.
+_PAUSE_S = 5.0  # The delay before the next spare starts, so that the relay just taken can connect first.
 
 
 class Relays:
-    """What starts the relays of one mirror; `credentials` are asked for at each connection."""
+    """Starts the relay processes of one mirror, and keeps a spare relay ready."""
 
     def __init__(
         self,
@@ -47,18 +47,21 @@ class Relays:
         *,
         only_tls: Callable[[], bool] = lambda: True,
     ) -> None:
-        """`directory`: in memory (/run); `bound`: how many bytes and milliseconds a target may be behind.
+        """Create the launcher. `directory` holds the relays' sockets and must be on a tmpfs (/run).
 
-        `only_tls`: whether nothing is said to a target without.
+        `credentials` is called for each TLS connection. `bound` is the maximum lag of an async target in
+        bytes and milliseconds. `requires_tls` returns whether cleartext connections to a target are
+        forbidden.
         """
         self._bound, self.only_tls = bound, only_tls
-        self._directory = directory / ".relay"  # no mirror's: their names begin with a letter or digit
+        # No mirror has this name: theirs start with a letter or digit.
+        self._directory = directory / ".relay"
         self._run, self._credentials = run, credentials
-        self._spare: socket.socket | None = None  # of a relay that waits for its order
+        self._spare: socket.socket | None = None  # The socket of a relay that awaits its settings.
         self._taken, self._starting = asyncio.Event(), asyncio.Lock()
 
     async def keep_ready(self, export: str, log: Callable[[str], None]) -> None:
-        """Until cancelled: have a relay loaded for whoever opens the next session."""
+        """Keep a spare relay running for the next call of `open`, until the task is cancelled."""
         try:
             while True:
                 try:
@@ -66,15 +69,15 @@ class Relays:
                         self._spare = await self._start(export)
                         self._taken.clear()
                     await self._taken.wait()
-                except NbdError as trouble:
-                    log(f"no relay is ready: {trouble}")
+                except NbdError as error:
+                    log(f"cannot start a spare relay: {error}")
                 await asyncio.sleep(_PAUSE_S)
         finally:
             if spare := self._take():
                 spare.close()
 
     def _take(self) -> socket.socket | None:
-        """The one that is ready."""
+        """Take the spare relay's socket, or return None if there is no spare, and wake up `keep_ready`."""
         taken, self._spare = self._spare, None
         self._taken.set()
         return taken
@@ -91,13 +94,14 @@ class Relays:
         behind: Path | None = None,
         by_tls: bool = True,
     ) -> Session:
-        """As `negotiate`, by way of a relay; with a directory `behind` one that answers before it sends.
+        """Open an NBD session with a disk server through a relay process.
 
-        `by_tls`: if there are credentials.
+        If `async_directory` is given, the relay acknowledges writes before it sends them, and records its
+        backlog in that directory. The connection uses TLS if `use_tls` is set and credentials are available.
 
-        Raises NbdError, after `limit_s` and its start at the latest.
+        Raises NbdError, at the latest after `timeout_s` plus the time allowed for the relay to start.
         """
-        order = RelayOrder(
+        settings = RelayOrder(
             address=address,
             port=port,
             export=export,
@@ -109,15 +113,15 @@ class Relays:
         )
         async with self._starting:
             sock = self._take() or await self._start(export)
-        # Its own word about what failed comes before this limit.
-        wire = Wire(sock, f"{export}: its relay", limit_s + _START_S)
+        # This timeout is longer than the relay's own, so that the relay's more specific error arrives first.
+        wire = Wire(sock, f"the relay of {export}", limit_s + _START_S)
         async with wire.step():
-            await wire.send(order.line())
-            found = answered(await wire.line(LINE_BYTES))
-        return Session(wire, found)
+            await wire.send(settings.line())
+            info = answered(await wire.line(LINE_BYTES))
+        return Session(wire, info)
 
     async def _start(self, export: str) -> socket.socket:
-        """A new relay's other end."""
+        """Start a relay process and return the Unix socket that is connected to it. Raises NbdError."""
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         path = self._directory / f"{secrets.token_hex(4)}.relay"  # a socket's path must be short
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
@@ -129,9 +133,9 @@ class Relays:
                     await self._run(sys.executable, *FLAGS, str(_PROGRAM), str(path), export)
                     sock, _ = await asyncio.get_running_loop().sock_accept(listener)
             except TimeoutError:
-                raise NbdError(export, f"its relay doesn't start within {_START_S:g} s") from None
+                raise NbdError(export, f"the relay did not start within {_START_S:g} s") from None
             except (CommandFailed, OSError) as error:
-                raise NbdError(export, f"its relay doesn't start: {error}") from error
+                raise NbdError(export, f"cannot start the relay: {error}") from error
             finally:
                 path.unlink()
         return sock

@@ -1,4 +1,8 @@
-"""The relay's life: told where to connect, answers what came of it, carries bytes until either side ends."""
+"""The main program of a relay process.
+
+The relay reads its settings from the agent, connects to the target, and reports the result. It then relays
+NBD traffic until either side closes the connection.
+"""
 
 from __future__ import annotations
 
@@ -19,39 +23,46 @@ from recovery_kits.mirror.relay.write_behind import WriteBehind
 
 
 def main(sock: socket.socket, name: str) -> None:
-    """Serve the agent at the other end, and then the kernel, in a session of its own."""
+    """Detach from the agent's session, run the relay on `sock`, and log the reason for its exit to syslog."""
     os.setsid()
-    nowhere = os.open(os.devnull, os.O_RDWR)
-    for standard in (0, 1, 2):
-        os.dup2(nowhere, standard)
+    null = os.open(os.devnull, os.O_RDWR)
+    for descriptor in (0, 1, 2):
+        os.dup2(null, descriptor)
     try:
-        why = relay(sock, name)
+        reason = relay(sock, name)
     except OSError as error:
-        why = f"ended: {error}"
-    if why:
-        syslog.syslog(f"{name}: {why}")
+        reason = f"the relay failed: {error}"
+    if reason:
+        syslog.syslog(f"{name}: {reason}")
 
 
 def relay(sock: socket.socket, name: str) -> str:
-    """Until either side has ended; why, or "" when that was no failure."""
+    """Connect to the target and relay traffic until either side closes the connection.
+
+    The other end of `sock` is first the agent and then the kernel. Return a message for syslog, or "" if
+    there is nothing to log.
+    """
     line = _told(sock)
     if not line.endswith(b"\n"):
-        return "it got no settings"
-    order = RelayOrder.of(line)
+        return "the relay is exiting because it received no settings from the agent"
+    settings = RelayOrder.of(line)
     try:
-        target, found = asyncio.run(dial(order))
+        target, info = asyncio.run(dial(settings))
     except NbdError as error:
-        sock.sendall(answer(error))  # whoever asked tells it
+        sock.sendall(answer(error))  # The agent logs the error.
         return ""
-    if order.behind is not None:
-        return asyncio.run(_behind(Wire(sock, name, order.limit_s), target, order.behind, found))
-    sock.sendall(answer(found))
-    ended = carry(sock, target.release())
-    return f"{'the kernel' if ended is sock else 'the target'} ended the connection"
+    if settings.behind is not None:
+        return asyncio.run(_behind(Wire(sock, name, settings.limit_s), target, settings.behind, info))
+    sock.sendall(answer(info))
+    closed = carry(sock, target.release())
+    return f"{'the kernel' if closed is sock else 'the target'} closed the relay's connection"
 
 
 def _told(sock: socket.socket) -> bytes:
-    """Its order, a line; a spare relay's comes late, or never: then the socket ends."""
+    """Read the line of settings from the agent. The result is incomplete if the socket closes first.
+
+    A spare relay blocks here until the agent needs it or closes the socket.
+    """
     line = b""
     while not line.endswith(b"\n") and len(line) < LINE_BYTES and (piece := sock.recv(LINE_BYTES)):
         line += piece
@@ -59,7 +70,11 @@ def _told(sock: socket.socket) -> bytes:
 
 
 async def _behind(kernel: Wire, target: Wire, told: Behindhand, found: ExportInfo) -> str:
-    """With an empty record: whoever started us knows what the one before says."""
+    """Relay the connection in async mode, and return an error message or "".
+
+    The relay starts with an empty write record. The agent has already taken the previous relay's record into
+    account.
+    """
     directory = Path(told.directory)
     record = WriteRecord(directory / "record", found.size_bytes)
     (directory / "report").unlink(missing_ok=True)

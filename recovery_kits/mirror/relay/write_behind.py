@@ -5,9 +5,9 @@ Invariants:
   follows a flush starts only when everything before that flush is durable. The target enforces this barrier
   (see `protocol.INFO_REPLICA`), so a commit costs no round trip. For a server of an earlier release, the
   relay waits at each barrier instead.
-- What is acknowledged but not yet durable on the target is bounded (`Backlog`). Writes wait at the bound, and
-  earlier for a slow target (`Admission`). A flush never waits: the kernel does not count waiting flushes, so
-  the agent could not see that the target is stuck.
+- The amount of data that is acknowledged but not yet durable on the target is bounded (`Backlog`). Writes
+  wait at the bound, and earlier for a slow target (`Admission`). A flush never waits: the kernel does not
+  count waiting flushes, so the agent could not see that the target is stuck.
 - A read returns everything that was written before it.
 - When the kernel disconnects, the backlog is still sent. The report says "drained" only after that.
 """
@@ -31,12 +31,13 @@ _REPORT_INTERVAL_S = 0.25
 _MAX_THROTTLE_S = 0.25  # admission control delays a write at most this long, while the target makes progress
 _FAIR_SHARE = 16  # requests that are read from the kernel before the other tasks get a turn
 _SEND_BYTES = 64 << 10  # small requests share one system call
-_GROUP_BYTES, _GROUP_WRITES = 1 << 20, 64  # what one FUA confirms on a server of an earlier release
+# The most that one FUA write confirms on a server of an earlier release.
+_GROUP_BYTES, _GROUP_WRITES = 1 << 20, 64
 
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """A read or a write of the kernel."""
+    """A read or write request that the relay has received from the kernel."""
 
     command: int
     cookie: int
@@ -56,7 +57,7 @@ class _Pending:
 
 
 class WriteBehind:
-    """One connection, from the first request to its end."""
+    """Relays one async connection: acknowledges writes at once and streams them to the target."""
 
     def __init__(
         self, kernel: Wire, target: Wire, bound: Bound, *, pipelined: bool, record: WriteRecord, report: Path
@@ -72,7 +73,10 @@ class WriteBehind:
         self._group_writes = self._group_bytes = 0  # sent since the last write that confirms any
 
     async def run(self) -> str:
-        """Run until the kernel has disconnected and the backlog is empty. Return why that failed, or ""."""
+        """Relay requests until the kernel has disconnected and the backlog is empty.
+
+        Return "" on success, or an error message if some acknowledged writes did not reach the target.
+        """
         tasks = [
             asyncio.create_task(work)
             for work in (self._serve_kernel(), self._send(), self._receive(), self._report_lag())
@@ -92,7 +96,7 @@ class WriteBehind:
         return ""
 
     async def _serve_kernel(self) -> None:
-        """Take requests until the kernel disconnects or closes its socket, then wait for the backlog."""
+        """Handle the kernel's requests until it disconnects, then wait until the backlog has drained."""
         with suppress(NbdError, OSError):
             await self._take_requests()
         while self._backlog.load.writes:
@@ -122,9 +126,10 @@ class WriteBehind:
 
     async def _wait_for_room(self, length: int) -> None:
         if not self._admission.admits(self._backlog.load):
-            until = asyncio.get_running_loop().time() + _MAX_THROTTLE_S
+            deadline = asyncio.get_running_loop().time() + _MAX_THROTTLE_S
             while (
-                not self._admission.admits(self._backlog.load) and asyncio.get_running_loop().time() < until
+                not self._admission.admits(self._backlog.load)
+                and asyncio.get_running_loop().time() < deadline
             ):
                 await _next(self._confirmed)
         while not self._backlog.has_room(length, clock_ms()):
@@ -160,10 +165,11 @@ class WriteBehind:
         return barrier + self._header(WRITE, request, confirms=self._close_group(request)) + request.data
 
     def _close_group(self, write: _Request) -> int:
-        """Return how many writes the reply to this one proves durable.
+        """Add `write` to the current group, and return how many writes the reply to it will prove durable.
 
-        A server of an earlier release executes one request at a time and flushes the whole disk for a write
-        with FUA. To save flushes, only the last write of a group carries that flag.
+        The result is 0 if the group stays open. A server of an earlier release executes one request at a time
+        and flushes the whole disk for a write with FUA. To save flushes, only the last write of a group
+        carries that flag.
         """
         self._group_writes += 1
         self._group_bytes += write.length
@@ -177,7 +183,7 @@ class WriteBehind:
     def _header(
         self, command: int, request: _Request | None, *, confirms: int = 0, read: _Request | None = None
     ) -> bytes:
-        """Encode a request's header, and expect its reply."""
+        """Encode the header of a request to the target, and register the request as awaiting a reply."""
         self._cookie += 1
         self._pending.append(_Pending(self._cookie, confirms, read))
         extent = (0, 0) if request is None else (request.offset, request.length)
@@ -214,6 +220,6 @@ class WriteBehind:
 
 
 async def _next(event: asyncio.Event) -> None:
-    """Wait until the event is set again."""
+    """Clear the event and wait until it is set again."""
     event.clear()
     await event.wait()

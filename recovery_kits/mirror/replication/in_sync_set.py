@@ -1,7 +1,9 @@
-"""Which copies are whole, told to the voters from one place.
+"""Proposes a mirror's set of in-sync replicas to the voters, and tracks which set they have agreed on.
 
-Keeps: at most one set of nodes is being agreed on, the newest; a copy is `Usable.NO` only when a set
-without it was agreed on after the last set with it had been told.
+Invariants:
+- At most one proposal is in progress, and it is the newest one.
+- A replica is `AgreedStatus.NO` only if the voters agreed on a set without it after the last proposal that
+  included it.
 """
 
 from __future__ import annotations
@@ -12,39 +14,49 @@ from collections.abc import Callable, Collection
 from recovery_kits.contract import NotAgreed, Replicas
 from recovery_kits.mirror.replication.leg_policy import Usable
 
-_AGAIN_S = 0.5  # after a refusal
+_AGAIN_S = 0.5  # The delay before a rejected proposal is repeated.
 
 
 class AgreedCopies:
-    """The nodes whose copies are whole, as this node sees them and as the voters were told."""
+    """The set of nodes with an in-sync replica, both as the source wants it and as the voters have agreed."""
 
     def __init__(self, replicas: Replicas, log: Callable[[str], None], agreed: Callable[[], None]) -> None:
-        """`agreed` is called at each agreement."""
+        """Create the tracker. `on_agreed` is called each time the voters agree on a proposed set."""
         self._replicas, self._log, self._tell_agreed = replicas, log, agreed
         self._wanted: frozenset[str] | None = None
-        self._agreed: frozenset[str] | None = None  # None: anything may have been told
+        # None until the first agreement: the voters may hold any set.
+        self._agreed: frozenset[str] | None = None
         self._changed = asyncio.Event()
-        self.why = ""  # the voters can't be told
+        self.why = ""  # The reason why the last proposal was rejected, or "".
 
     def counted(self, node: str) -> Usable:
-        """Whether this node's copy may be used later."""
+        """Return whether the voters have agreed that `node`'s replica is in sync.
+
+        The result is UNKNOWN while a change is pending.
+        """
         if self._agreed is None or self._wanted is None or (node in self._agreed) != (node in self._wanted):
             return Usable.UNKNOWN
         return Usable.YES if node in self._agreed else Usable.NO
 
     def listed(self, node: str) -> bool:
-        """Whether the voters' last word, as it is known here, counts this node's copy."""
+        """Return whether `node` is in the latest in-sync set that this agent has learned from the voters."""
         return node in self._replicas.in_sync()
 
     def whole(self, nodes: Collection[str]) -> None:
-        """Say that exactly these nodes' copies are whole. Nothing is said of none: the last word stands."""
+        """Propose exactly `nodes` as the in-sync set.
+
+        An empty set is ignored, so the previous set stays valid.
+        """
         wanted = frozenset(nodes)
         if wanted and wanted != self._wanted:
             self._wanted = wanted
             self._changed.set()
 
     async def tell(self) -> None:
-        """Have each newest set agreed on, until cancelled."""
+        """Submit each new in-sync set to the voters until cancelled.
+
+        A newer set cancels the pending proposal.
+        """
         while True:
             await self._changed.wait()
             self._changed.clear()
@@ -54,17 +66,20 @@ class AgreedCopies:
                 agree.cancel()
 
     async def _agree(self) -> None:
-        """Ends when it is agreed: writes may go on without the others."""
+        """Submit the wanted in-sync set, retrying until the voters agree.
+
+        Writes may then skip the other replicas.
+        """
         assert self._wanted
         wanted = self._wanted
         while True:
-            # From here on the voters may count any of the set, though it isn't agreed yet.
+            # From now on the voters may treat any proposed replica as in sync, even before they confirm it.
             self._agreed = None if self._agreed is None else self._agreed | wanted
             try:
                 await self._replicas.agree(wanted)
             except NotAgreed as refusal:
                 if self.why != str(refusal):
-                    self._log(f"can't report which copies are complete: {refusal}")
+                    self._log(f"cannot report the in-sync replicas to the voters: {refusal}")
                 self.why = str(refusal)
                 await asyncio.sleep(_AGAIN_S)
             else:

@@ -1,10 +1,12 @@
-"""How far one other node's copy is behind, and what of it no bitmap tells.
+"""Tracks the lag of one async target, including the unsent writes that md's bitmap does not record.
 
-Keeps:
-- from before a leg is connected until it is known what its relay records, it is owed everything;
-- a copy that md has just completed counts only when what the relay had to send then is there.
+In sync mode no relay holds acknowledged writes, so there is normally nothing to track.
 
-In mode sync there is no relay that is behind, and all of this is empty.
+Invariants:
+- From before a leg is connected until its new relay's write record is valid, the target is marked as needing
+  a full resync.
+- When md completes a resync, the replica is in sync only after the relay has delivered every write that it
+  had accepted by then.
 """
 
 from __future__ import annotations
@@ -23,26 +25,30 @@ from recovery_kits.mirror.spec import MirrorSpec
 
 
 class Lag:
-    """One leg's."""
+    """Tracks the replication lag and the unsent writes of one target's leg in async mode."""
 
     def __init__(self, node: str, place: MirrorSpec, unsent: Unsent) -> None:
         self._node, self._unsent, self._is_async = node, unsent, place.mode == "async"
-        self._room: Path | None = None  # of the relay that is being connected
+        self._room: Path | None = None  # The directory of the relay that is being connected.
         self._report: LagReport | None = None
-        self._complete_at: Instant | None = None  # as far as md knows
+        self._complete_at: Instant | None = None  # When md was first seen to report the leg as in sync.
 
     @property
     def possible(self) -> bool:
-        """Whether something may have been answered that isn't there."""
+        """Return whether the target may lack writes that a relay has already acknowledged to md."""
         return self._node in self._unsent
 
     @property
     def is_strange(self) -> bool:
-        """It is connected by a relay that may be behind, and the mode isn't async any more."""
+        """Return whether the leg may still have an async relay although the mirror is now in sync mode."""
         return self.possible and not self._is_async
 
     def look(self, member: Member, now: Instant, *, counts: bool) -> Member:
-        """What the leg is whose copy `counts` or not, where md says that it is `member`."""
+        """Read the relay's lag report, and return the leg's effective status, given md's status `member`.
+
+        A leg that md reports as in sync is still treated as resyncing until the relay has delivered the
+        resync's writes. `in_sync` says that the replica is already marked as in sync, which skips this check.
+        """
         self._report = self._unsent.report(self._node)
         if member is not Member.IN_SYNC:
             self._complete_at = None
@@ -51,37 +57,55 @@ class Lag:
         return member if counts or not self.possible or self._has_sent(self._complete_at) else Member.COPYING
 
     def _has_sent(self, until: Instant) -> bool:
-        """Whether all that was accepted until then is at the target."""
+        """Return whether the target has confirmed every write that the relay accepted before `until`."""
         return self._report is not None and self._report.at_ms - self._report.lag_ms >= until
 
     def more(self, mine: Leg, what: Chunks | FullCopy) -> Chunks | FullCopy:
-        """What must be copied: what the bitmaps say, and what was on its way."""
+        """Extend the chunks to resync, which come from the bitmaps, with the previous relay's unsent writes.
+
+        Return a full resync if `to_copy` already is one, or if the unsent writes are unknown.
+        """
         if isinstance(what, FullCopy):
             return what
-        assert mine.bitmap  # else it were a full copy
+        assert mine.bitmap  # Without a bitmap, `to_copy` would be a full resync.
         offset, chunk = mine.superblock.data_offset_bytes, mine.bitmap.header.chunk_bytes
         lacking = self._unsent.lacking(self._node, offset, chunk)
-        return FullCopy("it is unknown what was on its way to it") if lacking is None else what | lacking
+        return (
+            FullCopy("the writes that the previous relay had not sent are unknown")
+            if lacking is None
+            else what | lacking
+        )
 
     def make_room(self) -> Path | None:
-        """Where the relay of the next connection shall record what it hasn't sent; raises OSError."""
+        """Create the directory in which the next relay records its unsent writes. Raises OSError.
+
+        Return the directory, or None in sync mode.
+        """
         self._room = self._unsent.room(self._node) if self._is_async else None
         return self._room
 
     async def connecting(self) -> None:
-        """The new relay's record tells nothing of what is still to be copied."""
+        """Mark an async target as needing a full resync while its leg is being attached.
+
+        The new relay's write record starts empty, so it does not cover the writes that the previous relay
+        lost.
+        """
         if self._room is not None:
             await self._unsent.everything(self._node)
 
     async def attached(self) -> None:
-        """Md copies what it lacked: from now on the record tells, and without a relay the bitmaps do."""
+        """Lift the full-resync mark, now that md is resyncing the chunks that the target lacked.
+
+        From now on the relay's write record covers the unsent writes. In sync mode, the bitmaps alone are
+        sufficient.
+        """
         if self._room is not None:
             await self._unsent.known(self._node, self._room)
         else:
             await self._unsent.settle(self._node)
 
     def details(self) -> dict[str, Any]:
-        """Of a copy that counts: some of `legs` in the kit's details."""
+        """Return the lag fields for an in-sync leg's status, or {} if the relay has not reported."""
         if self._report is None:
             return {}
         return {"lag_bytes": self._report.lag_bytes, "lag_s": round(self._report.lag_ms / 1_000, 1)}

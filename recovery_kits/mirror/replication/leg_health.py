@@ -1,10 +1,12 @@
-"""What is wrong with a leg: for how long it hasn't answered, or how late it answers.
-
-Keeps: what a new connection held up, a copy under way, or a time in which nobody looked makes no leg slow.
+"""Monitors a target's leg: how long it has been unresponsive, and whether it is slow.
 
 A target executes requests concurrently, so one write can be stuck while others succeed. The kernel then drops
 the connection each time that write times out. A connection that dies again so soon continues the earlier
-outage, whatever was answered in between, and the leg is dropped after `dead_after` like a silent one.
+outage, even if other requests completed in between, and the leg is dropped after `dead_after` like an
+unresponsive one.
+
+Invariants:
+- Delays during a reconnection, a resync or a gap in polling never mark a leg as slow.
 """
 
 from __future__ import annotations
@@ -16,78 +18,91 @@ from recovery_kits.mirror.nbd.io_stats import Pace, Stall
 from recovery_kits.mirror.replication.link import Link, request_timeout_s
 from recovery_kits.mirror.spec import MirrorSpec
 
-POLL_S = 0.2  # between two looks
-LONGEST_GAP_MS = 600  # after a longer one this machine, or we, had been stopped
-_RESENT_MS = 1_500  # after another connection is found: the kernel sends again what waits, by whole seconds
+POLL_S = 0.2
+LONGEST_GAP_MS = 600  # A longer gap between two polls means that the host or the agent was paused.
+_RESENT_MS = 1_500  # After a reconnection, the kernel resends waiting requests at intervals of one second.
 
 
 class LegHealth:
-    """Of one leg, by looks at its link."""
+    """Tracks the stall time and the latency of one target's leg by polling its NBD device."""
 
     def __init__(self, place: MirrorSpec, disk_ms: Callable[[], int | None]) -> None:
-        """`disk_ms`: what this node's disk takes for an answer; None: nobody knows."""
+        """Create the monitor.
+
+        `local_latency_ms` returns the local disk's mean service time, or None if unknown.
+        """
         self._place, self._disk_ms = place, disk_ms
         self._stall, self._pace = Stall(LONGEST_GAP_MS), self._new_pace()
         self._dead_since: Instant | None = None
         self._last_outage: tuple[Instant, Instant] | None = None  # its start and its end
         self._looked_at: Instant | None = None
-        self._answered_at: Instant | None = None  # last, or when nobody had looked for a while
-        self._done = 0  # requests answered by the last look
-        self._done_then = 0  # and when the link died
-        self._reconnected = False  # in the trouble that it has now
-        self.ms = 0  # for how long it hasn't answered; 0: it does
-        self.too_slow_ms = 0  # what an answer took when it was decided to do without it
+        # The last poll that saw a completed request or followed a gap.
+        self._answered_at: Instant | None = None
+        self._done = 0  # The number of completed requests at the last poll.
+        self._done_then = 0  # The number of completed requests when the connection was last seen dead.
+        self._reconnected = False  # The leg has been reconnected during the current outage.
+        self.ms = 0  # How long the leg has been unresponsive, or 0 if it is responsive.
+        self.too_slow_ms = 0  # The mean service time for which the leg is dropped as slow, or 0.
 
     @property
     def answer_ms(self) -> int | None:
-        """What it takes for an answer on average; None: it was asked too little."""
+        """Return the leg's mean service time per request, or None if too few requests have been measured."""
         return self._pace.ms
 
     @property
     def slow_ms(self) -> int:
-        """The same if that is too long; else 0."""
+        """Return the leg's mean service time if the leg is slow, or 0 otherwise."""
         return self._pace.slow_ms
 
     @property
     def dead_after_ms(self) -> int:
-        """For how long it may hold writes up now."""
-        more_ms = _RESENT_MS if self._reconnected else 0  # once, and below what writes may wait
-        return self._place.dead_after_ms + more_ms
+        """Return how long the leg may block writes: `dead_after`, extended after a reconnection."""
+        # The extension is granted once per outage, and stays below the longest time that writes may wait.
+        extension_ms = _RESENT_MS if self._reconnected else 0
+        return self._place.dead_after_ms + extension_ms
 
     def look(self, now: Instant, link: Link, *, whole: bool, excluded: bool) -> None:
-        """`whole`: md has it, in sync; `excluded`: it is agreed that its copy doesn't count."""
-        seen = link.answers()
-        stalled_ms = self._stall.look(now, seen)
+        """Poll the link's I/O counters, and update the leg's stall time and latency.
+
+        `in_sync` says that md reports the leg as in sync. `excluded` says that the voters have agreed to
+        remove the replica from the in-sync set.
+        """
+        counters = link.answers()
+        stalled_ms = self._stall.look(now, counters)
         if not link.heard_all and stalled_ms > self._place.dead_after_ms // 2:
-            link.dead = True  # as far as can be known: that it died may have been told to nobody
-        self.ms = max(stalled_ms, self._silent_ms(now, link, seen.done))
+            link.dead = True  # The kernel's dead-link event may have been missed, so assume the worst.
+        self.ms = max(stalled_ms, self._silent_ms(now, link, counters.done))
         self._reconnected = self._reconnected and self.ms > 0
         if not whole or self._dead_since is not None or self._reconnected:
             self._pace = self._new_pace()
             return
-        self._pace.look(now, seen, self._disk_ms())
+        self._pace.look(now, counters, self._disk_ms())
         if self._place.drops_slow and not excluded:
-            self.too_slow_ms = self._pace.slow_ms  # once it is agreed, it is done
+            # The value is frozen once the voters have excluded the replica.
+            self.too_slow_ms = self._pace.slow_ms
 
     def reconnected(self) -> None:
-        """It has another connection; whether that answers will be seen."""
+        """Record that the leg has a new connection. The outage continues until a request completes."""
         self._reconnected = True
 
     def attached(self) -> None:
-        """It has a new device, which nobody has waited for yet."""
+        """Reset the outage tracking, because the leg has a new NBD device."""
         self._dead_since = self._answered_at = self._last_outage = None
         self.ms = 0
 
     def _silent_ms(self, now: Instant, link: Link, done: int) -> int:
-        """Since the link died until something is answered again: a new connection alone is no answer.
+        """Return the duration of the current connection outage, or 0 if there is none.
 
-        Requests that only flush are in no counter while they wait, so a stall needn't be seen. A link that
-        died of one was silent before: since its last answer, or for as long as the kernel waits for one. That
-        an idle one wasn't can't be told; it keeps the better part of the time for another connection.
+        An outage ends when a request completes, not when a new connection is established.
+
+        The I/O counters do not show waiting flushes, so a connection can time out without a visible stall.
+        The start of an outage is therefore backdated to the last completed request, by at most two fifths of
+        `dead_after`. An idle connection is indistinguishable from a stalled one, and this cap leaves it most
+        of `dead_after` to reconnect.
         """
-        answered_at = self._answered(now, done)
+        progress_at = self._answered(now, done)
         if link.dead:
-            self._dead_since, self._done_then = self._dead_since or self._outage_start(now, answered_at), done
+            self._dead_since, self._done_then = self._dead_since or self._outage_start(now, progress_at), done
         elif self._dead_since is not None and done > self._done_then:
             self._last_outage, self._dead_since = (self._dead_since, now), None
         return 0 if self._dead_since is None else now - self._dead_since + 1
@@ -101,7 +116,10 @@ class LegHealth:
         return max(answered_at, later(now, -self._place.dead_after_ms * 2 // 5))
 
     def _answered(self, now: Instant, done: int) -> Instant:
-        """When it last answered something, as far as it was looked at."""
+        """Return the time of the last poll that saw a request complete.
+
+        A gap in polling resets the time to `now`.
+        """
         gap = self._looked_at is None or now - self._looked_at > LONGEST_GAP_MS
         if gap or self._answered_at is None or done != self._done:
             self._answered_at = now

@@ -1,11 +1,12 @@
-"""What to do about one node's leg: decided from what is seen; nothing is done here.
+"""The pure decision logic for a target's leg: maps the leg's observed state to the next step, without I/O.
 
-Keeps:
-- a leg is detached only when it is agreed that its copy doesn't count: until then what is written waits;
-- nothing is copied onto a leg before that either, for meanwhile it holds a mixture of old and new;
-- a leg that is being copied to protects nobody yet: it holds writes up for half the time at most. Not less,
-  for where a few packets are lost a full copy would begin anew again and again;
-- a copy counts only while md says that it is in sync.
+Invariants:
+- A leg is detached only after the voters have agreed that its replica is not in sync. Until then, writes
+  wait.
+- A resync also starts only after that agreement, because the leg holds a mix of old and new data meanwhile.
+- A leg that is being resynced provides no redundancy yet, so it may block writes for only half of
+  `dead_after`. With a shorter timeout, a little packet loss would restart a full resync over and over.
+- A replica is in the in-sync set only while md reports its leg as in sync.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from recovery_kits.mirror.md.sysfs import MemberState
 
 
 class Member(Enum):
-    """What md says of the leg."""
+    """The status of a leg as a member of the md array."""
 
     ABSENT = "absent"
     COPYING = "copying"
@@ -27,60 +28,60 @@ class Member(Enum):
 
 
 def member_of(found: MemberState | None) -> Member:
-    """The same in one word; None: it isn't in the array."""
+    """Classify md's state of an array member. None means that the leg is not in the array."""
     if found is None:
         return Member.ABSENT
-    if found.faulty or found.bad_blocks:  # a write to it failed: it isn't a copy any more
+    if found.faulty or found.bad_blocks:  # A write to the leg failed, so the replica is incomplete.
         return Member.FAULTY
     return Member.IN_SYNC if found.in_sync else Member.COPYING
 
 
 class Usable(Enum):
-    """Whether its copy may be used by whoever owns the hierarchy later."""
+    """The voters' agreement on whether a replica is in sync, and may therefore be used by a future owner."""
 
-    NO = "no"  # agreed
-    UNKNOWN = "unknown"  # anything else: it may be
-    YES = "yes"  # agreed
+    NO = "no"  # The voters have agreed that the replica is not in sync.
+    UNKNOWN = "unknown"  # There is no agreement yet, so a future owner might use the replica.
+    YES = "yes"  # The voters have agreed that the replica is in sync.
 
 
 class LegStep(Enum):
-    """What comes next for a leg."""
+    """The next action that the source takes for a target's leg."""
 
-    REST = "rest"
-    EXCLUDE = "exclude"  # have it agreed that its copy doesn't count
-    INCLUDE = "include"  # have it agreed that its copy is whole
-    DETACH = "detach"  # fail and remove it, disconnect its network block device
-    ATTACH = "attach"  # connect, copy what differs
-    RECONNECT = "reconnect"  # a new connection for the dead one
+    REST = "rest"  # Do nothing for now.
+    EXCLUDE = "exclude"  # Ask the voters to remove the replica from the in-sync set.
+    INCLUDE = "include"  # Ask the voters to add the replica to the in-sync set.
+    DETACH = "detach"  # Fail the leg, disconnect its NBD device and remove the leg from the array.
+    ATTACH = "attach"  # Connect the leg, add it to the array and resync it.
+    RECONNECT = "reconnect"  # Replace the dead connection of the leg's NBD device.
 
 
 @dataclass(frozen=True, kw_only=True)
 class Facts:
-    """What is seen of a leg."""
+    """The observed state of a target's leg, from which `decide` chooses the next step."""
 
     member: Member
     counted: Usable
-    connected: bool  # there is a network block device for it
-    link_dead: bool  # the kernel has lost its connection
-    troubled_ms: int  # for how long requests have waited or the link has been dead; 0: all is well
-    slow: bool  # it answers so late that an operator would rather do without it
-    paused: bool  # an operator wants nothing to be copied to it
-    afresh: bool  # it shall be detached and attached again
-    may_try: bool  # the pause since the last try to connect is over
+    connected: bool  # The leg has an NBD device.
+    link_dead: bool  # The kernel has lost the device's connection.
+    troubled_ms: int  # How long requests have stalled or the connection has been dead, or 0 if healthy.
+    slow: bool  # The target is slow, and the mirror is configured to drop slow targets.
+    paused: bool  # An operator has paused replication to this target.
+    afresh: bool  # The leg must be detached and attached again.
+    may_try: bool  # The backoff after the last failed attempt has elapsed.
 
 
 def patience_ms(member: Member, dead_after_ms: int) -> int:
-    """For how long a leg may hold writes up."""
+    """Return how long a leg may block writes: `dead_after_ms` if in sync, otherwise half as long."""
     return dead_after_ms if member is Member.IN_SYNC else dead_after_ms // 2
 
 
 def decide(facts: Facts, dead_after_ms: int) -> LegStep:
-    """The next step for a leg that shall not hold writes up for longer than `dead_after_ms`."""
+    """Return the next step for a target's leg, which may block writes for at most `dead_after_ms`."""
     if facts.member is Member.ABSENT:
         return _absent(facts)
     unwanted = facts.paused or facts.afresh or facts.slow
-    hangs = facts.troubled_ms >= patience_ms(facts.member, dead_after_ms)
-    if unwanted or facts.member is Member.FAULTY or hangs:
+    is_hung = facts.troubled_ms >= patience_ms(facts.member, dead_after_ms)
+    if unwanted or facts.member is Member.FAULTY or is_hung:
         return LegStep.DETACH if facts.counted is Usable.NO else LegStep.EXCLUDE
     if facts.troubled_ms > 0:
         return LegStep.RECONNECT if facts.link_dead and facts.may_try else LegStep.REST
@@ -98,27 +99,27 @@ def _absent(facts: Facts) -> LegStep:
 
 
 class Retry:
-    """When something that failed is tried again: soon at first, then less often."""
+    """A retry timer whose delay grows with each consecutive failure."""
 
     def __init__(self, *pauses_ms: int) -> None:
-        """After each failure in a row; the last one stays."""
+        """Use `delays_ms` as the delays after consecutive failures. The last delay repeats indefinitely."""
         self._pauses_ms = pauses_ms
         self._failures = 0
         self._again_at = Instant(0)
 
     def may_try(self, now: Instant) -> bool:
-        """Whether the pause is over."""
+        """Return whether the current backoff delay has elapsed."""
         return now >= self._again_at
 
     def failed(self, now: Instant) -> None:
-        """A try failed: pause."""
-        pause_ms = self._pauses_ms[min(self._failures, len(self._pauses_ms) - 1)]
-        self._failures, self._again_at = self._failures + 1, Instant(now + pause_ms)
+        """Record a failed attempt and start the next backoff delay."""
+        delay_ms = self._pauses_ms[min(self._failures, len(self._pauses_ms) - 1)]
+        self._failures, self._again_at = self._failures + 1, Instant(now + delay_ms)
 
     def hold(self, until: Instant) -> None:
-        """It isn't tried before."""
+        """Forbid the next attempt before the time `until`."""
         self._again_at = until
 
     def over(self) -> None:
-        """A try worked, or there is a reason to try at once."""
+        """Clear the failure count and allow an immediate attempt."""
         self._failures, self._again_at = 0, Instant(0)

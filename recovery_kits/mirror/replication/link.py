@@ -1,7 +1,8 @@
-"""The network block device of one other node's leg, through all its connections.
+"""The NBD device through which the source reaches one target's leg, across reconnections.
 
-Keeps: a device is found again by its identifier; nothing that isn't ours is ever touched. The kernel gets
-a connection only after the leg behind it was looked at (the caller does that, on the `Session`).
+Invariants:
+- The device is found by its identifier, so a device that does not belong to this mirror is never touched.
+- The kernel gets a connection only after the caller has validated the leg through the `Session`.
 """
 
 from __future__ import annotations
@@ -20,15 +21,17 @@ from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.relay.launcher import Relays
 from recovery_kits.mirror.spec import MirrorSpec
 
-_DEAD_CONNECTION_S = 24 * 3_600  # requests wait for us to decide; md would fail the leg at the first error
-_PATIENT_S = 3_600  # a relay that answers at its own time: whether it does is for the agent to judge
+# Requests on a dead connection wait for the agent's decision, because md fails a leg at the first I/O error.
+_DEAD_CONNECTION_S = 24 * 3_600
+# An async relay delays replies on purpose, so the agent, not the kernel, decides when the target has stalled.
+_PATIENT_S = 3_600
 _PROBE_BYTES = 4_096
 
 
 def former_peers(place: MirrorSpec) -> list[str]:
-    """The nodes that the hierarchy doesn't have any more, and whose legs are still connected."""
-    ours = place.identifier("")
-    connected = {each.removeprefix(ours) for each in devices.identifiers() if each.startswith(ours)}
+    """Return the nodes that have left the hierarchy but still have an NBD device of this mirror."""
+    prefix = place.identifier("")
+    connected = {name.removeprefix(prefix) for name in devices.identifiers() if name.startswith(prefix)}
     return sorted(connected.difference(place.peers))
 
 
@@ -38,71 +41,78 @@ def request_timeout_s(place: MirrorSpec) -> int:
 
 
 class Link:
-    """The way to one node's leg."""
+    """Manages the NBD device and the network connection from the source to one target's disk server."""
 
     def __init__(self, place: MirrorSpec, node: str, relays: Relays) -> None:
-        """Connections go through `relays` where they must."""
+        """Create the link without connecting. Connections that use TLS or async mode go through `relays`."""
         self.node, self._place, self._relays = node, place, relays
         self._addresses = place.peers.get(node, ())  # a former peer has none
         self._at = place.preferred_path
         self._identifier = place.identifier(node)
-        self.index: int | None = None  # of the device, while there is one
+        self.index: int | None = None  # The index of the NBD device, or None if there is no device.
         self.dead = False  # the kernel has lost the connection
-        self.behind: Path | None = None  # where the relay of the next connection records what it hasn't sent
-        self._proven = False  # the node has spoken TLS: nothing is said to it without any more
-        self.heard_all = False  # since the device was connected; else it may be dead without our knowing
+        # The directory in which the next async relay records its unsent writes.
+        self.behind: Path | None = None
+        self._proven = False  # The target has used TLS, so cleartext is never tried again.
+        # Whether every dead-link event since the device was connected has been received. If not, the
+        # connection may be dead although `dead` is False.
+        self.heard_all = False
         # The file exists while the server is of this release. Like the connection, it outlives the agent.
         self._current_marker = place.runtime / ".links" / f"{place.tag}@{node}"
 
     @property
     def device(self) -> str:
-        """The name of its block device, such as "nbd0"; "" while there is none."""
+        """Return the name of the leg's NBD device, such as "nbd0", or "" if there is none."""
         return "" if self.index is None else f"nbd{self.index}"
 
     @property
     def address(self) -> str:
-        """The address in use, or that was tried last."""
+        """Return the target's address that is in use or was tried last."""
         return self._addresses[self._at]
 
     @property
     def preferred_address(self) -> str:
-        """The node's address on the comm path for replication."""
+        """Return the target's address on the comm path that is configured for replication."""
         return self._addresses[self._place.preferred_path]
 
     @property
     def has_current_server(self) -> bool:
-        """Whether the connection is known to lead to a server of this release or a later one."""
+        """Return whether the connection is known to lead to a disk server of this release or a later one."""
         return self._current_marker.exists()
 
     def find(self) -> None:
-        """See which device is ours; raises NbdError."""
-        found = devices.find(self._identifier)
-        if found != self.index:
+        """Look up the leg's NBD device by its identifier, and update `index` and `dead`. Raises NbdError."""
+        index = devices.find(self._identifier)
+        if index != self.index:
             connected = sockets.connected(self._addresses, self._place.port)
-            # It may have died while no agent listened, and what waits for a dead one is in no counter.
-            self.index, self.dead, self.heard_all = found, found is not None and connected is None, False
+            # The connection may have died while no agent was listening for events. The I/O counters do not
+            # show requests that wait on a dead connection, so the TCP socket is checked instead.
+            self.index, self.dead, self.heard_all = index, index is not None and connected is None, False
             self._at = self._addresses.index(connected) if connected else self._at
 
     async def open(self, *, limit_s: float) -> Session:
-        """Connect over the replication comm path, or else over the others by priority.
+        """Open an NBD session with the target.
 
-        Each address has `limit_s` to answer. Raises NbdError.
+        The replication comm path is tried first, then the others by priority. `timeout_s` applies to each
+        address. Raises NbdError.
         """
-        order = sorted(range(len(self._addresses)), key=lambda at: at != self._place.preferred_path)
-        for at in order:
+        order = sorted(
+            range(len(self._addresses)), key=lambda path_index: path_index != self._place.preferred_path
+        )
+        for path_index in order:
             try:
-                return await self._open(at, limit_s)
+                return await self._open(path_index, limit_s)
             except NbdError:
-                if at == order[-1]:
+                if path_index == order[-1]:
                     raise
-        raise NbdError(self.node, "it has no address")
+        raise NbdError(self.node, "the node has no address to replicate to")
 
     async def open_other(self, *, limit_s: float) -> Session:
-        """A session over the address after the one in use: that one has just failed."""
+        """Open an NBD session over the target's next address, because the current address has just failed."""
         return await self._open((self._at + 1) % len(self._addresses), limit_s)
 
     async def connect(self, session: Session) -> None:
-        """Make a device of a session."""
+        """Hand the session's socket to the kernel, which creates the leg's NBD device."""
         size_bytes, flags = session.size_bytes, session.flags
         with self._detached(session) as sock:
             self.index = await devices.connect(
@@ -110,7 +120,7 @@ class Link:
                 size_bytes,
                 flags,
                 identifier=self._identifier,
-                # What was sent on a dead connection is sent on the next one only when this time is over.
+                # The kernel resends a request from a dead connection only after this timeout has expired.
                 request_timeout_s=_PATIENT_S if self.behind else request_timeout_s(self._place),
                 dead_connection_timeout_s=_DEAD_CONNECTION_S,
             )
@@ -118,9 +128,12 @@ class Link:
         self._record_server(is_current=session.sector_bytes is not None)
 
     async def reconnect(self, session: Session) -> None:
-        """Give the device another connection for the dead one; what waits goes on. Raises NbdError."""
+        """Replace the NBD device's dead connection with `session`, so that waiting requests continue.
+
+        Raises NbdError.
+        """
         assert self.index is not None
-        self.dead = False  # before: what comes next may die at once
+        self.dead = False  # This is cleared first, because the new connection may die immediately.
         with self._detached(session) as sock:
             try:
                 await devices.reconfigure(self.index, sock, identifier=self._identifier)
@@ -131,7 +144,7 @@ class Link:
         self._record_server(is_current=session.sector_bytes is not None)
 
     async def disconnect(self) -> None:
-        """Take the connection away: what waits fails. Nothing to take away is success."""
+        """Disconnect the leg's NBD device, if there is one. Its waiting requests fail."""
         self.find()
         if self.index is not None:
             await devices.disconnect(self.index)
@@ -145,11 +158,15 @@ class Link:
         read_direct(Path("/dev") / self.device, 0, _PROBE_BYTES)
 
     def answers(self) -> Answers:
-        """How its device has answered so far."""
+        """Return the current I/O counters of the leg's NBD device."""
         return answers(self.device)
 
     def _record_server(self, *, is_current: bool) -> None:
-        """Update the marker. A failure must not stop replication: a missing marker only blocks commands."""
+        """Record in a marker file whether the target's disk server is of this release or a later one.
+
+        Errors are ignored so that replication continues. A missing marker only makes some operator commands
+        refuse.
+        """
         with suppress(OSError):
             if is_current:
                 self._current_marker.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -163,22 +180,23 @@ class Link:
             try:
                 return await self._agree(limit_s, by_tls=False)
             except NbdError as error:
-                if error.errno != errno.ENOKEY:  # else the target is encrypted already
+                if error.errno != errno.ENOKEY:  # ENOKEY means that the target already requires TLS.
                     raise
         session = await self._agree(limit_s, by_tls=True)
         self._proven = True
         return session
 
     async def _agree(self, limit_s: float, *, by_tls: bool) -> Session:
-        place, own = self._place, self._place.own_addresses[self._at : self._at + 1]  # the same comm path's
+        # The source address must belong to the same comm path as the target's address.
+        spec, own = self._place, self._place.own_addresses[self._at : self._at + 1]
         local = own[0] if own else None
-        if place.mode == "sync" and not by_tls:
-            session = await negotiate(self.address, place.port, place.tag, limit_s=limit_s, local=local)
+        if spec.mode == "sync" and not by_tls:
+            session = await negotiate(self.address, spec.port, spec.tag, limit_s=limit_s, local=local)
             return self._of_one_mode(session)
         session = await self._relays.open(
             self.address,
-            place.port,
-            place.tag,
+            spec.port,
+            spec.tag,
             limit_s=limit_s,
             user_timeout_ms=self._user_timeout_ms,
             local=local,
@@ -191,13 +209,13 @@ class Link:
         mode = session.description.partition(" ")[0]
         if mode != self._place.mode:
             session.close()
-            why = f"it serves in mode {mode or 'unknown'}, and here the mode is {self._place.mode}"
-            raise NbdError(self.node, f"{why}: their configurations differ")
+            reason = f"the target uses mode {mode or 'unknown'}, but the source uses mode {self._place.mode}"
+            raise NbdError(self.node, f"{reason}. Configure the same `mode` on both nodes")
         return session
 
     @property
     def _user_timeout_ms(self) -> int:
-        """In so long a dead peer is noticed: in time to try another address."""
+        """Return the TCP user timeout, which detects a dead peer early enough to try another address."""
         return max(500, self._place.dead_after_ms * 2 // 5)
 
     def _detached(self, session: Session) -> socket.socket:

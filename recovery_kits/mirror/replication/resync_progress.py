@@ -1,8 +1,9 @@
-"""Progress of a copy onto a leg.
+"""Estimates the progress of a leg's resync.
 
-md reports its position in the array only now and then, at worst after each sixteenth of it. Between two
-reports the progress is estimated from md's speed. md skips clean chunks, so the position is converted into
-the number of bytes that remain to be copied.
+md updates its position in the array only occasionally, at worst after each sixteenth of the array. Between
+two updates, the progress is estimated from md's speed. md skips clean chunks, so the position is converted
+into the number of bytes that remain to be copied.
+
 Source: md_do_sync and sync_completed_show in the kernel's drivers/md/md.c.
 """
 
@@ -17,24 +18,24 @@ from agent.core.ids import Instant
 from recovery_kits.mirror.md.chunks import Chunks
 
 FULL, UNION = "full", "union"
-_STEP = 1 / 16  # of the array
+_STEP = 1 / 16  # The largest fraction of the array between two position updates.
 
 
 @dataclass(frozen=True)
 class Resync:
-    """A completed copy."""
+    """The summary of a completed resync, as shown in the leg's status report."""
 
-    kind: str  # UNION or FULL
+    kind: str  # FULL, or UNION for a resync of the chunks that are dirty in either side's bitmap.
     bytes: int
     seconds: float
-    resumed: bool = False  # it had started earlier: `bytes` and `seconds` cover only the last part
+    resumed: bool = False  # The resync started earlier; `bytes` and `seconds` cover only its last part.
 
 
 class Extents:
-    """The parts of an array that a copy has to transfer."""
+    """The byte ranges of an md array that a resync has to copy."""
 
     def __init__(self, array_bytes: int, chunks: Chunks | None = None, chunk_bytes: int = 0) -> None:
-        """Cover the given `chunks`, or the whole array if there are none given."""
+        """Cover the given bitmap `chunks`, or the whole array if `chunks` is None."""
         ranges, unit = (((0, 0),), array_bytes) if chunks is None else (chunks.ranges, chunk_bytes)
         self.array_bytes = array_bytes
         self._starts = [min(first * unit, array_bytes) for first, _ in ranges]
@@ -43,38 +44,41 @@ class Extents:
         self._sums = list(accumulate(lengths, initial=0))
 
     def bytes_after(self, part: float) -> int:
-        """Return how many of the bytes lie beyond `part` of the array, which is from 0 to 1."""
+        """Return the number of bytes to copy beyond the position `fraction` of the array, from 0 to 1."""
         position = round(part * self.array_bytes)
-        begun = bisect_right(self._starts, position)
-        rest_of_current = max(self._ends[begun - 1] - position, 0) if begun else 0
-        return self._sums[-1] - self._sums[begun] + rest_of_current
+        started = bisect_right(self._starts, position)
+        rest_of_current = max(self._ends[started - 1] - position, 0) if started else 0
+        return self._sums[-1] - self._sums[started] + rest_of_current
 
 
 class Progress:
-    """One copy, from the moment that this agent started or found it."""
+    """The progress of one resync, from the time at which this agent started or discovered it."""
 
     def __init__(
         self, kind: str, extents: Extents, now: Instant, *, resumed: bool = False, from_part: float = 0.0
     ) -> None:
-        """Track a copy of `extents` whose position is `from_part` of the array, from 0 to 1."""
+        """Track a resync of `extents` that is at the position `start_fraction` of the array, from 0 to 1."""
         self.kind, self._extents, self._resumed = kind, extents, resumed
         self._began_at = self._now = now
         self._bytes = extents.bytes_after(from_part)
         self._left, self._bytes_per_s = float(self._bytes), 0
 
     def update(self, now: Instant, part: float, bytes_per_s: int) -> None:
-        """Record md's last reported position, as `part` of the array, and its speed."""
+        """Update the estimate from md's last position, a `fraction` of the array, and md's speed."""
         estimate = self._left - bytes_per_s * (now - self._now) / 1_000
         at_least, at_most = self._extents.bytes_after(part + _STEP), self._extents.bytes_after(part)
         self._left = min(max(estimate, at_least), at_most, self._left)
         self._now, self._bytes_per_s = now, bytes_per_s
 
     def done(self, now: Instant) -> Resync:
-        """Return the record of the completed copy."""
+        """Return the summary of the resync, which has completed at `now`."""
         return Resync(self.kind, self._bytes, round((now - self._began_at) / 1_000, 1), self._resumed)
 
     def details(self) -> dict[str, Any]:
-        """Return the progress fields of `LegDetails`. A resumed full copy continues its percentage."""
+        """Return the progress fields of `LegDetails`.
+
+        A resumed full resync continues from its earlier percentage.
+        """
         total = self._extents.array_bytes if self.kind == FULL else self._extents.bytes_after(0)
         return {
             "percent": round(100 * (1 - self._left / total), 1) if total else 100.0,

@@ -1,50 +1,55 @@
-"""Whose leg is copied to, where there are several.
+"""Decides which target is resynced next when several targets of a mirror need a resync.
 
-Keeps: one leg at a time, for md begins again from the start, with both, when a second one comes in; a leg
-that needs everything gives way to one that needs little, whose copy soon counts again.
+Invariants:
+- Only one leg is resynced at a time, because md restarts the resync of both legs when a second one is added.
+- A full resync yields to a bitmap-based resync, which restores an in-sync replica sooner.
 """
 
 from __future__ import annotations
 
 
 class Queued(Exception):
-    """Another node's leg is copied to first."""
+    """Raised when a leg cannot be resynced yet, because another target's resync goes first."""
 
 
 class CopyQueue:
-    """Whose turn it is among one mirror's legs, by node."""
+    """Grants the single resync slot of a mirror to one target at a time."""
 
     def __init__(self) -> None:
-        self._node: str | None = None  # whose turn it is
+        self._node: str | None = None  # The target that holds the resync slot.
         self._full = False
-        self._urgent: set[str] = set()  # those that a full copy shall give way to
+        # Targets that wait for a bitmap-based resync, which preempts a full one.
+        self._urgent: set[str] = set()
 
     @property
     def free(self) -> bool:
-        """Nobody's leg is copied to."""
+        """Return whether no target holds the resync slot."""
         return self._node is None
 
     def take(self, node: str, *, full: bool) -> None:
-        """From now on it is this node's turn, to get everything or only what differs; raises Queued."""
+        """Acquire the resync slot for `node`, for a full or a bitmap-based resync.
+
+        Raises `ResyncQueuedError` if another target holds the slot or has priority.
+        """
         first = self._node or (min(self._urgent - {node}, default=None) if full else None)
         if first not in {None, node}:
             if not full:
                 self._urgent.add(node)
-            raise Queued(f"it waits until {first} has a complete copy")
+            raise Queued(f"waiting for the resync of {first} to complete")
         self._urgent.discard(node)
         self._node, self._full = node, full
 
     def found(self, node: str, *, full: bool) -> None:
-        """Its leg is copied to, as an agent before this one began it."""
+        """Assign the resync slot, if it is free, to a resync that a previous run of the agent started."""
         if self._node is None:
             self._node, self._full = node, full
 
     def gives_way(self, node: str) -> bool:
-        """Whether its copy shall be broken off for another node's."""
+        """Return whether `node`'s full resync must yield to another target's bitmap-based resync."""
         return self._node == node and self._full and bool(self._urgent)
 
     def leave(self, node: str) -> None:
-        """It isn't copied to any more, nor does it wait for that."""
+        """Release the resync slot if `node` holds it, and remove `node` from the waiting targets."""
         self._urgent.discard(node)
         if self._node == node:
             self._node = None

@@ -1,13 +1,14 @@
-"""What other nodes' copies may lack that no bitmap tells: what their relays had answered and not sent yet.
+"""Tracks the writes that async relays have acknowledged but may not have delivered to their targets.
 
-md takes an answered write for one that is on the leg, and forgets its bit. So in asynchronous mode this
-is remembered beside it, durably: with which leg of our own as the source, which nodes had a relay, and
-where that relay's record is. The record is below /run and is gone with the machine's life.
+md treats an acknowledged write as durable on the leg and clears its bitmap bit, so the bitmap does not cover
+these writes. A durable state file therefore records the UUID of the source's own leg, the targets that had a
+relay, and the directory of each relay's write record. The write records are under /run and do not survive a
+reboot.
 
-Keeps:
-- a node is owed everything from before its leg is connected until it is known that less will do: a record
-  that says what, or a relay that has ended with everything sent;
-- a note about another leg is void: a leg that was copied to in full is another one.
+Invariants:
+- A target is marked as needing a full resync before its leg is connected. The mark is lifted only when a
+  write record covers the unsent writes, or when the relay has exited after delivering everything.
+- A state file that names another local leg is ignored. A full resync gives a leg a new UUID.
 """
 
 from __future__ import annotations
@@ -27,72 +28,83 @@ from recovery_kits.mirror.md.chunks import Chunks
 from recovery_kits.mirror.operator_settings import OfLaterVersion, understood
 from recovery_kits.mirror.relay.backlog import LagReport, is_kept, recorded
 
-_NOTHING_TELLS = ""
+_NOTHING_TELLS = ""  # Stored instead of a relay's directory name if the target needs a full resync.
 _POLL_S = 0.1
-_STUCK_S = 15.0  # nothing has become durable at the target: it won't
+_STUCK_S = 15.0  # A relay whose backlog has not changed for this long is considered stuck.
 
 
 class Unsent:
-    """One mirror's, on the node that is or was its source."""
+    """A current or former source's persistent record of the async targets that may lack writes."""
 
     def __init__(self, note: Path, runtime: Path, log: Callable[[str], None]) -> None:
         self._note, self._runtime, self._log = note, runtime, log
-        self._leg = ""  # the uuid of this node's
-        self._nodes = dict[str, str]()  # -> the name of its relay's directory
-        self._others = dict[str, Any]()  # what a later version notes of this leg besides
+        self._leg = ""  # The UUID of this node's leg.
+        self._nodes = dict[str, str]()  # The name of the relay's directory, by target.
+        self._others = dict[str, Any]()  # Unknown keys of the state file, preserved for later releases.
 
     def __contains__(self, node: str) -> bool:
         return node in self._nodes
 
     @property
     def undrained(self) -> str:
-        """The leg that was a source's when not everything had been sent; "": all had."""
+        """Return the UUID of this node's leg if any target may lack writes from it, or "" otherwise."""
         return self._leg if self._nodes else ""
 
     async def load(self, leg: UUID | None = None) -> None:
-        """Read the note; with `leg`, of that one of ours. Raises OSError, for nonsense, too."""
+        """Load the state file. If `leg` is given, discard any state that belongs to a different local leg.
+
+        Raises OSError if the file is unreadable or invalid.
+        """
         try:
-            said = understood(await asyncio.to_thread(self._note.read_text))
-            self._leg = str(said.pop("leg"))
-            self._nodes = {str(k): str(v) for k, v in said.pop("nodes").items()}
-            self._others = said
+            state = understood(await asyncio.to_thread(self._note.read_text))
+            self._leg = str(state.pop("leg"))
+            self._nodes = {str(k): str(v) for k, v in state.pop("nodes").items()}
+            self._others = state
         except FileNotFoundError:
             self._leg, self._nodes, self._others = "", {}, {}
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            remedy = "full-resync every node, then remove the file"
+            remedy = "run `kage mirror full-resync` for every node and then remove the file"
             if isinstance(error, OfLaterVersion):
                 remedy = f"install that version again, or {remedy}"
-            raise OSError(errno.EBADMSG, f"{self._note} can't be understood: {error}; {remedy}") from error
+            raise OSError(
+                errno.EBADMSG, f"cannot parse {self._note}: {error}. To fix this, {remedy}"
+            ) from error
         if leg is not None and self._leg != str(leg):
             self._leg, self._nodes, self._others = str(leg), {}, {}
 
     def room(self, node: str) -> Path:
-        """A new directory for a relay to that node, in the place of those of no use; raises OSError."""
+        """Create a directory for a new relay to `node`, and delete its obsolete directories.
+
+        Raises OSError.
+        """
         directory = self._of(node) / secrets.token_hex(4)
         directory.mkdir(mode=0o700, parents=True)
         self._tidy(node, directory.name)
         return directory
 
     async def everything(self, *nodes: str) -> None:
-        """From now on nothing tells what these nodes lack."""
+        """Record durably that `nodes` need a full resync, because their unsent writes are unknown."""
         await self._keep({**self._nodes, **dict.fromkeys(nodes, _NOTHING_TELLS)})
 
     async def known(self, node: str, directory: Path) -> None:
-        """From now on that relay's record tells, beside the bitmaps."""
+        """Persist that the write record in `directory` and md's bitmaps cover all that `node` lacks."""
         await self._keep({**self._nodes, node: directory.name})
 
     async def settle(self, node: str) -> None:
-        """From now on the bitmaps tell everything."""
+        """Record durably that `node` has no unsent writes, so md's bitmaps cover all writes that it lacks."""
         if node in self._nodes:
-            await self._keep({each: name for each, name in self._nodes.items() if each != node})
+            await self._keep({target: name for target, name in self._nodes.items() if target != node})
 
     def report(self, node: str) -> LagReport | None:
-        """What its relay told last; None: there is none, or it has said nothing yet."""
+        """Return the latest lag report of the relay to `node`, or None if there is no report."""
         name = self._nodes.get(node)
         return LagReport.read(self._of(node) / name / "report") if name else None
 
     def lacking(self, node: str, data_at_bytes: int, chunk_bytes: int) -> Chunks | None:
-        """Chunks that may have been on their way when its relay ended; None: nothing tells."""
+        """Return the bitmap chunks that the last relay to `node` may not have delivered.
+
+        Return None if they are unknown.
+        """
         if node not in self._nodes:
             return Chunks()
         if not (name := self._nodes[node]):
@@ -108,20 +120,21 @@ class Unsent:
         )
 
     async def drained(self, node: str) -> bool:
-        """Wait until its relay has ended; False if not everything was sent, or nothing is being sent.
+        """Wait for the relay to `node` to exit, and return whether it delivered every acknowledged write.
 
-        What is lost then is the caller's to tell, before he says so by `everything`.
+        Also return False if the relay stops making progress. After False, the caller must first remove the
+        replica from the in-sync set, and then call `require_full_resync`.
         """
         if not (name := self._nodes.get(node)) or not (self._of(node) / name).exists():
-            return True  # none was started since the machine was
+            return True  # There is no relay of the current boot to wait for.
         loop, report = asyncio.get_running_loop(), self.report(node)
-        until = loop.time() + _STUCK_S
+        deadline = loop.time() + _STUCK_S
         while self._is_alive(node):
             await asyncio.sleep(_POLL_S)
-            before, report = report, self.report(node)
-            if _left(report) != _left(before):
-                until = loop.time() + _STUCK_S
-            elif loop.time() > until:
+            previous, report = report, self.report(node)
+            if _left(report) != _left(previous):
+                deadline = loop.time() + _STUCK_S
+            elif loop.time() > deadline:
                 return False
         report = self.report(node)
         if report is None or not report.drained:
@@ -140,16 +153,16 @@ class Unsent:
         return self._runtime / f"{self._note.stem}.{node}"
 
     def _tidy(self, node: str, new: str) -> None:
-        for each in self._of(node).iterdir():
-            if each.name not in {new, self._nodes.get(node)}:
-                shutil.rmtree(each)
+        for directory in self._of(node).iterdir():
+            if directory.name not in {new, self._nodes.get(node)}:
+                shutil.rmtree(directory)
 
     async def _keep(self, nodes: dict[str, str]) -> None:
-        note = self._others | {"leg": self._leg, "nodes": nodes}
-        await asyncio.to_thread(replace_file, self._note, json.dumps(note).encode())
+        state = self._others | {"leg": self._leg, "nodes": nodes}
+        await asyncio.to_thread(replace_file, self._note, json.dumps(state).encode())
         self._nodes = nodes
 
 
 def _left(report: LagReport | None) -> int | None:
-    """How much is still to be sent, in bytes."""
+    """Return the number of bytes that the relay still has to deliver, or None if there is no report."""
     return None if report is None else report.lag_bytes

@@ -8,7 +8,8 @@ Invariants:
 - A client that does not come from a peer's address is closed before the greeting. The peers are read from a
   file for each client, because nodes join and leave while the source stays connected.
 - Once a client has used TLS, every client must, because any user of a peer can connect from its address.
-  Until then an export with a `note` also accepts cleartext: the first release may have created the mirror.
+  Until then an export with a `note` (the path of a TLS marker file) also accepts cleartext, because the first
+  release may have created the mirror.
 - Unauthenticated clients are bounded in number and time. The oldest one is closed first.
 
 The process has one thread, because it forks.
@@ -37,7 +38,7 @@ _EXIT_TIMEOUT_S, _EXIT_POLL_S = 5.0, 0.005  # a killed process waits for its out
 
 
 class Acceptor:
-    """The listener's event loop."""
+    """The disk server's accept loop: it authenticates clients and forks a process to serve them."""
 
     def __init__(self, export: Export, directory: Path) -> None:
         """Use the certificates and the peers file in `directory`. Both may change at any time."""
@@ -52,7 +53,10 @@ class Acceptor:
         self._child: int | None = None  # an exited child stays a zombie until the next client arrives
 
     def run(self, listeners: list[socket.socket]) -> None:
-        """Serve until the process is killed, fails or expires. The agent then starts another listener."""
+        """Accept clients until the process is killed, fails or expires.
+
+        The agent then starts another listener.
+        """
         try:
             asyncio.run(self._serve(listeners))
         except BaseExceptionGroup as errors:
@@ -64,7 +68,7 @@ class Acceptor:
             for listener in listeners:
                 group.create_task(self._accept(listener, group))
             await self._wait_for_expiry()
-            syslog.syslog(f"{self._export.name}: the disk server exits: it has no agent and no client")
+            syslog.syslog(f"{self._export.name}: the disk server is exiting: it has no agent and no client")
             for task in asyncio.all_tasks() - {asyncio.current_task()}:
                 task.cancel()
 
@@ -121,7 +125,10 @@ class Acceptor:
         return option
 
     async def _hand_over(self, sock: socket.socket, address: str, option: Option | None) -> None:
-        """Replace the connection process. After a failure the client is closed, and tries again."""
+        """Replace the connection process with one that serves `sock`.
+
+        On failure, the client has to reconnect.
+        """
         try:
             await self._stop_child()
             identity.record_client(self._directory, address)
@@ -142,7 +149,7 @@ class Acceptor:
         raise TimeoutError(f"process {self._child} was killed, but is still waiting for the disk")
 
     def _tls_context(self) -> ssl.SSLContext:
-        """Load the current certificates."""
+        """Create a server TLS context from the certificate files now in the server's directory."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.verify_mode = ssl.CERT_REQUIRED

@@ -26,7 +26,7 @@ from recovery_kits.mirror.server.transmission import MAX_REQUESTS, Transmission
 
 
 def spawn(sock: socket.socket, export: Export, option: Option | None) -> int:
-    """Fork the process and return its pid. Raises OSError.
+    """Fork a process that serves the client on `sock`, and return its pid. Raises OSError.
 
     `option` is the unanswered first option of a cleartext client, or None for a TLS client.
     """
@@ -60,7 +60,7 @@ def _release_other_sockets(keep: socket.socket) -> None:
 
 def _serve(sock: socket.socket, export: Export, option: Option | None) -> None:
     if option is None and export.note and not Path(export.note).exists():
-        with suppress(OSError):  # the listener requires TLS for as long as it runs, even without the note
+        with suppress(OSError):  # Even without the TLS marker file, the listener requires TLS until it exits.
             replace_file(Path(export.note), b"")
     sock.settimeout(handshake.HANDSHAKE_TIMEOUT_S)
     request = handshake.await_go(sock, export.name, option)

@@ -19,13 +19,13 @@ POLL_INTERVAL_S = 2.0
 
 
 def renew(directory: Path) -> None:
-    """Restart the timeout of the server in `directory`, if there is one."""
+    """Renew the lease of the disk server in `directory`, if any, so that it does not exit."""
     with suppress(OSError):
         os.utime(directory / PEERS)
 
 
 def has_expired(directory: Path) -> bool:
-    """Return whether the timeout has passed. Return False if that cannot be determined."""
+    """Return whether the lease of the disk server in `directory` has expired, or False if that is unknown."""
     try:
         return time.time() - (directory / PEERS).stat().st_mtime > TIMEOUT_S
     except OSError:

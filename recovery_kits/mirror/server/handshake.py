@@ -24,7 +24,7 @@ _MAX_OPTION_BYTES = 2 * protocol.MAX_NAME_BYTES
 
 
 class Option(NamedTuple):
-    """One option that a client has sent."""
+    """One NBD handshake option that a client has sent."""
 
     number: int
     data: bytes
@@ -38,9 +38,10 @@ class GoRequest(NamedTuple):
 
 
 async def greet_client(wire: Wire, *, offers_tls: bool, requires_tls: Callable[[], bool]) -> Option | None:
-    """Greet a client. Return None if a TLS handshake follows, or else its first, unanswered option.
+    """Greet an NBD client, and read its options until it requests TLS or may continue in cleartext.
 
-    Raises NbdError and OSError.
+    Return None if a TLS handshake follows. Otherwise return the client's last option, which has not been
+    answered yet. Raises NbdError and OSError.
     """
     flags = protocol.FIXED_NEWSTYLE | protocol.NO_ZEROES
     await wire.send(protocol.GREETING.pack(protocol.MAGIC, protocol.OPTION_MAGIC, flags))
@@ -54,11 +55,14 @@ async def greet_client(wire: Wire, *, offers_tls: bool, requires_tls: Callable[[
         if not requires_tls():
             return option
         await wire.send(_reply(number, protocol.ERROR_TLS_REQUIRED))
-    raise ConnectionError("the client does not start TLS")
+    raise ConnectionError("the client did not start TLS, which this disk server requires")
 
 
 def await_go(sock: socket.socket, name: str, first: Option | None) -> GoRequest:
-    """Reject the client's options until it asks for the export `name`. Raises OSError."""
+    """Reject the client's options until it requests the export `name` with NBD_OPT_GO. Raises OSError.
+
+    `first` is an option that has already been read from the socket, if there is one.
+    """
     for _ in range(_MAX_OPTIONS):
         option, first = first or _read_option(sock), None
         if option.number != protocol.OPTION_GO:
@@ -69,7 +73,7 @@ def await_go(sock: socket.socket, name: str, first: Option | None) -> GoRequest:
             refuse(sock, "this port exports another mirror")
         else:
             return request
-    raise ConnectionError("the client does not ask for the export")
+    raise ConnectionError("the client did not request this server's export")
 
 
 def parse_go(data: bytes) -> GoRequest | None:
@@ -105,7 +109,7 @@ def _reply(option: int, kind: int, data: bytes = b"") -> bytes:
 def _parse_header(header: bytes) -> tuple[int, int]:
     magic, number, length = protocol.OPTION.unpack(header)
     if magic != protocol.OPTION_MAGIC or length > _MAX_OPTION_BYTES:
-        raise ConnectionError("the client does not speak NBD")
+        raise ConnectionError("the client sent an invalid NBD option header")
     return number, length
 
 

@@ -1,4 +1,4 @@
-"""The marks by which the agent tells a server's processes apart (see `processes`).
+"""The process names and the client file by which the agent identifies a disk server's processes.
 
 A connection process is a fork of the listener, so both have the same command line. They differ in their
 process name, /proc/PID/comm, which a process keeps while it exits and waits for outstanding disk I/O.
@@ -21,7 +21,10 @@ def set_process_name(name: str) -> None:
 
 
 def record_client(directory: Path, address: str) -> None:
-    """Record the address of the next connection's client. On a full disk the address stays unknown."""
+    """Write the address of the client that is about to be served to the disk server's directory.
+
+    If the write fails, for example on a full disk, the address stays unknown.
+    """
     with suppress(OSError):
         (directory / _CLIENT_FILE).unlink(missing_ok=True)
         new = directory / f"{_CLIENT_FILE}.new"
@@ -30,7 +33,7 @@ def record_client(directory: Path, address: str) -> None:
 
 
 def recorded_client(directory: Path) -> str:
-    """Return the address of the latest connection's client, or "" if it is unknown."""
+    """Return the address of the disk server's latest client, or "" if it is unknown."""
     try:
         return (directory / _CLIENT_FILE).read_text()
     except OSError:

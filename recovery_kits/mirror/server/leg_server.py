@@ -1,12 +1,13 @@
-"""The target's server of one leg: it serves one block device to the peers, and nobody else.
+"""The agent's interface to a disk server, which exports a target's block device to its peers only.
+
+The server's program is listener.py. It needs root, and its runtime directory must be on a tmpfs (/run).
 
 Invariants:
-- it outlives the agent: a session of its own; an agent that restarts finds it by its command line;
-- what a running server was told is known from there too, and other parameters mean another server. Other
-  peers don't, unless its client is none of them;
-- stopped means that no process of it is left which could still write.
-
-listener.py is the program. Needs root. The directory is to be in memory (/run).
+- The server runs in its own session and outlives the agent. A restarted agent finds it by its command line.
+- The settings of a running server are read from its command line, and different settings require a new
+  server.
+- A change of the peers requires a new server only if the connected client is no longer a peer.
+- A server counts as stopped only when none of its processes can write to the disk any more.
 """
 
 from __future__ import annotations
@@ -28,11 +29,14 @@ from recovery_kits.mirror.server.export import Export, read_peers, write_peers
 from recovery_kits.mirror.server.processes import LISTENER, Serving, clients_before, kill, serving
 
 _STOP_S = 5.0
-_DYING_S = 2.0  # a killed process gets that in any case
+_DYING_S = 2.0  # A killed process always gets at least this long to exit.
 
 
 class Server:
-    """The server of one export; a directory of the export's name is there while it is."""
+    """Starts, inspects and stops the disk server of one export.
+
+    While the server exists, it has a runtime directory that is named after the export.
+    """
 
     def __init__(
         self,
@@ -43,16 +47,20 @@ class Server:
         *,
         or_clear: bool = False,
     ) -> None:
-        """`credentials` are for an export with TLS; `or_clear`: a server of `export.clear` will do, too."""
+        """Create the handle without starting the server. An export that offers TLS needs `credentials`.
+
+        With `accept_cleartext`, a running server of `export.without_optional_tls` is also acceptable.
+        """
         assert bool(export.tls or export.note) == (credentials is not None)
         self.export, self._run, self._credentials = export, run, credentials
         self._texts = {export.text(), *((export.clear.text(),) if or_clear else ())}
         self._directory = runtime / export.name
 
     async def start(self, *, limit_s: float = 60.0) -> None:
-        """Have it listening with these parameters. Raises NbdError.
+        """Start the disk server, unless one with the same settings is already listening. Raises NbdError.
 
-        One with other parameters is stopped first, and so is one of which only a client's server is left.
+        A server with different settings is stopped first, as is a connection process whose listener has
+        exited.
         """
         self.tell_peers()
         if await self.running():
@@ -66,51 +74,67 @@ class Server:
         except CommandFailed as error:
             raise self._error(error.output.strip()) from error
         except TimeoutError:
-            raise self._error(f"its server doesn't listen after {limit_s:g} s") from None
+            raise self._error(f"the disk server did not start listening within {limit_s:g} s") from None
         except OSError as error:
             raise self._error(str(error)) from error
 
     async def renew(self) -> None:
-        """Have the next client served with the credentials of now; raises OSError."""
+        """Write the current TLS credentials, which the server uses for its next client. Raises OSError."""
         if self._credentials is not None:
             await asyncio.to_thread(_furnish, self._directory, self._credentials)
 
     def tell_peers(self) -> None:
-        """Update the listener's peers and postpone its expiry. One that is not updated is not `running`."""
+        """Update the disk server's peers file, and renew its lease so that the server does not expire.
+
+        Errors are ignored here: `is_running` returns False for a server whose peers are out of date.
+        """
         expiry.renew(self._directory)
         with suppress(OSError):
             if read_peers(self._directory) not in {None, self.export.peers}:
                 write_peers(self._directory, self.export.peers)
 
     async def running(self) -> bool:
-        """Whether a server with just these parameters listens, and serves nobody but a peer.
+        """Return whether a disk server with exactly these settings is listening, and any client is a peer.
 
         A server of an earlier release counts only while a client is connected, so that it is replaced as soon
-        as that interrupts nothing.
+        as that does not interrupt replication.
         """
-        found = await self._processes()
-        if any(each.client and not self.export.admits(each.client) for each in found):
+        processes = await self._processes()
+        if any(process.client and not self.export.admits(process.client) for process in processes):
             return False
-        used = any(each.listens is None for each in found)
-        return any(self._told(each) in self._texts and (used or each.is_current) for each in found)
+        connected = any(process.listens is None for process in processes)
+        return any(
+            self._told(process) in self._texts and (connected or process.is_current) for process in processes
+        )
 
     async def is_outdated(self) -> bool:
         """Return whether the listener is of an earlier release."""
-        return any(found.listens is not None and not found.is_current for found in await self._processes())
+        return any(
+            process.listens is not None and not process.is_current for process in await self._processes()
+        )
 
     async def in_vain(self) -> int | None:
-        """Of a server of `export.clear` that nobody is connected to: `clients_before`; None: of any other."""
-        found = await self._processes()
-        if not self.export.note or {self._told(each) for each in found} != {self.export.clear.text()}:
+        """Return the `client_turnover` counter of an idle, cleartext-only server that could offer TLS.
+
+        Return None for any other server, or if a client is connected. A counter that keeps growing shows that
+        clients connect and leave again, as a source that requires TLS does.
+        """
+        processes = await self._processes()
+        if not self.export.note or {self._told(process) for process in processes} != {
+            self.export.clear.text()
+        }:
             return None
-        return clients_before(found[0])
+        return clients_before(processes[0])
 
     async def stop(self, *, limit_s: float = _STOP_S) -> None:
-        """As the function, of this export's directory."""
+        """Kill this export's disk server and wait until all its processes have exited. Raises NbdError."""
         await stop(self._directory, limit_s=limit_s)
 
     def _told(self, process: Serving) -> str | None:
-        """A listener's export as a text, with the peers that it was told last; None: of any other."""
+        """Return a listener's export as JSON, with the peers from the current peers file.
+
+        Return None if the process is not a listener, or if its settings cannot be read.
+        """
         if process.listens is None:
             return None
         try:
@@ -127,26 +151,29 @@ class Server:
 
 
 async def stop(directory: Path, *, limit_s: float = _STOP_S) -> None:
-    """Return when no process of that directory's server is left, whatever its parameters were.
+    """Kill any disk server of `directory`, wait for it to exit, and remove the directory.
 
-    Raises NbdError when one can't be killed in time: it waits for the device in the kernel, and
-    may still write. Every answered write is durable.
+    No data is lost, because every acknowledged write is already durable. Raises NbdError if a process does
+    not exit in time. Such a process is blocked on the device in the kernel, and may still write.
     """
-    until = asyncio.get_running_loop().time() + limit_s
-    while processes := await serving(directory):  # again: a client may have come meanwhile
-        left_s = until - asyncio.get_running_loop().time()
-        await kill(processes, limit_s=max(left_s, _DYING_S))  # looking for them may have taken it all
+    deadline = asyncio.get_running_loop().time() + limit_s
+    while processes := await serving(directory):  # A new client may have connected in the meantime.
+        remaining_s = deadline - asyncio.get_running_loop().time()
+        await kill(processes, limit_s=max(remaining_s, _DYING_S))  # The scan may have used up the timeout.
     with suppress(FileNotFoundError):
         shutil.rmtree(directory)
 
 
 async def has_client(directory: Path) -> bool:
-    """Whether somebody is connected to that directory's server; raises NbdError."""
-    return any(each.listens is None for each in await serving(directory))
+    """Return whether a client is connected to the disk server of `directory`. Raises NbdError."""
+    return any(process.listens is None for process in await serving(directory))
 
 
 def _furnish(directory: Path, credentials: RelayCredentials) -> None:
-    """Write the certificate files. A client that connects meanwhile is refused, and tries again."""
+    """Write the disk server's TLS key and certificates.
+
+    A client that connects meanwhile may have to retry.
+    """
     for name, content in (
         ("server-key.pem", credentials.private_key),
         ("server-cert.pem", credentials.certificate),

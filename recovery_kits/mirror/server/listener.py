@@ -29,7 +29,7 @@ _BACKLOG = 16
 
 
 def main(directory: Path, export: Export) -> None:
-    """Start the daemon, or exit with the reason on stderr."""
+    """Start the disk server as a daemon, or exit with the reason on stderr."""
     identity.set_process_name(identity.LISTENER_NAME)
     listeners = [_listen(address, export.port) for address in export.listen]
     _claim(export.device)
@@ -39,9 +39,9 @@ def main(directory: Path, export: Export) -> None:
         return
     os.setsid()
     null = os.open(os.devnull, os.O_RDWR)
-    for standard in (0, 1, 2):
-        os.dup2(null, standard)
-    # On a busy machine, importing asyncio and ssl takes longer than the agent waits for the start.
+    for descriptor in (0, 1, 2):
+        os.dup2(null, descriptor)
+    # On a busy host, importing asyncio and ssl takes longer than the agent waits for the start.
     # Clients wait in the backlog meanwhile.
     from recovery_kits.mirror.server.acceptor import Acceptor  # noqa: PLC0415
 

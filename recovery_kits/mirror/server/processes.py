@@ -1,11 +1,12 @@
-"""The processes that serve a leg on this machine, known by their command lines, and their certain end.
+"""Finds the disk server processes on this host by their command lines, and kills them reliably.
 
 Invariants:
-- a process is what /proc says it is now, never what a file remembers: no recycled pid is believed;
-- one of another user's is none, whatever it calls itself;
-- only what was looked at is signalled: a pidfd is taken first, the look comes after;
-- a process that is ending has lost its command line, and may still write: it counts as anybody's;
-- one that is being executed has none yet, and is looked at again: it may be another leg's.
+- Processes are identified from /proc, never from a pid file, so a reused pid is not mistaken for a server.
+- A process of another user is never treated as one of this agent's servers, whatever its command line.
+- A process is signalled through a pidfd, and is identified again after the pidfd has been opened.
+- An exiting process has lost its command line but may still write, so it is attributed to every export.
+- A process in the middle of an exec has no command line yet. It is inspected again, because it may belong to
+  another export.
 
 Earlier releases serve each connection with nbdkit. Their servers keep running after an upgrade, so they are
 recognised as well.
@@ -30,88 +31,97 @@ from recovery_kits.mirror.server.identity import CONNECTION_NAME, LISTENER_NAME,
 LISTENER = Path(__file__).with_name("listener.py")
 _NBDKIT, _NBDKIT_PID_FILE = "nbdkit", "pid-"  # the name of the pid file ends with the client's address
 _PROC = Path("/proc")
-_LOOK_S = 10.0  # for reading /proc; it takes milliseconds
-_EXEC_S, _EXEC_PAUSE_S = 1.0, 0.001  # an exec is through at once, unless its program is read from a slow disk
+_LOOK_S = 10.0  # Scanning /proc normally takes milliseconds.
+_EXEC_S, _EXEC_PAUSE_S = 1.0, 0.001  # An exec finishes at once, unless the program is read from a slow disk.
 
 
 @dataclass(frozen=True)
 class Serving:
-    """A listener, or a client's server."""
+    """One process of a disk server: either the listener, or a connection process that serves one client."""
 
     pid: int
-    directory: Path | None  # of its export; None: nothing tells, it is ending
-    listens: str | None = None  # the text of the export, where it is a listener
+    directory: Path | None  # The export's runtime directory, or None if the process is exiting.
+    listens: str | None = None  # The export's JSON from the command line. None unless this is a listener.
     is_current: bool = False  # the process is a listener of this installation, not of an earlier release
-    client: str = ""  # the address that a client's server serves; "": the first release's doesn't tell
+    client: str = ""  # The client's address, for a connection process. The first release does not record it.
 
 
 async def serving(directory: Path) -> list[Serving]:
-    """Those of that directory. Raises NbdError."""
+    """Return the processes of the disk server whose runtime directory is `directory`. Raises NbdError.
+
+    Exiting server processes are always included, because their directory cannot be determined.
+    """
     try:
         async with asyncio.timeout(_LOOK_S):
-            found = await asyncio.to_thread(_everything)
+            processes = await asyncio.to_thread(_everything)
     except TimeoutError:
-        raise NbdError(CONNECTION_NAME, f"/proc can't be read within {_LOOK_S:g} s") from None
-    return [each for each in found if each.directory in {directory, None}]
+        raise NbdError(CONNECTION_NAME, f"cannot scan /proc within {_LOOK_S:g} s") from None
+    return [process for process in processes if process.directory in {directory, None}]
 
 
 def listening_addresses(name: str, port: int) -> set[str]:
-    """Return the addresses on which a listener of the export `name` has `port`. Blocks.
+    """Return the addresses on which a disk server for the export `name` listens on `port`. Blocks on /proc.
 
     The listener may have any runtime directory, and may belong to root as well as to this user.
     """
     addresses = set[str]()
     for pid in _pids():
-        found = _read(pid)
-        if found is None or found.listens is None or user_of(_PROC / str(pid)) not in {0, os.getuid()}:
+        process = _read(pid)
+        if process is None or process.listens is None or user_of(_PROC / str(pid)) not in {0, os.getuid()}:
             continue
         with suppress(ValueError, KeyError, TypeError):  # the command line holds no export
-            export = json.loads(found.listens)
+            export = json.loads(process.listens)
             if (export["name"], export["port"]) == (name, port):
                 addresses.update(export["listen"])
     return addresses
 
 
 def clients_before(listener: Serving) -> int:
-    """A number that grows when a client comes after another one has gone; raises OSError.
+    """Return a counter that grows each time the listener accepts a client after an earlier one.
 
-    The page faults of its ended servers, cminflt in proc_pid_stat(5): it reaps each one for the next.
+    The counter is the number of minor page faults of the listener's reaped children (cminflt in
+    proc_pid_stat(5)). The listener reaps the previous connection process when the next client arrives. Raises
+    OSError.
     """
     stat = (_PROC / str(listener.pid) / "stat").read_text(errors="replace")
     return int(stat.rpartition(")")[2].split()[8])
 
 
 async def kill(processes: Iterable[Serving], *, limit_s: float) -> None:
-    """Kill these, and return when they are gone. Raises NbdError when one isn't after `limit_s`."""
+    """Send SIGKILL to the server processes and wait until they have exited.
+
+    Raises NbdError if a process still exists after `timeout_s`.
+    """
     dying = dict[int, Serving]()
     try:
-        for each in processes:
+        for process in processes:
             with suppress(ProcessLookupError):
-                pidfd = os.pidfd_open(each.pid)
-                dying[pidfd] = each
-                if _look(each.pid) == each:  # else the pid is somebody else's by now, or nobody's
+                pidfd = os.pidfd_open(process.pid)
+                dying[pidfd] = process
+                # Otherwise the process has exited, and its pid may be reused.
+                if _look(process.pid) == process:
                     signal.pidfd_send_signal(pidfd, signal.SIGKILL)
                 else:
                     os.close(pidfd)
                     del dying[pidfd]
-        until = asyncio.get_running_loop().time() + limit_s
-        for pidfd, each in dying.items():
+        deadline = asyncio.get_running_loop().time() + limit_s
+        for pidfd, process in dying.items():
             try:
-                async with asyncio.timeout_at(until):
+                async with asyncio.timeout_at(deadline):
                     await _gone(pidfd)
             except TimeoutError:
-                raise NbdError(CONNECTION_NAME, _stuck(each.pid, limit_s)) from None
+                raise NbdError(CONNECTION_NAME, _stuck(process.pid, limit_s)) from None
     finally:
         for pidfd in dying:
             os.close(pidfd)
 
 
 async def _gone(pidfd: int) -> None:
-    """Wait until no thread of that process is left; a pidfd is readable then."""
-    loop, gone = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(pidfd, gone.set)
+    """Wait until all threads of a process have exited, which makes its pidfd readable."""
+    loop, exited = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(pidfd, exited.set)
     try:
-        await gone.wait()
+        await exited.wait()
     finally:
         loop.remove_reader(pidfd)
 
@@ -122,34 +132,40 @@ def _pids() -> list[int]:
 
 def _everything() -> list[Serving]:
     pids = _pids()
-    until = time.monotonic() + _EXEC_S
-    return [found for pid in pids if (found := _settled(pid, until)) is not None]
+    deadline = time.monotonic() + _EXEC_S
+    return [process for pid in pids if (process := _settled(pid, deadline)) is not None]
 
 
 def _settled(pid: int, until: float) -> Serving | None:
-    """What this process is, when an exec that is under way is through; a stuck one counts as ending."""
-    found = _look(pid)
-    while found is not None and found.directory is None and _executes(pid) and time.monotonic() < until:
+    """Identify a server process, waiting until `deadline` for an exec in progress to finish.
+
+    A process whose exec has not finished by then is reported as exiting.
+    """
+    process = _look(pid)
+    while process is not None and process.directory is None and _executes(pid) and time.monotonic() < until:
         time.sleep(_EXEC_PAUSE_S)
-        found = _look(pid)
-    return found
+        process = _look(pid)
+    return process
 
 
 def _look(pid: int) -> Serving | None:
-    """What this process is; None when it is something else, or has ended."""
-    found = _read(pid)
-    return found if found is not None and user_of(_PROC / str(pid)) == os.getuid() else None
+    """Identify a server process of this user. Return None for any other process, or if it has exited."""
+    process = _read(pid)
+    return process if process is not None and user_of(_PROC / str(pid)) == os.getuid() else None
 
 
 def _read(pid: int) -> Serving | None:
-    """The same by its own words, whoever's it is."""
+    """Identify a server process of any user by its command line and name.
+
+    Return None for any other process.
+    """
     try:
         argv = os.fsdecode((_PROC / str(pid) / "cmdline").read_bytes()).split("\0")[:-1]
         if not argv:
             name, state = _stat(pid)
-            ends = name in {CONNECTION_NAME, _NBDKIT} and state not in "ZX"
-            return Serving(pid, None) if ends or _executes(pid) else None
-    except OSError:  # it has just ended
+            is_exiting = name in {CONNECTION_NAME, _NBDKIT} and state not in "ZX"
+            return Serving(pid, None) if is_exiting or _executes(pid) else None
+    except OSError:  # The process has just exited.
         return None
     match argv:
         case [_, *flags, script, directory, text] if (*flags, Path(script).name) == (*FLAGS, LISTENER.name):
@@ -160,7 +176,7 @@ def _read(pid: int) -> Serving | None:
 
 
 def _classify(pid: int, script: Path, directory: Path, text: str) -> Serving | None:
-    """Tell a listener from the connection process that it has forked."""
+    """Distinguish a listener from its forked connection process, which has the same command line."""
     try:
         name, _ = _stat(pid)
     except OSError:  # the process has just exited
@@ -171,7 +187,10 @@ def _classify(pid: int, script: Path, directory: Path, text: str) -> Serving | N
 
 
 def _executes(pid: int) -> bool:
-    """Whether its program is the server's. From an exec's first step on, until it ends: then it has none."""
+    """Return whether the process's executable is nbdkit.
+
+    The link /proc/PID/exe is set early in an exec and disappears when the process starts to exit.
+    """
     try:
         return (_PROC / str(pid) / "exe").readlink().name == _NBDKIT
     except OSError:
@@ -179,18 +198,18 @@ def _executes(pid: int) -> bool:
 
 
 def _stat(pid: int) -> tuple[str, str]:
-    """Its name and its state; proc_pid_stat(5)."""
+    """Return the name and the state of a process from /proc/PID/stat; see proc_pid_stat(5)."""
     stat = (_PROC / str(pid) / "stat").read_text(errors="replace")
     name, _, fields = stat.partition("(")[2].rpartition(")")
     return name, fields.split()[0]
 
 
 def _stuck(pid: int, limit_s: float) -> str:
-    """Why a killed process isn't gone."""
+    """Return the error text for a process that has not exited after SIGKILL."""
     state = "unknown"
     with suppress(OSError):
         state = _stat(pid)[1]
     return (
-        f"process {pid} was killed and isn't gone after {limit_s:g} s; "
-        f"its state: {state} (D waits for a device)"
+        f"process {pid} has not exited {limit_s:g} s after it was killed; "
+        f"its state is {state} (state D means that it is waiting for a device)"
     )

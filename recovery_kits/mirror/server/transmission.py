@@ -39,7 +39,7 @@ _NBD_ERRORS = frozenset({errno.EPERM, errno.EIO, errno.ENOMEM, errno.EINVAL, err
 
 @dataclass(slots=True, eq=False)
 class _Request:
-    """One request, from its arrival until its reply."""
+    """One NBD request that the disk server is handling, from its arrival until its reply."""
 
     command: int
     cookie: int
@@ -54,7 +54,7 @@ class _Request:
 
 
 class Transmission:
-    """One connection's event loop."""
+    """Serves one NBD connection: reads requests, executes them on the disk and sends the replies."""
 
     def __init__(
         self, sock: socket.socket, disk: DirectDisk, export: Export, *, replies_in_order: bool
@@ -80,7 +80,7 @@ class Transmission:
         self._poll.register(disk.fileno(), select.POLLIN)
 
     def run(self) -> None:
-        """Serve until the client disconnects. Raises OSError."""
+        """Serve NBD requests until the client disconnects. Raises OSError."""
         self._sock.setblocking(False)
         while True:
             if self._readable:
