@@ -1,1 +1,1 @@
-"""What EC2 attaches to one instance at a time, and follows the hierarchy: for the kits ebs and eni."""
+"""Shared code of the `ebs` and `eni` kits, which attach a volume or network interface to the active node."""

@@ -1,4 +1,4 @@
-"""A volume or a network interface: what EC2 says of it, and what is to be said to EC2 to move it."""
+"""EC2 API calls that describe, attach, detach and validate an EBS volume or a network interface."""
 
 from __future__ import annotations
 
@@ -14,25 +14,28 @@ from recovery_kits.contract import ALWAYS, Finding, Tools
 
 @dataclass(frozen=True, kw_only=True)
 class Seen:
-    """One of them at one moment."""
+    """A snapshot of a volume or network interface, parsed from an EC2 Describe response."""
 
     zone: str
     attachment: Attachment | None
-    never: tuple[str, str] | None  # why no node can have it from the kit, and what to do about it
-    detach: str  # the command that detaches it from where it is
-    outlive: str  # the command that keeps it when its instance is terminated; "": it is kept
+    never: tuple[str, str] | None  # The problem and remedy if the kit cannot attach it to any node.
+    detach: str  # The AWS CLI command that detaches it from its current instance.
+    # The AWS CLI command that turns off DeleteOnTermination, or "" if that flag is already off.
+    outlive: str
 
 
 class Attachable(ABC):
-    """What EC2 attaches to one instance at a time. `seen` is the last reading.
+    """Base class for a volume or network interface, which EC2 attaches to one instance at a time.
 
-    EC2 names all alike: a `noun` volume has describe_volumes, VolumeIds, attach_volume and so on.
+    EC2 names the operations of both types consistently, so the names are derived from `resource_type`. For
+    example, "volume" gives describe_volumes, VolumeIds and attach_volume. `last_description` caches the
+    result of the most recent Describe call.
     """
 
-    noun: ClassVar[str]
-    key: ClassVar[str]  # the kit's parameter that names it
-    place_key: ClassVar[str]  # the one for its place among those of an instance
-    elsewhere: ClassVar[str]  # what to use for nodes in several zones
+    noun: ClassVar[str]  # The type as it appears in EC2 operation names, such as "network_interface".
+    key: ClassVar[str]  # The kit parameter that contains the object's ID.
+    place_key: ClassVar[str]  # The kit parameter that selects the slot: a device name or device index.
+    elsewhere: ClassVar[str]  # The remedy to suggest if the nodes are in different availability zones.
 
     def __init__(self, name: str, place: str | int, tools: Tools) -> None:
         self.id, self._place, self._tools = name, place, tools
@@ -41,110 +44,128 @@ class Attachable(ABC):
 
     @abstractmethod
     def read(self, told: Mapping[str, Any]) -> Seen:
-        """What a description says."""
+        """Parse one entry of the EC2 Describe response for this type of object."""
 
     @abstractmethod
     def places(self, instance: Mapping[str, Any]) -> dict[str | int, str]:
-        """What an instance has, by place, as its description says."""
+        """Map each device name or index in use on a described instance to the attached object's ID."""
 
     @abstractmethod
     def attaching(self) -> dict[str, Any]:
-        """What EC2 has to know besides its id and the instance's."""
+        """Return the arguments that the EC2 Attach call needs in addition to the object and instance IDs."""
 
     @abstractmethod
     def detaching(self, attachment: Attachment) -> dict[str, Any]:
-        """That attachment, and no other."""
+        """Return the arguments of an EC2 Detach call that affects only `attachment`."""
 
     async def describe(self) -> Seen:
-        """Read it anew; raises AwsError."""
-        which: dict[str, Any] = {f"{self._name}Ids": [self.id]}
-        answer = await self._tools.aws.ec2(f"describe_{self.noun}s", **which)
-        if not (things := answer[f"{self._name}s"]):  # no evidence that there is none
-            why = "what was asked for by its id isn't in it"
-            raise AwsError(AwsFault.SERVER, f"Describe{self._name}s", "EmptyAnswer", text=why)
-        self.seen = self.read(things[0])
+        """Fetch the object's description from EC2 and cache it. Raises AwsError if the call fails."""
+        arguments: dict[str, Any] = {f"{self._name}Ids": [self.id]}
+        response = await self._tools.aws.ec2(f"describe_{self.noun}s", **arguments)
+        # An empty list does not prove that the object was deleted, so it is reported as a server error.
+        if not (entries := response[f"{self._name}s"]):
+            reason = f"the response does not contain the requested ID {self.id}"
+            raise AwsError(AwsFault.SERVER, f"Describe{self._name}s", "EmptyAnswer", text=reason)
+        self.seen = self.read(entries[0])
         return self.seen
 
     async def look(self) -> Attachment | None:
-        """Where it is attached; raises AwsError, and CannotMove where this node can't have it."""
+        """Return the current attachment according to EC2, or None if the object is detached.
+
+        Raises CannotMoveError if the object can never be attached to this node, and AwsError if a call fails.
+        """
         zone = (await self._tools.aws.identity()).availability_zone
-        seen = await self.describe()
-        if never := self._objection(seen, zone):
-            raise CannotMove("; ".join(never))
-        return seen.attachment
+        description = await self.describe()
+        if blocker := self._objection(description, zone):
+            raise CannotMove("; ".join(blocker))
+        return description.attachment
 
     async def attach(self, instance: str) -> None:
-        """Ask EC2 to attach it there; raises AwsError."""
+        """Send the EC2 request that attaches the object to `instance`. Raises AwsError if the call fails."""
         await self._tools.aws.ec2(
             f"attach_{self.noun}", authority=self._tools.authority, **self._attaching_to(instance)
         )
 
     async def detach(self, attachment: Attachment, *, force: bool = False) -> None:
-        """Ask EC2 to end that attachment, and no other; raises AwsError."""
-        which = self.detaching(attachment)
+        """Send the EC2 request that removes exactly this attachment. Raises AwsError if the call fails."""
+        arguments = self.detaching(attachment)
         await self._tools.aws.ec2(
-            f"detach_{self.noun}", authority=self._tools.authority, Force=force, **which
+            f"detach_{self.noun}", authority=self._tools.authority, Force=force, **arguments
         )
 
     async def findings(self) -> list[Finding]:
-        """What would keep this node from getting it, or lose it; raises AwsError."""
-        here = await self._tools.aws.identity()
+        """Report problems that would prevent attaching the object to this node, or cause its deletion.
+
+        Raises AwsError if an EC2 call fails.
+        """
+        identity = await self._tools.aws.identity()
         try:
-            seen = await self.describe()
+            description = await self.describe()
         except AwsError as error:
             if error.kind is not AwsFault.NOT_FOUND:
                 raise
-            lists = f"aws ec2 describe-{self.noun}s".replace("_", "-")
-            problem = f"{self.id} doesn't exist in this region"
-            return [Finding(problem, f"correct {self.key}; `{lists}` lists what there is")]
-        if never := self._objection(seen, here.availability_zone):
-            return [Finding(*never)]
-        which = self.detaching(seen.attachment or Attachment(here.instance_id, ""))
+            command = f"aws ec2 describe-{self.noun}s".replace("_", "-")
+            problem = f"{self.id} does not exist in this region"
+            return [Finding(problem, f"correct {self.key}; `{command}` lists the existing IDs")]
+        if blocker := self._objection(description, identity.availability_zone):
+            return [Finding(*blocker)]
+        detach_request = self.detaching(description.attachment or Attachment(identity.instance_id, ""))
         return [
-            *await self._place_findings(here.instance_id),
-            *await self._holder_findings(seen, here.instance_id),
-            *await self._permission_findings("attach", self._attaching_to(here.instance_id)),
-            # An attachment that there isn't may have no name.
-            *(await self._permission_findings("detach", which) if all(which.values()) else ()),
+            *await self._place_findings(identity.instance_id),
+            *await self._holder_findings(description, identity.instance_id),
+            *await self._permission_findings("attach", self._attaching_to(identity.instance_id)),
+            # A detached network interface has no attachment ID, so detaching it cannot be dry-run.
+            *(
+                await self._permission_findings("detach", detach_request)
+                if all(detach_request.values())
+                else ()
+            ),
         ]
 
     def _attaching_to(self, instance: str) -> dict[str, Any]:
         return {f"{self._name}Id": self.id, "InstanceId": instance, **self.attaching()}
 
     def _objection(self, seen: Seen, zone: str) -> tuple[str, str] | None:
-        """Why it can't be attached to a node in `zone`, and what to do about it."""
+        """Return the problem and remedy if the object cannot be attached in `zone`, otherwise None."""
         if seen.zone != zone:
             return (
-                f"{self.id} is in {seen.zone}, which it can't leave; this node is in {zone}",
+                f"{self.id} is in {seen.zone} and cannot be attached to this node, which is in {zone}",
                 self.elsewhere,
             )
         return seen.never
 
     async def _place_findings(self, here: str) -> list[Finding]:
-        answer = await self._tools.aws.ec2("describe_instances", InstanceIds=[here])
-        remedy = f"set {self.place_key} to one that is free on this node"
+        """Report another object that occupies the configured device name or index on this instance."""
+        response = await self._tools.aws.ec2("describe_instances", InstanceIds=[here])
+        remedy = f"set {self.place_key} to a value that is not in use on this node"
         return [
-            Finding(f"{other} has the {self.place_key.replace('_', ' ')} {self._place} on {here}", remedy)
-            for group in answer["Reservations"]
+            Finding(
+                f"{other} already uses {self.place_key.replace('_', ' ')} {self._place} on {here}", remedy
+            )
+            for group in response["Reservations"]
             for instance in group["Instances"]
             if (other := self.places(instance).get(self._place, self.id)) != self.id
         ]
 
     async def _holder_findings(self, seen: Seen, here: str) -> list[Finding]:
-        """What is to be said about the instance that has it now."""
-        at, findings = seen.attachment, list[Finding]()
-        if at is None:
+        """Report an attachment to an instance outside the hierarchy, or with DeleteOnTermination set."""
+        attachment, findings = seen.attachment, list[Finding]()
+        if attachment is None:
             return []
-        if at.instance != here:
-            holder = await look_at(self._tools.aws.ec2, at.instance, here)
-            if why := holder.objection(self._tools):
-                findings.append(Finding(f"{self.id} {why}", seen.detach))
+        if attachment.instance != here:
+            holder = await look_at(self._tools.aws.ec2, attachment.instance, here)
+            if reason := holder.objection(self._tools):
+                findings.append(Finding(f"{self.id} {reason}", seen.detach))
         if seen.outlive:
-            findings.append(Finding(f"{self.id} is deleted when {at.instance} is terminated", seen.outlive))
+            problem = f"{self.id} will be deleted when {attachment.instance} is terminated"
+            findings.append(Finding(problem, seen.outlive))
         return findings
 
     async def _permission_findings(self, action: str, parameters: dict[str, Any]) -> list[Finding]:
-        """Whether EC2 would let this node do it, by a dry run, which changes nothing; raises AwsError."""
+        """Check with an EC2 dry run that this node's IAM role may perform `action` ("attach" or "detach").
+
+        Raises AwsError if EC2 gives no conclusive response.
+        """
         try:
             await self._tools.aws.ec2(f"{action}_{self.noun}", authority=ALWAYS, DryRun=True, **parameters)
         except AwsError as error:
@@ -152,4 +173,4 @@ class Attachable(ABC):
                 raise
             if error.kind is AwsFault.AUTH:
                 return [Finding(str(error), error.step)]
-        return []  # that it would succeed comes as an error, too: DryRunOperation
+        return []  # EC2 also reports a successful dry run as an error (DryRunOperation).

@@ -1,10 +1,12 @@
-"""The kits of what EC2 attaches to one instance at a time.
+"""Base class of the recovery kits that attach an EBS volume or a network interface to the active node.
 
-Keeps:
-- what is taken from whom, and when by force: move.py;
-- nothing is detached anywhere before it is known that it can be attached here;
-- `remove` needs no network: it makes what is attached certainly inactive here. To detach it is for the next
-  owner, which has the authority to.
+`recovery_kits.attachment.move` defines from which instances the object may be detached, and when force is
+used.
+
+Invariants:
+- The object is not detached from any instance until it is known to be attachable to this node.
+- `remove` needs no network. It only deactivates the local device. The next owner, which has authority over
+  the hierarchy, detaches the object.
 """
 
 from __future__ import annotations
@@ -27,18 +29,21 @@ from recovery_kits.contract import Check, Finding, Kit, Tools
 P = TypeVar("P")
 Device = TypeVar("Device")
 WaitMs = Annotated[
-    int, Meta(description="How long EC2 may take to detach it, to attach it and to show the device.", ge=0)
+    int,
+    Meta(
+        description="The timeout for detaching it, attaching it and waiting for its device to appear.", ge=0
+    ),
 ]
 
 
 class AttachedKit(Kit[P], Generic[P, Device]):
-    """Has one thing attached to the active node, where it shows as a device."""
+    """Base class for a kit that attaches one EC2 object to the active node, where it appears as a device."""
 
     looks_at = ()
     aws_services = ("ec2",)
-    default_check_interval_ms = 30_000  # at most two Describe calls a minute
-    program: ClassVar[tuple[str, str]]  # what `remove` runs, and the package that has it
-    where_else: ClassVar[str] = ""  # where the device may be, if not where it is looked for
+    default_check_interval_ms = 30_000  # This limits the quick checks to two Describe calls per minute.
+    program: ClassVar[tuple[str, str]]  # The program that `remove` runs, and the package that provides it.
+    where_else: ClassVar[str] = ""  # A hint appended to the error if the device does not appear.
 
     def __init__(self, parameters: P, tools: Tools, thing: Attachable, wait_ms: int) -> None:
         super().__init__(parameters, tools)
@@ -47,76 +52,84 @@ class AttachedKit(Kit[P], Generic[P, Device]):
 
     @abstractmethod
     def _device(self) -> Device | None:
-        """The device on this node, if it is there."""
+        """Return the object's device on this node, or None if the device is absent."""
 
     @abstractmethod
     def _trouble(self) -> str:
-        """What is wrong with the device, or ""."""
+        """Describe the problem with the local device, or return "" if the device is usable."""
 
     async def restore(self) -> None:
-        """Attach it here, taking it from the former owner, and wait for the device.
+        """Detach the object from the previous owner, attach it to this node, and wait for its device.
 
-        Raises KitError; Unanswered where nobody could tell, while it has yet to leave the former owner, and
-        where this node may not act any more.
+        Raises Unanswered if the outcome is unknown, if detaching from the previous owner used up the timeout,
+        or if this node has lost its authority over the hierarchy. Raises KitError for any other failure.
         """
         await self._attach()
 
     async def recover(self) -> None:
-        """Attach it again; there is nothing to let go of first."""
+        """Attach the object again. Unlike the default `recover`, do not call `remove` first."""
         await self.restore()
 
     async def quick_check(self) -> Check:
-        """One Describe call and a look at the device; without AWS, the device alone can be amiss."""
+        """Check the attachment with one EC2 Describe call, and check the local device.
+
+        If EC2 is unavailable, the result is FAILED if the device has a problem, and UNKNOWN otherwise.
+        """
         try:
-            here = (await self.tools.aws.identity()).instance_id
-            at = (await self._thing.describe()).attachment
+            own_instance = (await self.tools.aws.identity()).instance_id
+            attachment = (await self._thing.describe()).attachment
         except AwsError as error:
             if error.kind is AwsFault.NOT_FOUND:
                 return Check.failed(str(error))
-            return Check.failed(trouble) if (trouble := self._trouble()) else Check.unknown(str(error))
-        trouble = self._trouble()
-        if at is None or at.instance != here:
-            why = f"{self._thing.id} is {at or 'attached to nothing'}"
-            return Check.failed(why) if trouble else self._settling.check(why)
-        if trouble:
-            return Check.failed(trouble)
-        if at.state != "attached":
-            return Check.unknown(f"{self._thing.id} is {at}, and its device still there")
+            return Check.failed(problem) if (problem := self._trouble()) else Check.unknown(str(error))
+        problem = self._trouble()
+        if attachment is None or attachment.instance != own_instance:
+            reason = (
+                f"{self._thing.id} is {attachment or 'detached'}, but should be attached to {own_instance}"
+            )
+            return Check.failed(reason) if problem else self._settling.check(reason)
+        if problem:
+            return Check.failed(problem)
+        if attachment.state != "attached":
+            return Check.unknown(f"{self._thing.id} is {attachment}, but its device is still present")
         return Check.ok()
 
     def details(self) -> Mapping[str, Any]:
-        """Where it was when it was last seen."""
-        seen = self._thing.seen
-        at = seen.attachment if seen else None
+        """Return the instance, attachment state and availability zone from the most recent Describe call."""
+        description = self._thing.seen
+        attachment = description.attachment if description else None
         return {
-            "attached_to": at.instance if at else None,
-            "attachment": at.state if at else None,
-            "zone": seen.zone if seen else None,
+            "attached_to": attachment.instance if attachment else None,
+            "attachment": attachment.state if attachment else None,
+            "zone": description.zone if description else None,
         }
 
     async def validate(self) -> list[Finding]:
-        """Whether it can be attached here and outlives an instance, and whether this role may."""
+        """Check the required program, the IAM permissions, and that the object is attachable to this node.
+
+        Also report an object that EC2 would delete when its instance is terminated.
+        """
         program, package = self.program
-        lacking = (
-            [] if find_program(program) else [Finding(f"there is no {program}(8)", f"install {package}")]
+        missing = (
+            [] if find_program(program) else [Finding(f"{program}(8) is not installed", f"install {package}")]
         )
         try:
-            return lacking + await self._thing.findings()
+            return missing + await self._thing.findings()
         except AwsError as error:
-            return [*lacking, errors.finding(error, f"`{self._thing.key}`")]
+            return [*missing, errors.finding(error, f"`{self._thing.key}`")]
 
     async def _attach(self) -> Device:
-        """Do what `restore` says, and return the device."""
-        until_s = asyncio.get_running_loop().time() + self._wait_s
+        """Move the object to this node and return its device. Raises the same errors as `restore`."""
+        deadline_s = asyncio.get_running_loop().time() + self._wait_s
         try:
-            here = (await self.tools.aws.identity()).instance_id
-            device = await Move(self._thing, here, self.tools, self._device).finish(until_s)
+            own_instance = (await self.tools.aws.identity()).instance_id
+            device = await Move(self._thing, own_instance, self.tools, self._device).finish(deadline_s)
         except AwsError as error:
             raise errors.failure(self, "restore", error) from error
         except CannotMove as error:
             raise (self.unanswered if error.passing else self.error)("restore", str(error)) from error
         self._settling.changed()
         if device is None:
-            why = f"{self._thing.id} is attached, but {self._trouble()}"
-            raise self.error("restore", "; ".join(filter(None, (why, self.where_else))))
+            reason = f"{self._thing.id} is attached, but {self._trouble()}"
+            raise self.error("restore", "; ".join(filter(None, (reason, self.where_else))))
         return device

@@ -1,19 +1,21 @@
-"""Bringing here what EC2 attaches to one instance at a time: a volume, a network interface.
+"""A polling loop that moves an EBS volume or a network interface from another instance to this one.
 
 Invariants:
-- each step follows from a fresh reading, so a move that was cut short, or a change whose answer was lost, is
-  gone on with from wherever it is;
-- EC2 may answer from before the last changes, so that it is attached here counts with its device alone; and
-  with its device, what EC2 accepted counts before it shows;
-- it is taken only from an instance that can't be using it: one that EC2 describes as stopped or terminated,
-  or a node of this hierarchy, which was harmless before this node got the authority that every change goes
-  out by. Authority says nothing of other machines, to which somebody attached it on purpose;
-- addresses are unique within a VPC only: a machine of another one is no node, whatever address it has;
-- Force leaves the other machine no moment to let go, and a description that says `stopped` may be from before
-  its last start. EC2 knows better: from a machine that is off it detaches without Force. So that is only for
-  one that is terminated, or was seen going off and has stayed so;
-- nothing is to be reasserted, as routes are: EC2 attaches nothing that is attached, and a detachment names
-  the instance or the attachment that it is about. A former owner's late call finds neither.
+- Each step is chosen from a fresh Describe response, so a move resumes correctly after a cancellation or a
+  lost response.
+- EC2 is eventually consistent, so the move is complete only when the local device exists. Once the device
+  exists, an accepted Attach call is sufficient, even if Describe does not show the attachment yet.
+- The object is detached only from an instance that cannot be using it: an instance that EC2 reports as
+  stopped or terminated, or a node of this hierarchy. Such a node had stopped its resources or been fenced
+  before this node gained the authority that every change requires. That guarantee does not cover other
+  instances, to which an operator may have attached the object deliberately.
+- IP addresses are unique only within a VPC, so an instance in another VPC is never treated as a node.
+- A forced detach gives the instance no chance to release the device, and a `stopped` state may predate the
+  instance's last start. EC2 detaches from an instance that really is stopped without force. Force is
+  therefore used only if the instance is terminated, or was observed to stop and has stayed stopped.
+- Unlike a route, an attachment needs no reassertion. EC2 refuses to attach an object that is already
+  attached, and a Detach call names a specific instance or attachment, so a delayed call from the previous
+  owner has no effect. The exception is a volume that has since returned to the instance that the call names.
 """
 
 from __future__ import annotations
@@ -30,14 +32,17 @@ from recovery_kits.aws.retry import patiently
 from recovery_kits.contract import Ec2, Tools
 
 T = TypeVar("T")
-PAUSE_S = 0.5  # between two looks: a detachment and an attachment take seconds each
-DEVICE_GRACE_S = 5.0  # for the device, which comes a moment after the attachment, however late that was
-OLD_LOOKS = 3  # so many may be answered from before a change
-LEAVING = frozenset({"detaching", "detached", "busy"})  # busy: it was asked to, and the machine holds it
+PAUSE_S = 0.5  # The time between Describe calls. Detaching and attaching each take several seconds.
+# The minimum wait for the device after EC2 reports the attachment, even if this exceeds the timeout.
+DEVICE_GRACE_S = 5.0
+OLD_LOOKS = 3  # The number of Describe responses after a change that may still show the earlier state.
+# Attachment states after a detach request. "busy" means that the instance has not released the device.
+LEAVING = frozenset({"detaching", "detached", "busy"})
 STOPPED = frozenset({"stopped", "terminated"})
-STOPPING = frozenset({"stopping", "shutting-down"})  # soon it can be taken by force
-PLACE_TAKEN = "InvalidParameterValue"  # EC2's code for a device index or device name that is in use
-LOOK_AGAIN = frozenset(  # it is elsewhere by now, or not yet where the last reading had it
+STOPPING = frozenset({"stopping", "shutting-down"})  # Instance states that will soon allow a forced detach.
+PLACE_TAKEN = "InvalidParameterValue"  # EC2's error code for a device index or device name that is in use.
+# Error codes that mean that the last Describe response was out of date, so polling continues.
+LOOK_AGAIN = frozenset(
     {
         "IncorrectState",
         "InvalidAttachment.NotFound",
@@ -50,19 +55,23 @@ LOOK_AGAIN = frozenset(  # it is elsewhere by now, or not yet where the last rea
 
 @dataclass(frozen=True)
 class Attachment:
-    """What a thing is attached to."""
+    """The attachment of a volume or network interface to an EC2 instance."""
 
-    instance: str  # "": to something that is no instance of this account
-    state: str  # attaching, attached, detaching, busy
-    id: str = ""  # where EC2 gives attachments ids of their own
+    instance: str  # The instance ID, or "" if the holder is not an instance of this account.
+    state: str  # "attaching", "attached", "detaching" or "busy".
+    id: str = ""  # The attachment ID, which only network interfaces have.
 
     def __str__(self) -> str:
-        """`detaching at i-0123`."""
-        return f"{self.state} at {self.instance or 'something that is no instance of this account'}"
+        """Format the attachment for messages, for example `in state detaching on i-0123`."""
+        return f"in state {self.state} on {self.instance or 'a host that is not an instance of this account'}"
 
 
 class CannotMove(Exception):
-    """It can't be brought here. `passing`: leaving where it was takes its time; no node could do better."""
+    """Raised if a volume or network interface cannot be attached to this node.
+
+    `transient` is true if the move timed out because detaching was slow. Another node would have the same
+    problem, so the caller reports an unknown outcome instead of a failure.
+    """
 
     def __init__(self, reason: str, *, passing: bool = False) -> None:
         super().__init__(reason)
@@ -70,40 +79,54 @@ class CannotMove(Exception):
 
 
 class Movable(Protocol):
-    """A volume or a network interface."""
+    """The operations that `Move` needs from a volume or a network interface."""
 
     @property
     def id(self) -> str:
-        """Such as "vol-0abc…"."""
+        """Return the object's EC2 ID, such as "vol-0123456789abcdef0"."""
 
     async def look(self) -> Attachment | None:
-        """Where it is attached; AwsError, and CannotMove where it could never be attached here."""
+        """Return the current attachment according to EC2, or None if the object is detached.
+
+        Raises CannotMoveError if the object can never be attached to this node, and AwsError if a call fails.
+        """
 
     async def attach(self, instance: str) -> None:
-        """Ask EC2 to; raises AwsError."""
+        """Send the EC2 request that attaches the object to `instance`. Raises AwsError if the call fails."""
 
     async def detach(self, attachment: Attachment, *, force: bool) -> None:
-        """Ask EC2 to; raises AwsError."""
+        """Send the EC2 request that removes `attachment`. Raises AwsError if the call fails."""
 
 
 @dataclass(frozen=True)
 class Holder:
-    """The instance that has it."""
+    """The EC2 instance to which a volume or network interface is currently attached."""
 
     id: str
     state: str
     addresses: frozenset[str]
 
     def objection(self, tools: Tools) -> str:
-        """Why it may not be taken from there, or ""."""
-        own = {address for addresses in tools.site.nodes.values() for address in addresses}
-        if self.state in STOPPED or self.addresses & own:
+        """Return the reason why the object must not be detached from this instance, or "" if it may be.
+
+        Detaching is allowed if the instance is stopped, is terminated, or has the address of a node of the
+        hierarchy.
+        """
+        node_addresses = {address for addresses in tools.site.nodes.values() for address in addresses}
+        if self.state in STOPPED or self.addresses & node_addresses:
             return ""
-        return f"is attached to {self.id or 'something'}, which is {self.state} and no node of this hierarchy"
+        return (
+            f"is attached to {self.id or 'an unknown host'}, which is {self.state} and is not a node of "
+            "this hierarchy"
+        )
 
 
 class Move(Generic[T]):
-    """Attaches `thing` to `instance`, which is this one, where `find` finds its device then."""
+    """One attempt to attach a volume or network interface to the local instance.
+
+    `instance` is the ID of the local instance. `find_device` returns the object's local device, or None while
+    the device is absent.
+    """
 
     def __init__(self, thing: Movable, instance: str, tools: Tools, find: Callable[[], T | None]) -> None:
         self._thing, self._instance, self._tools, self._find = thing, instance, tools, find
@@ -111,59 +134,74 @@ class Move(Generic[T]):
         self._machines: defaultdict[str, SwitchedOff] = defaultdict(SwitchedOff)
 
     async def finish(self, until_s: float) -> T | None:
-        """The device, once it is attached here; `until_s` is a time of the running loop.
+        """Detach and attach the object as needed, and return its local device as soon as the device appears.
 
-        None: EC2 says until then, and for DEVICE_GRACE_S at least, that it is attached here, and there is no
-        device. Raises AwsError; CannotMove, also when that takes longer.
+        `deadline_s` is a time on the event loop's clock. Return None if EC2 reports the object as attached to
+        this instance but no device has appeared by the deadline, which is extended to allow at least
+        DEVICE_GRACE_S for the device.
+
+        Raises CannotMoveError if the move is not allowed or times out, and AwsError if an EC2 call fails.
         """
-        clock, begun_s = asyncio.get_running_loop().time, asyncio.get_running_loop().time()
-        before: Attachment | None = None
-        unsure: AwsError | None = None
+        clock, started_s = asyncio.get_running_loop().time, asyncio.get_running_loop().time()
+        previous: Attachment | None = None
+        pending_error: AwsError | None = None
         unchanged = 0
         while True:
-            now = await patiently(self._thing.look)
-            here = now is not None and (now.instance, now.state) == (self._instance, "attached")
-            if (here or self._accepted) and (device := self._find()) is not None:
+            current = await patiently(self._thing.look)
+            attached_here = current is not None and (current.instance, current.state) == (
+                self._instance,
+                "attached",
+            )
+            if (attached_here or self._accepted) and (device := self._find()) is not None:
                 return device
-            unchanged = unchanged + 1 if now == before else 0
-            if unsure and unchanged >= OLD_LOOKS:
-                raise unsure  # it doesn't show either
-            if here and not unchanged:
+            unchanged = unchanged + 1 if current == previous else 0
+            if pending_error and unchanged >= OLD_LOOKS:
+                raise pending_error  # The request got no response, and EC2 shows no effect of it.
+            if attached_here and not unchanged:
                 until_s = max(until_s, clock() + DEVICE_GRACE_S)
             if clock() >= until_s:
-                if here:
+                if attached_here:
                     return None
-                raise self._too_late(now, clock() - begun_s)
-            before, unsure = now, await self._step(now)
+                raise self._too_late(current, clock() - started_s)
+            previous, pending_error = current, await self._step(current)
             await asyncio.sleep(PAUSE_S)
 
     async def _step(self, now: Attachment | None) -> AwsError | None:
-        """Ask for the next change, if it is this node's to ask for; its error if nobody answered."""
+        """Send the Attach or Detach request that the current attachment calls for, if any.
+
+        Return the request's error if it was transient, such as a timeout, and otherwise None.
+        """
         if now is None:
             return await _ask(self._attach)
-        if now.instance == self._instance:  # EC2 is at it, or its device has yet to come
+        if now.instance == self._instance:  # The attachment is still changing, or the device is not up yet.
             return None
         return await self._take(now)
 
     async def _attach(self) -> None:
+        """Send the Attach request, and record whether EC2 has or may have accepted it."""
         try:
             await self._thing.attach(self._instance)
         except AwsError as error:
             if self._maybe_accepted and error.code == PLACE_TAKEN:
-                return  # by the earlier try, which doesn't show yet
+                return  # An earlier attempt occupies the slot, although Describe does not show it yet.
             self._maybe_accepted |= error.maybe_applied
             raise
         self._accepted = self._maybe_accepted = True
 
     async def _take(self, held: Attachment) -> AwsError | None:
+        """Request detachment from another instance if that is safe, using force only if the instance is off.
+
+        Return the request's error if it was transient. Raises CannotMoveError if the instance may be using
+        the object.
+        """
         self._was_elsewhere = True
         holder = await look_at(self._tools.aws.ec2, held.instance, self._instance)
-        went_off = self._machines[holder.id].settled(holder.state, asyncio.get_running_loop().time())
-        if why := holder.objection(self._tools):
+        confirmed_stopped = self._machines[holder.id].settled(holder.state, asyncio.get_running_loop().time())
+        if reason := holder.objection(self._tools):
             if holder.state in STOPPING:
                 return None
-            raise CannotMove(f"{self._thing.id} {why}: detach it there first, if nothing uses it")
-        force = went_off or holder.state == "terminated"
+            raise CannotMove(f"{self._thing.id} {reason}. If it is not in use there, detach it and retry")
+        force = confirmed_stopped or holder.state == "terminated"
         if held.state in LEAVING and (self._forced or not force):
             return None
         error = await _ask(lambda: self._thing.detach(held, force=force))
@@ -171,31 +209,48 @@ class Move(Generic[T]):
         return error
 
     def _too_late(self, now: Attachment | None, took_s: float) -> CannotMove:
+        """Build the error for a move that timed out after `elapsed_s` seconds."""
         if now is None:
-            why = f"{self._thing.id} isn't attached after {took_s:.0f} s, nor refused"
-            return CannotMove(why, passing=self._was_elsewhere)
-        why = f"{self._thing.id} is still {now} after {took_s:.0f} s"
-        leaving = now.state in LEAVING
-        if leaving and now.instance != self._instance:
-            why += f"; stop {now.instance} or, if it is certainly off, detach it there by force"
-        return CannotMove(why, passing=leaving or self._was_elsewhere)
+            reason = (
+                f"{self._thing.id} is still detached after {took_s:.0f} s, although EC2 reported no error"
+            )
+            return CannotMove(reason, passing=self._was_elsewhere)
+        reason = f"{self._thing.id} is still {now} after {took_s:.0f} s"
+        detaching = now.state in LEAVING
+        if detaching and now.instance != self._instance:
+            reason += (
+                f"; stop {now.instance}, or force the detachment if you are sure that the instance is off"
+            )
+        return CannotMove(reason, passing=detaching or self._was_elsewhere)
 
 
 async def look_at(ec2: Ec2, instance: str, here: str) -> Holder:
-    """The state of an instance, and all its addresses in the VPC of `here`, this one; raises AwsError."""
+    """Fetch the state and IP addresses of `instance` from EC2.
+
+    The addresses are omitted if `instance` is not in the same VPC as `own_instance`, the local instance.
+    Raises AwsError if the call fails.
+    """
     if not instance:
         return Holder("", "not visible", frozenset())
-    answer = await patiently(lambda: ec2("describe_instances", InstanceIds=[instance, here]))
-    seen = {each["InstanceId"]: each for group in answer["Reservations"] for each in group["Instances"]}
-    if instance not in seen:
+    response = await patiently(lambda: ec2("describe_instances", InstanceIds=[instance, here]))
+    instances = {
+        entry["InstanceId"]: entry for group in response["Reservations"] for entry in group["Instances"]
+    }
+    if instance not in instances:
         return Holder(instance, "not visible", frozenset())
-    found = seen[instance]
-    near = found.get("VpcId") == seen.get(here, {}).get("VpcId")
-    return Holder(instance, found["State"]["Name"], _addresses(found) if near else frozenset())
+    description = instances[instance]
+    same_vpc = description.get("VpcId") == instances.get(here, {}).get("VpcId")
+    return Holder(
+        instance, description["State"]["Name"], _addresses(description) if same_vpc else frozenset()
+    )
 
 
 async def _ask(change: Callable[[], Awaitable[None]]) -> AwsError | None:
-    """Send a change; its error if nobody answered, for then the next reading tells."""
+    """Send an Attach or Detach request with retries. Return its error if it was transient, otherwise None.
+
+    After a transient error, the next Describe call shows whether the request took effect. Errors caused by an
+    out-of-date Describe response are ignored, and any other AwsError is raised.
+    """
     try:
         await patiently(change)
     except AwsError as error:
@@ -207,10 +262,10 @@ async def _ask(change: Callable[[], Awaitable[None]]) -> AwsError | None:
 
 
 def _addresses(instance: dict[str, Any]) -> frozenset[str]:
-    """Private and public, of all its interfaces."""
+    """Return the private and public IP addresses of all network interfaces of a described instance."""
     found = [instance.get("PrivateIpAddress"), instance.get("PublicIpAddress")]
     for interface in instance.get("NetworkInterfaces", ()):
-        found += [each["Ipv6Address"] for each in interface.get("Ipv6Addresses", ())]
+        found += [entry["Ipv6Address"] for entry in interface.get("Ipv6Addresses", ())]
         for private in interface.get("PrivateIpAddresses", ()):
             found += [private["PrivateIpAddress"], private.get("Association", {}).get("PublicIp")]
-    return frozenset(each for each in found if each)
+    return frozenset(address for address in found if address)

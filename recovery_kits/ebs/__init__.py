@@ -1,4 +1,4 @@
-"""One EBS volume that follows the hierarchy within an availability zone; see README.md beside this file."""
+"""The `ebs` recovery kit, which attaches an EBS volume to the active node. See README.md in this package."""
 
 from recovery_kits.ebs.kit import EbsKit, EbsParameters
 

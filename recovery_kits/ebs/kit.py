@@ -1,7 +1,7 @@
-"""An EBS volume that is attached to the active node, within one availability zone.
+"""Recovery kit that attaches an EBS volume to the active node, within one availability zone.
 
-Keeps, besides what attachment/kit.py says: the volume is certainly inactive once nothing here has it open and
-what was written is on it.
+Invariants, in addition to those of `recovery_kits.attachment.kit`:
+- `remove` succeeds only if nothing on this node holds the device exclusively and its buffers are flushed.
 """
 
 from __future__ import annotations
@@ -23,55 +23,61 @@ from recovery_kits.contract import CommandFailed, Permission, Tools
 from recovery_kits.ebs.volume import Volume
 from recovery_kits.filesystem.unmount import still_claimed
 
-BY_ID = "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_"  # udev's link; the NVMe serial follows
-CLAIM_GRACE_S = 2.0  # udev may have the device open for a moment
-LET_GO_LIMIT_S = 5.0  # what `detach_on_remove` may add to a remove
+BY_ID = "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_"  # The NVMe serial completes udev's link.
+CLAIM_GRACE_S = 2.0  # How long to wait for exclusive access, because udev may briefly open the device.
+LET_GO_LIMIT_S = 5.0  # The maximum time that `detach_on_remove` adds to `remove`.
 VolumeId = Annotated[str, Meta(pattern=r"^vol-[0-9a-f]{8,17}\Z", examples=["vol-0123456789abcdef0"])]
 
 
 @dataclass(frozen=True, kw_only=True)
 class EbsParameters:
-    """[hierarchy.….resource.…] with kit = "ebs"."""
+    """Parameters of a resource with `kit = "ebs"`."""
 
-    volume: Annotated[VolumeId, Meta(description="The volume, in the zone that all nodes are in.")]
+    volume: Annotated[
+        VolumeId, Meta(description="The ID of the volume. It must be in the availability zone of all nodes.")
+    ]
     device_name: Annotated[
         str,
         Meta(
-            description="EC2's name for the attachment, which no other volume of the node has.",
+            description="The device name of the attachment in EC2. No other volume of the node may use it.",
             pattern=r"^/dev/(sd[b-z]|xvd[b-z][a-z]?)\Z",
             examples=["/dev/sdf"],
         ),
     ] = "/dev/sdf"
     device_link: Annotated[
         Path | None,
-        Meta(description="Where the device appears on the node; else udev's link with the volume's id."),
+        Meta(
+            description="The path of the device on the node. Defaults to the udev link that contains the "
+            "volume ID."
+        ),
     ] = None
     detach_on_remove: Annotated[
-        bool, Meta(description="Ask EC2 to detach it after `remove`, so that the next owner waits less.")
+        bool,
+        Meta(description="Ask EC2 to detach the volume after `remove`, which speeds up the next restore."),
     ] = False
     wait_ms: WaitMs = 120_000
 
     def __post_init__(self) -> None:
-        """Refuse a link elsewhere: looking at it might hang on a disk."""
+        """Reject a `device_link` outside /dev, because accessing such a path could block on a hung disk."""
         link = self.device_link
         if link and (not link.is_relative_to("/dev") or ".." in link.parts):
-            raise BadParameter("device_link", f"{link}: write a path below /dev")
+            raise BadParameter("device_link", f"{link} is not allowed; use a path under /dev")
 
     @property
     def device(self) -> Path:
-        """Where the device appears on the node."""
+        """Return the path of the volume's device on the node: `device_link`, or udev's link by default."""
         return self.device_link or Path(BY_ID + self.volume.replace("-", ""))
 
 
 class EbsKit(AttachedKit[EbsParameters, Path]):
-    """One volume, e.g. vol-0123456789abcdef0."""
+    """Recovery kit that attaches one EBS volume to the active node."""
 
     kind = "ebs"
     brings = ("disks",)
     summary = "an EBS volume that is attached to the active node, within one availability zone"
     Parameters: ClassVar[type[Any]] = EbsParameters
     program = "blockdev", "util-linux"
-    where_else = "set device_link to where `lsblk -o +SERIAL` shows it"
+    where_else = "find the device with `lsblk -o +SERIAL` and set device_link to its path"
 
     def __init__(self, parameters: EbsParameters, tools: Tools, *, root: Path = Path("/")) -> None:
         volume = Volume(parameters.volume, parameters.device_name, tools)
@@ -80,13 +86,13 @@ class EbsKit(AttachedKit[EbsParameters, Path]):
 
     @classmethod
     def touches(cls, parameters: EbsParameters) -> tuple[Thing, ...]:
-        """The volume, and the node's name for it."""
-        at = Thing(f"attachment {parameters.device_name}", local=True)
-        return Thing(f"volume {parameters.volume}"), at
+        """Return the objects that this resource manages: the volume, and its EC2 device name on each node."""
+        slot = Thing(f"attachment {parameters.device_name}", local=True)
+        return Thing(f"volume {parameters.volume}"), slot
 
     @classmethod
     def permissions(cls, parameters: EbsParameters) -> tuple[Permission, ...]:
-        """Attach and detach this volume, at whatever instances the nodes are; see volumes and instances."""
+        """Return the IAM permissions to move this volume between any instances, and to describe both."""
         arn = "arn:{partition}:ec2:{region}:{account}:"
         return (
             Permission(
@@ -98,38 +104,44 @@ class EbsKit(AttachedKit[EbsParameters, Path]):
         )
 
     async def remove(self) -> None:
-        """Make sure that nothing here uses it, and that what was written is on it."""
+        """Verify that the device is not in use on this node, and flush its buffers.
+
+        The volume stays attached unless `detach_on_remove` is set.
+        """
         if self._device():
             await self._flush(str(self._path))
         if self.parameters.detach_on_remove:
             await self._let_go()
 
     def details(self) -> Mapping[str, Any]:
-        """The volume as it was last seen."""
-        ours = self.parameters
-        return {"volume": ours.volume, "device": str(ours.device), **super().details()}
+        """Return the volume ID, the device path and the last known attachment."""
+        parameters = self.parameters
+        return {"volume": parameters.volume, "device": str(parameters.device), **super().details()}
 
     async def _flush(self, device: str) -> None:
-        if why := await still_claimed(device, self.tools, grace_s=CLAIM_GRACE_S):
-            raise self.error("remove", f"something here still uses {device}: {why}")
+        if reason := await still_claimed(device, self.tools, grace_s=CLAIM_GRACE_S):
+            raise self.error("remove", f"{device} is still in use on this node: {reason}")
         try:
             await self.tools.run("blockdev", "--flushbufs", device)
         except (CommandFailed, OSError) as problem:
-            if self._device():  # else it has been detached meanwhile
+            if self._device():  # The error is irrelevant if the volume has been detached in the meantime.
                 raise self.error("remove", str(problem)) from problem
 
     async def _let_go(self) -> None:
-        """Best effort: the next owner detaches it anyway."""
+        """Ask EC2 to detach the volume from this node.
+
+        A failure is only logged, because the next owner detaches the volume anyway.
+        """
         try:
             async with asyncio.timeout(LET_GO_LIMIT_S):
-                here = (await self.tools.aws.identity()).instance_id
-                await self._thing.detach(Attachment(here, "attached"))
+                own_instance = (await self.tools.aws.identity()).instance_id
+                await self._thing.detach(Attachment(own_instance, "attached"))
         except (AwsError, TimeoutError) as error:
-            why = str(error) or f"no answer within {LET_GO_LIMIT_S:g} s"
-            self.tools.log(f"{self.parameters.volume} stays attached for now: {why}")
+            reason = str(error) or f"no response within {LET_GO_LIMIT_S:g} s"
+            self.tools.log(f"cannot detach {self.parameters.volume}, so it stays attached for now: {reason}")
 
     def _device(self) -> Path | None:
         return self._path if self._path.exists() else None
 
     def _trouble(self) -> str:
-        return "" if self._device() else f"there is no {self._path}"
+        return "" if self._device() else f"the device {self._path} does not exist"

@@ -1,4 +1,7 @@
-"""An Elastic IP that follows the hierarchy; see README.md beside this file."""
+"""The `elastic-ip` recovery kit, which moves an Elastic IP to the active node.
+
+See README.md in this package.
+"""
 
 from recovery_kits.elastic_ip.kit import ElasticIpKit, ElasticIpParameters
 

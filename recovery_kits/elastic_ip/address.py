@@ -1,4 +1,4 @@
-"""An Elastic IP as EC2 describes it."""
+"""Parsing of the Elastic IP addresses in an EC2 DescribeAddresses response."""
 
 from __future__ import annotations
 
@@ -10,27 +10,31 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Address:
-    """One Elastic IP, and where it leads."""
+    """An Elastic IP address and its current association."""
 
     public: str
     allocation: str
-    domain: str  # "vpc", unless it is older than VPCs
-    interface: str  # "": it is associated with nothing
-    private: str  # the address of that ENI to which it is translated
+    domain: str  # "vpc", except for a legacy EC2-Classic address.
+    interface: str  # The ID of the associated ENI, or "" if the address is not associated.
+    private: str  # The private address of that ENI to which AWS translates the Elastic IP.
 
     def why_not(self, interface: str, private: IPv4Address | None) -> str | None:
-        """What is wrong unless it leads to `interface`, and there to `private` if that is named."""
+        """Describe how the association differs from the expected one, or return None if it matches.
+
+        The Elastic IP must be associated with the ENI `interface` and, if `private` is given, with that
+        private address.
+        """
         if not self.interface:
-            return f"{self.public} is associated with nothing"
+            return f"{self.public} is not associated with any ENI"
         if self.interface != interface:
-            return f"{self.public} is on {self.interface}"
+            return f"{self.public} is associated with {self.interface} instead of {interface}"
         if private and self.private != str(private):
-            return f"{self.public} is on {self.private} of {self.interface}, not on {private}"
+            return f"{self.public} is associated with {self.private} on {self.interface} instead of {private}"
         return None
 
 
 def read_address(described: Mapping[str, Any]) -> Address:
-    """One of the addresses of a DescribeAddresses answer."""
+    """Parse one address of a DescribeAddresses response."""
     return Address(
         public=described["PublicIp"],
         allocation=described.get("AllocationId", ""),

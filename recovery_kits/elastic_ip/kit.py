@@ -1,4 +1,7 @@
-"""An Elastic IP, associated with this node's ENI; what it keeps: recovery_kits/aws/address_kit.py."""
+"""Recovery kit that associates an Elastic IP with the active node's network interface (ENI).
+
+The actions and their invariants are defined in `recovery_kits.aws.address_kit`.
+"""
 
 from __future__ import annotations
 
@@ -25,44 +28,55 @@ AllocationId = Annotated[
 
 @dataclass(frozen=True, kw_only=True)
 class ElasticIpParameters:
-    """[hierarchy.….resource.…] with kit = "elastic-ip"."""
+    """Parameters of a resource with `kit = "elastic-ip"`."""
 
     allocation_id: Annotated[
-        AllocationId | None, Meta(description="The Elastic IP, by its allocation; this or `public_ip`.")
+        AllocationId | None,
+        Meta(description="The allocation ID of the Elastic IP. Set either this or `public_ip`."),
     ] = None
     public_ip: Annotated[
-        IPv4Address | None, Meta(description="The Elastic IP itself, in the place of `allocation_id`.")
+        IPv4Address | None,
+        Meta(description="The public address of the Elastic IP, as an alternative to `allocation_id`."),
     ] = None
     device: OfDevice = "eth0"
     interface: Itself = None
     private_address: Annotated[
         IPv4Address | None,
-        Meta(description="Which of the ENI's own addresses it leads to; without: the primary one."),
+        Meta(
+            description="The private address of the ENI to associate the Elastic IP with. Defaults to the "
+            "ENI's primary address."
+        ),
     ] = None
 
     def __post_init__(self) -> None:
-        """Refuse what names no address, or two."""
+        """Require exactly one of `allocation_id` and `public_ip`."""
         if self.allocation_id and self.public_ip:
-            raise BadParameter("public_ip", "leave it out: allocation_id names the address already")
+            raise BadParameter("public_ip", "cannot be combined with allocation_id; remove one of them")
         if not (self.allocation_id or self.public_ip):
-            raise BadParameter("allocation_id", "missing; write the address's allocation, or public_ip")
+            raise BadParameter(
+                "allocation_id", "missing; set allocation_id or public_ip to select the Elastic IP"
+            )
 
 
 class ElasticIpKit(MovedAddressKit[ElasticIpParameters]):
-    """An Elastic IP, e.g. 203.0.113.10, in front of the ENI of the active node."""
+    """Recovery kit that associates one Elastic IP with a network interface (ENI) of the active node."""
 
     kind = "elastic-ip"
-    summary = "an Elastic IP that leads to the active node"
+    summary = "an Elastic IP that is associated with the active node"
     Parameters: ClassVar[type[Any]] = ElasticIpParameters
     names = "`allocation_id`, `public_ip` or `interface`"
 
     @classmethod
     def touches(cls, parameters: ElasticIpParameters) -> tuple[Thing, ...]:
-        """The Elastic IP."""
+        """Return the Elastic IP that this resource manages, identified as in the configuration."""
         return (Thing(f"Elastic IP {parameters.allocation_id or parameters.public_ip}"),)
 
     async def touches_here(self) -> tuple[Thing, ...]:
-        """By its address, whichever way the file names it."""
+        """Return the managed Elastic IP, identified by the public address that EC2 reports.
+
+        This detects a conflict between one resource that uses `allocation_id` and another that uses
+        `public_ip`.
+        """
         try:
             address = await self._look()
         except AwsError as error:
@@ -71,7 +85,10 @@ class ElasticIpKit(MovedAddressKit[ElasticIpParameters]):
 
     @classmethod
     def permissions(cls, parameters: ElasticIpParameters) -> tuple[Permission, ...]:
-        """Associate this address with this ENI, as far as the parameters name it; see both."""
+        """Return the IAM permissions to associate the Elastic IP with the ENI, and to describe both.
+
+        The association is restricted to a specific ENI only if `interface` is set.
+        """
         arn = "arn:{partition}:ec2:{region}:{account}:"
         interface = f"{arn}network-interface/{parameters.interface or '*'}"
         associate = ("ec2:AssociateAddress",)
@@ -110,14 +127,14 @@ class ElasticIpKit(MovedAddressKit[ElasticIpParameters]):
         return (await self._look()).why_not(interface, self.parameters.private_address)
 
     async def _findings(self, eni: Mapping[str, Any]) -> list[Finding]:
-        """Whether address and ENI can be joined, and whether this node is permitted to do so."""
+        """Check that the Elastic IP can be associated with `eni`, and that this node's IAM role may do so."""
         address = await self._look()
         findings = [
             *address_findings(address),
             *private_findings(eni, address, self.parameters.private_address),
             *await gateway_findings(self.tools.aws.ec2, eni["VpcId"]),
         ]
-        if not findings:  # for those it would be refused anyhow
+        if not findings:  # If there are findings, the dry run could fail for the same reasons.
             await self._try_dry(address.allocation, eni["NetworkInterfaceId"])
         return findings
 
@@ -133,25 +150,31 @@ class ElasticIpKit(MovedAddressKit[ElasticIpParameters]):
         )
 
     async def _try_dry(self, allocation: str, interface: str) -> None:
-        """Return if AWS would do it; raises AwsError. Changes nothing, so that any node may ask."""
+        """Dry-run the association, and raise AwsError if EC2 would reject it.
+
+        A dry run changes nothing, so it needs no authority over the hierarchy and can run on a standby.
+        """
         try:
             await self._associate(allocation, interface, authority=ALWAYS, DryRun=True)
         except AwsError as error:
-            if error.code != "DryRunOperation":  # "request would have succeeded"
+            if error.code != "DryRunOperation":  # This code means that the request would have succeeded.
                 raise
 
     async def _look(self) -> Address:
-        """The address as it is now; raises AwsError, NOT_FOUND when there is none."""
+        """Fetch the Elastic IP's current state from EC2.
+
+        Raises AwsError if the call fails, with the kind NOT_FOUND if the address does not exist.
+        """
         public, allocation = self.parameters.public_ip, self.parameters.allocation_id
         name, value = ("public-ip", str(public)) if public else ("allocation-id", str(allocation))
         filters = [{"Name": name, "Values": [value]}]
-        answer = await self.tools.aws.ec2("describe_addresses", Filters=filters)
-        if not answer["Addresses"]:
+        response = await self.tools.aws.ec2("describe_addresses", Filters=filters)
+        if not response["Addresses"]:
             raise AwsError(
                 AwsFault.NOT_FOUND,
                 "DescribeAddresses",
                 "NoSuchAddress",
                 text=f"{value} is not an Elastic IP of this account in this region",
-                step="`aws ec2 describe-addresses` lists those there are",
+                step="`aws ec2 describe-addresses` lists the existing addresses",
             )
-        return read_address(answer["Addresses"][0])
+        return read_address(response["Addresses"][0])

@@ -1,4 +1,4 @@
-"""What `kage check` says about an Elastic IP's surroundings, each with the command that fixes it."""
+"""Checks that `kage check` runs on an Elastic IP, its ENI and its VPC. Each finding includes a remedy."""
 
 from __future__ import annotations
 
@@ -11,42 +11,47 @@ from recovery_kits.elastic_ip.address import Address
 
 
 def address_findings(address: Address) -> list[Finding]:
-    """What is wrong with the address itself."""
+    """Report an Elastic IP that was not allocated for use in a VPC."""
     if address.domain == "vpc":
         return []
-    problem = f"{address.public} is of the domain {address.domain or '(none)'}, and can't lead to an ENI"
+    problem = (
+        f"{address.public} cannot be associated with an ENI because its domain is "
+        f"{address.domain or '(none)'} instead of vpc"
+    )
     return [Finding(problem, "aws ec2 allocate-address --domain vpc")]
 
 
 def private_findings(eni: Mapping[str, Any], address: Address, private: IPv4Address | None) -> list[Finding]:
-    """Whether the ENI has the address to which the Elastic IP is to lead, and whether that is free."""
+    """Check that the ENI has the target private address, and that no other Elastic IP uses it."""
     interface, wanted = eni["NetworkInterfaceId"], str(private or eni["PrivateIpAddress"])
-    own = {each["PrivateIpAddress"]: each for each in eni["PrivateIpAddresses"]}
-    if wanted not in own:
+    assigned = {entry["PrivateIpAddress"]: entry for entry in eni["PrivateIpAddresses"]}
+    if wanted not in assigned:
         return [
             Finding(
-                f"{wanted} is not an address of {interface}, which has {', '.join(own)}",
-                "correct private_address for this node, or: aws ec2 assign-private-ip-addresses "
+                f"{wanted} is not an address of {interface}, which has {', '.join(assigned)}",
+                "correct private_address for this node, or run: aws ec2 assign-private-ip-addresses "
                 f"--network-interface-id {interface} --private-ip-addresses {wanted}",
             )
         ]
-    held = own[wanted].get("Association", {})
-    if held.get("AllocationId", address.allocation) == address.allocation:
-        return []  # nothing, ours, or a passing one of Amazon's that gives way
-    other = f"{held.get('PublicIp', '?')} ({held['AllocationId']})"
+    association = assigned[wanted].get("Association", {})
+    if association.get("AllocationId", address.allocation) == address.allocation:
+        # There is no association, it is this Elastic IP's, or it is an auto-assigned public address, which
+        # EC2 releases when the Elastic IP is associated.
+        return []
+    other = f"{association.get('PublicIp', '?')} ({association['AllocationId']})"
     return [
         Finding(
-            f"{wanted} on {interface} has the Elastic IP {other}, which this one would replace",
-            "name another address of the ENI as private_address, or: aws ec2 disassociate-address "
-            f"--association-id {held.get('AssociationId', '…')}",
+            f"{wanted} on {interface} already has the Elastic IP {other}, which this resource would replace",
+            "set private_address to another address of the ENI, or run: aws ec2 disassociate-address "
+            f"--association-id {association.get('AssociationId', '…')}",
         )
     ]
 
 
 async def gateway_findings(ec2: Ec2, vpc: str) -> list[Finding]:
-    """An Elastic IP can't be associated in a VPC without an internet gateway."""
-    here = [{"Name": "attachment.vpc-id", "Values": [vpc]}]
-    if (await ec2("describe_internet_gateways", Filters=here))["InternetGateways"]:
+    """Report a VPC that has no internet gateway, which EC2 requires for associating an Elastic IP."""
+    filters = [{"Name": "attachment.vpc-id", "Values": [vpc]}]
+    if (await ec2("describe_internet_gateways", Filters=filters))["InternetGateways"]:
         return []
     command = f"aws ec2 attach-internet-gateway --internet-gateway-id igw-… --vpc-id {vpc}"
-    return [Finding(f"{vpc} has no internet gateway, so no Elastic IP can lead into it", command)]
+    return [Finding(f"{vpc} has no internet gateway, which an Elastic IP requires", command)]

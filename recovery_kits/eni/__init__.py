@@ -1,4 +1,7 @@
-"""A network interface that follows the hierarchy within an availability zone; see README.md here."""
+"""The `eni` recovery kit, which attaches a network interface to the active node.
+
+See README.md in this package.
+"""
 
 from recovery_kits.eni.kit import EniKit, EniParameters
 

@@ -1,4 +1,4 @@
-"""A network interface as EC2 describes it."""
+"""Parsing of EC2's description of a network interface, and the arguments to attach and detach it."""
 
 from __future__ import annotations
 
@@ -11,52 +11,59 @@ from recovery_kits.contract import Tools
 
 
 class EniInterface(Attachable):
-    """One network interface; its place at an instance is the device index."""
+    """An elastic network interface (ENI). Its slot on an instance is the device index."""
 
     noun = "network_interface"
     key, place_key = "interface", "device_index"
-    elsewhere = "use the kits route and ip, which move a virtual IP across zones"
+    elsewhere = "for nodes in different zones, use the route and ip kits, which move a virtual IP address"
 
     def __init__(self, name: str, device_index: int, mac: str, tools: Tools) -> None:
         super().__init__(name, device_index, tools)
         self._mac = mac
 
     def read(self, told: Mapping[str, Any]) -> Seen:
-        """One of DescribeNetworkInterfaces' interfaces."""
-        held = told.get("Attachment") or {}
-        state, name = held.get("Status", "detached"), held.get("AttachmentId", "")
-        keep = f"--network-interface-id {self.id} --attachment AttachmentId={name},DeleteOnTermination=false"
+        """Parse one interface of a DescribeNetworkInterfaces response."""
+        attachment = told.get("Attachment") or {}
+        state, attachment_id = attachment.get("Status", "detached"), attachment.get("AttachmentId", "")
+        options = (
+            f"--network-interface-id {self.id} "
+            f"--attachment AttachmentId={attachment_id},DeleteOnTermination=false"
+        )
         attached = state != "detached"
         return Seen(
             zone=told["AvailabilityZone"],
-            attachment=Attachment(held.get("InstanceId", ""), state, name) if attached else None,
-            never=self._never(told, held if attached else {}),
-            detach=f"aws ec2 detach-network-interface --attachment-id {name}",
-            outlive=f"aws ec2 modify-network-interface-attribute {keep}"
-            if attached and held.get("DeleteOnTermination")
+            attachment=Attachment(attachment.get("InstanceId", ""), state, attachment_id)
+            if attached
+            else None,
+            never=self._never(told, attachment if attached else {}),
+            detach=f"aws ec2 detach-network-interface --attachment-id {attachment_id}",
+            outlive=f"aws ec2 modify-network-interface-attribute {options}"
+            if attached and attachment.get("DeleteOnTermination")
             else "",
         )
 
     def places(self, instance: Mapping[str, Any]) -> dict[str | int, str]:
-        """Its interfaces by device index."""
+        """Map each device index in use on a described instance to the ID of the attached interface."""
         interfaces = instance.get("NetworkInterfaces", ())
-        return {each["Attachment"]["DeviceIndex"]: each["NetworkInterfaceId"] for each in interfaces}
+        return {eni["Attachment"]["DeviceIndex"]: eni["NetworkInterfaceId"] for eni in interfaces}
 
     def attaching(self) -> dict[str, Any]:
-        """The device index."""
+        """Return the device index argument of AttachNetworkInterface."""
         return {"DeviceIndex": self._place}
 
     def detaching(self, attachment: Attachment) -> dict[str, Any]:
-        """By the attachment's own name."""
+        """Return DetachNetworkInterface arguments that identify `attachment` by its attachment ID."""
         return {"AttachmentId": attachment.id}
 
     def _never(self, told: Mapping[str, Any], held: Mapping[str, Any]) -> tuple[str, str] | None:
+        """Return the problem and remedy for an AWS-managed or primary ENI, or a wrong MAC address."""
         kind, mac = told.get("InterfaceType", "interface"), told["MacAddress"].lower()
         if told.get("RequesterManaged") or kind not in {"interface", "efa"}:
-            return f"{self.id} is a {kind} interface of AWS's own", "create one for the cluster"
+            problem = f"{self.id} is managed by AWS (interface type: {kind}) and cannot be moved"
+            return problem, "create a network interface for the cluster"
         if mac != self._mac:
             return f"{self.id} has the MAC address {mac}, not {self._mac}", f'set mac = "{mac}"'
         if held.get("DeviceIndex") == 0:
-            why = f"{self.id} is the primary interface of {held.get('InstanceId')}, which can't be detached"
-            return why, "create another for the cluster: aws ec2 create-network-interface"
+            problem = f"{self.id} is the primary interface of {held.get('InstanceId')} and cannot be detached"
+            return problem, "create a separate interface for the cluster: aws ec2 create-network-interface"
         return None

@@ -1,7 +1,10 @@
-"""A network interface (ENI) that is attached to the active node, within one availability zone.
+"""Recovery kit that attaches a network interface (ENI) to the active node, within one availability zone.
 
-Keeps, besides what attachment/kit.py says: with its link down the interface carries nothing. Its addresses
-are not this kit's: they come by DHCP, or by the kit ip above.
+The kit does not configure IP addresses on the interface. They come from DHCP, or from an `ip` resource that
+depends on this one.
+
+Invariants, in addition to those of `recovery_kits.attachment.kit`:
+- `remove` sets the link down, so the interface carries no traffic although it stays attached.
 """
 
 from __future__ import annotations
@@ -23,25 +26,32 @@ from recovery_kits.eni.link import EniDevice, find_link
 
 @dataclass(frozen=True, kw_only=True)
 class EniParameters:
-    """[hierarchy.….resource.…] with kit = "eni"."""
+    """Parameters of a resource with `kit = "eni"`."""
 
-    interface: Annotated[InterfaceId, Meta(description="The ENI, in the zone that all nodes are in.")]
+    interface: Annotated[
+        InterfaceId, Meta(description="The ID of the ENI. It must be in the availability zone of all nodes.")
+    ]
     mac: Annotated[
         str,
         Meta(
-            description="Its MAC address: by this a node knows the device without asking AWS.",
+            description="The MAC address of the ENI. A node uses it to find the device without calling AWS.",
             pattern=r"^([0-9a-f]{2}:){5}[0-9a-f]{2}\Z",
             examples=["0a:1b:2c:3d:4e:5f"],
         ),
     ]
     device_index: Annotated[
-        int, Meta(description="EC2's number for the attachment, free on every node.", ge=1, le=63)
+        int,
+        Meta(
+            description="The device index of the attachment in EC2. It must be free on every node.",
+            ge=1,
+            le=63,
+        ),
     ] = 1
     wait_ms: WaitMs = 120_000
 
 
 class EniKit(AttachedKit[EniParameters, EniDevice]):
-    """One interface, e.g. eni-0123456789abcdef0."""
+    """Recovery kit that attaches one elastic network interface (ENI) to the active node."""
 
     kind = "eni"
     brings = ("network devices",)
@@ -56,13 +66,13 @@ class EniKit(AttachedKit[EniParameters, EniDevice]):
 
     @classmethod
     def touches(cls, parameters: EniParameters) -> tuple[Thing, ...]:
-        """The interface, and its number on the node."""
-        at = Thing(f"network interface number {parameters.device_index}", local=True)
-        return Thing(f"network interface {parameters.interface}"), at
+        """Return the objects that this resource manages: the interface, and its device index on each node."""
+        slot = Thing(f"network interface number {parameters.device_index}", local=True)
+        return Thing(f"network interface {parameters.interface}"), slot
 
     @classmethod
     def permissions(cls, parameters: EniParameters) -> tuple[Permission, ...]:
-        """Attach and detach this interface, at whatever instances the nodes are; see both."""
+        """Return the IAM permissions to move this interface between any instances, and to describe both."""
         arn = "arn:{partition}:ec2:{region}:{account}:"
         return (
             Permission(
@@ -76,22 +86,22 @@ class EniKit(AttachedKit[EniParameters, EniDevice]):
         )
 
     async def restore(self) -> None:
-        """Attach it here as AttachedKit does, and set its link up."""
+        """Attach the interface to this node as `AttachedKit.restore` does, then set its link up."""
         await self._set("restore", await self._attach(), up=True)
 
     async def remove(self) -> None:
-        """Set its link down, if it is here at all."""
+        """Set the link down if the interface is present on this node. The interface stays attached."""
         if link := self._device():
             await self._set("remove", link, up=False)
 
     def details(self) -> Mapping[str, Any]:
-        """The interface as it was last seen."""
+        """Return the interface ID, the local device name and the last known attachment."""
         link = self._device()
         device = link.name if link else None
         return {"interface": self.parameters.interface, "device": device, **super().details()}
 
     async def _set(self, action: str, link: EniDevice, *, up: bool) -> None:
-        """Set the link up or down, and see that it is; gone meanwhile is as good as down."""
+        """Set the link up or down and verify the result. A device that has disappeared counts as down."""
         if link.up is up:
             return
         try:
@@ -99,9 +109,11 @@ class EniKit(AttachedKit[EniParameters, EniDevice]):
         except (CommandFailed, OSError) as problem:
             if up or self._device():
                 raise self.error(action, str(problem)) from problem
-        now = self._device()
-        if (now is not None and now.up is not up) or (now is None and up):
-            raise self.error(action, f"ip(8) said it had worked, but {self._trouble() or 'the link is up'}")
+        current = self._device()
+        if (current is not None and current.up is not up) or (current is None and up):
+            raise self.error(
+                action, f"`ip link set` reported success, but {self._trouble() or 'the link is still up'}"
+            )
 
     def _device(self) -> EniDevice | None:
         return find_link(self._root, self.parameters.mac)
@@ -109,5 +121,5 @@ class EniKit(AttachedKit[EniParameters, EniDevice]):
     def _trouble(self) -> str:
         link = self._device()
         if link is None:
-            return f"no device has the MAC address {self.parameters.mac}"
+            return f"no network device has the MAC address {self.parameters.mac}"
         return "" if link.up else f"{link.name} is down"

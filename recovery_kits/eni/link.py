@@ -1,6 +1,7 @@
-"""The interface as this node's kernel has it, known by its MAC address.
+"""Lookup of an ENI's local network device by its MAC address.
 
-Invariant: only files below /sys are read, which no network and no disk can hold up.
+Invariants:
+- Only files under /sys are read, so the lookup cannot block on the network or on a disk.
 """
 
 from __future__ import annotations
@@ -10,28 +11,30 @@ from pathlib import Path
 
 from recovery_kits.linux.exhaustion import entries, is_shortage
 
-IFF_UP = 1  # netdevice(7)
+IFF_UP = 1  # See netdevice(7).
 
 
 @dataclass(frozen=True)
 class EniDevice:
-    """A device; `up` as its administrator wants it, whether or not it has a carrier."""
+    """The local network device of an ENI. `up` is its administrative state, regardless of carrier."""
 
     name: str
     up: bool
 
 
 def find_link(root: Path, mac: str) -> EniDevice | None:
-    """The device with that MAC address, or None; a bridge or VLAN that borrows the address doesn't count.
+    """Return the hardware network device that has the MAC address `mac`, or None.
 
-    Raises OSError where this machine lacks what it takes to look.
+    Bridges and VLANs that inherit the address are ignored. Raises OSError if the host is out of memory or
+    file descriptors.
     """
     for folder in entries(root / "sys/class/net", "*"):
         try:
             if (folder / "address").read_text().strip() != mac or not (folder / "device").exists():
                 continue
             return EniDevice(folder.name, bool(int((folder / "flags").read_text(), 16) & IFF_UP))
-        except OSError as error:  # it has gone meanwhile, or is no device: bonding_masters
+        # The device has disappeared, or the entry is not a device (bonding_masters).
+        except OSError as error:
             if is_shortage(error):
                 raise
     return None

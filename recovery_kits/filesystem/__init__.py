@@ -1,4 +1,4 @@
-"""The `filesystem` kit: a mount."""
+"""The `filesystem` recovery kit, which mounts a filesystem on the active node."""
 
 from recovery_kits.filesystem.kit import FilesystemKit
 

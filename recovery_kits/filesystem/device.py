@@ -1,7 +1,7 @@
-"""What a filesystem resource mounts, and how to know it again in the kernel's list of mounts.
+"""Parameters of the `filesystem` kit, and matching of the configured device against the mount table.
 
-Invariant: no path but those under /dev and /sys is looked at, so a disk that doesn't answer can't stop
-the agent here.
+Invariants:
+- The agent process accesses only paths under /dev and /sys in this module, so a hung disk cannot block it.
 """
 
 from __future__ import annotations
@@ -24,72 +24,92 @@ _TAGS = ("LABEL=", "UUID=", "PARTLABEL=", "PARTUUID=")
 
 @dataclass(frozen=True, kw_only=True)
 class FilesystemParameters:
-    """The `filesystem` kit's parameters."""
+    """Parameters of a resource with `kit = "filesystem"`."""
 
     device: Annotated[
         str,
         Meta(
-            description="A block device, LABEL=…, UUID=…, an image file (with the option loop), a "
-            "directory (with the option bind), or what mount(8) takes for the type (tmpfs, nfs).",
+            description="The source to mount: a block device, LABEL=…, UUID=…, an image file (with the loop "
+            "option), a directory (with the bind option), or any source that mount(8) accepts for the type, "
+            "such as tmpfs or nfs.",
             min_length=1,
             examples=["UUID=0a3407de-014b-458b-b5c1-848e92a327a3", "/dev/md/dir1"],
         ),
     ]
-    mount_point: Annotated[Path, Meta(description="An existing directory; not through a symbolic link.")]
+    mount_point: Annotated[
+        Path,
+        Meta(description="An existing directory to mount on. The path must not contain a symbolic link."),
+    ]
     type: Annotated[
-        str, Meta(description="The filesystem's type as for mount -t; none for bind.", examples=["xfs"])
+        str,
+        Meta(
+            description="The filesystem type, as for mount -t. Use none for a bind mount.", examples=["xfs"]
+        ),
     ] = "auto"
     options: Annotated[
-        str, Meta(description="As for mount -o, comma-separated.", examples=["noatime,nodev"])
+        str, Meta(description="Comma-separated mount options, as for mount -o.", examples=["noatime,nodev"])
     ] = "defaults"
-    fsck: Annotated[bool, Meta(description="Run fsck -p before mounting; ext2 to ext4 only.")] = False
+    fsck: Annotated[bool, Meta(description="Run fsck -p before mounting. Only for ext2, ext3 and ext4.")] = (
+        False
+    )
     full: Annotated[
         Literal["warn", "fail"],
         Meta(
-            description="What a full disk is: an alarm, or a failure that moves the service. The next "
-            "node has the same data, so moving seldom helps."
+            description="The response to a full filesystem: warn raises an alarm, and fail fails the check, "
+            "which leads to a failover. A failover rarely helps, because the next node has the same data."
         ),
     ] = "warn"
     holders_grace_ms: Annotated[
         int,
-        Meta(description="How long processes may keep it busy after SIGTERM, and after SIGKILL.", ge=0),
+        Meta(
+            description="How long to wait for processes to release the filesystem after SIGTERM, and again "
+            "after SIGKILL.",
+            ge=0,
+        ),
     ] = 3_000
 
     def __post_init__(self) -> None:
         point = str(self.mount_point)
         if point != posixpath.normpath(point) or point == "/":
-            raise BadParameter("mount_point", f"{point}: write the plain path of a directory other than /")
+            raise BadParameter(
+                "mount_point", f"{point} is not allowed; use the normalized path of a directory other than /"
+            )
         if self.is_bind and not self.device.startswith("/"):
-            raise BadParameter("device", f"{self.device}: the option bind needs a directory's absolute path")
+            raise BadParameter(
+                "device", f"the bind option requires the absolute path of a directory, not {self.device}"
+            )
         if self.is_bind and is_below(self.device, point):
-            raise BadParameter("device", f"{self.device} lies below the mount point")
+            raise BadParameter("device", f"{self.device} must not be inside the mount point")
         if self.fsck and not self.type.startswith("ext"):
-            raise BadParameter("fsck", f"is for ext2, ext3 and ext4, not {self.type}: delete it")
+            raise BadParameter(
+                "fsck", f"is supported only for ext2, ext3 and ext4, not {self.type}; remove it"
+            )
 
     @property
     def flags(self) -> frozenset[str]:
-        """The options one by one."""
+        """Return the mount options as a set."""
         return frozenset(self.options.split(","))
 
     @property
     def is_bind(self) -> bool:
-        """A directory is mounted, not a device."""
+        """Return whether the resource is a bind mount of a directory."""
         return bool({"bind", "rbind"} & self.flags)
 
     @property
     def is_block_device(self) -> bool:
-        """A block device, named by its path or by a tag."""
+        """Return whether `device` names a block device, either by path or by a tag such as UUID=."""
         by_name = self.device.startswith(("/dev/", "//dev/", *_TAGS))
-        return by_name and not self.is_bind and self.type != "cifs"  # whose //dev/… is a share of host dev
+        # For CIFS, //dev/NAME is a share on a host that is named "dev".
+        return by_name and not self.is_bind and self.type != "cifs"
 
     @property
     def is_image(self) -> bool:
-        """A file behind a loop device that mount(8) sets up."""
+        """Return whether `device` is an image file, for which mount(8) sets up a loop device."""
         return self.device.startswith("/") and not self.is_bind and not self.is_block_device
 
 
 class Device:
-    """A configured device as it is now: a tag has been looked up."""
+    """The configured mount source, with a tag such as LABEL= or UUID= resolved to its current device path."""
 
     def __init__(self, parameters: FilesystemParameters, path: str, *, found: bool = True) -> None:
         self._parameters, self.path, self.found = parameters, path, found
@@ -97,7 +117,10 @@ class Device:
 
     @classmethod
     async def find(cls, parameters: FilesystemParameters, run: Run) -> Device:
-        """Look a tag up by findfs(8); `found` is False when no device has it. Raises OSError."""
+        """Resolve the configured device, using findfs(8) if it is a tag such as LABEL= or UUID=.
+
+        The result's `found` is False if no device has the tag. Raises OSError if findfs cannot be run.
+        """
         if not (parameters.is_block_device and parameters.device.startswith(_TAGS)):
             return cls(parameters, parameters.device)
         try:
@@ -106,7 +129,7 @@ class Device:
             return cls(parameters, parameters.device, found=False)
 
     def among(self, mounts: Sequence[Mount]) -> list[Mount]:
-        """Those by which this is mounted."""
+        """Return the entries of `mounts` that are mounts of this device."""
         if self._parameters.is_bind:
             origin = self._bind_origin(mounts)
             return [mount for mount in mounts if (mount.device_number, mount.root) == origin]
@@ -116,25 +139,29 @@ class Device:
         if self._parameters.is_image:
             return mount.source.startswith("/dev/loop") and _backing_file(mount.source) == self.path
         if self._parameters.is_block_device:
-            return mount.device_number == self._number or (  # btrfs has numbers of its own
+            # Compare the paths as well, because btrfs reports its own device numbers.
+            return mount.device_number == self._number or (
                 mount.source.startswith("/dev/")
                 and os.path.realpath(mount.source) == os.path.realpath(self.path)
             )
         return (mount.source, mount.type) == (self.path, self._parameters.type)
 
     def _bind_origin(self, mounts: Sequence[Mount]) -> tuple[str, str]:
-        """Which part of which filesystem the directory is; told from the mounts alone."""
-        around = [mount for mount in mounts if mount.covers(self.path)]
-        if not around:
+        """Return the device number and root path that a bind mount of this directory has in the mount table.
+
+        The result is computed from `mounts` alone, without accessing the directory.
+        """
+        enclosing = [mount for mount in mounts if mount.covers(self.path)]
+        if not enclosing:
             return "", ""
-        longest = max(len(mount.mount_point) for mount in around)
-        mount = next(mount for mount in reversed(around) if len(mount.mount_point) == longest)
-        inside = posixpath.relpath(self.path, mount.mount_point)
-        return mount.device_number, posixpath.normpath(posixpath.join(mount.root, inside))
+        longest = max(len(mount.mount_point) for mount in enclosing)
+        mount = next(mount for mount in reversed(enclosing) if len(mount.mount_point) == longest)
+        relative = posixpath.relpath(self.path, mount.mount_point)
+        return mount.device_number, posixpath.normpath(posixpath.join(mount.root, relative))
 
 
 def _block_number(path: str) -> str | None:
-    """`259:1`, or None when there is no such device now."""
+    """Return the device number of `path` as "MAJOR:MINOR", or None if the path cannot be accessed."""
     try:
         number = Path(path).stat().st_rdev
     except OSError:

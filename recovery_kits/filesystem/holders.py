@@ -1,12 +1,14 @@
-"""Finds the processes that keep a mount busy, and signals them. A program of its own:
+"""A helper program that lists and signals the processes that keep a mount busy.
 
     python -m recovery_kits.filesystem.holders SIGNAL MOUNT_POINT SPARED_PID…
 
-SIGNAL is 15, 9, or 0 to look only. Prints `PID NAME HOW` for each. It runs outside the agent because
-/proc/PID/maps of a process that hangs on a dead disk can hang its reader, too.
+SIGNAL is 15, 9, or 0 to only list the processes. The program prints `PID NAME USAGE` for each process. It
+runs outside the agent because reading /proc/PID/maps can block if that process is stuck on a failed disk.
 
-Invariants: pid 1, this process and the spared ones are never signalled; a process is held by a pidfd
-before it is looked at, so that the signal can't reach a later process with the same pid.
+Invariants:
+- PID 1, this program and the spared PIDs are never signaled.
+- A pidfd is opened before a process is inspected, so the signal cannot reach a later process that reuses the
+  PID.
 """
 
 from __future__ import annotations
@@ -22,26 +24,32 @@ from recovery_kits.filesystem.mounts import Mount, is_below, on_top, read_mounts
 
 
 def main(arguments: list[str]) -> None:
-    """Signal and print every holder."""
+    """Print and signal every process that uses the mount. See the module docstring for the arguments."""
     number, mount_point, *spared = arguments
     mount = on_top(read_mounts(), mount_point)
     if mount is None:
         return
-    never = {1, os.getpid(), *map(int, spared)}
+    protected = {1, os.getpid(), *map(int, spared)}
     for pid in sorted(int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit()):
-        with suppress(OSError, ValueError):  # it has gone, or is a zombie: the others count all the same
-            _end_holder(pid, mount, signal.Signals(int(number)) if int(number) else None, spare=pid in never)
+        with suppress(OSError, ValueError):  # Skip a process that has exited or is a zombie.
+            _end_holder(
+                pid, mount, signal.Signals(int(number)) if int(number) else None, spare=pid in protected
+            )
 
 
 def _end_holder(pid: int, mount: Mount, number: signal.Signals | None, *, spare: bool) -> None:
+    """Print and signal the process if it uses `mount`.
+
+    No signal is sent if `spare` is set or `number` is None.
+    """
     handle = os.pidfd_open(pid)
     try:
         process = Path(f"/proc/{pid}")
-        how = next(_uses(process, mount), None)
-        if how is None:
+        usage = next(_uses(process, mount), None)
+        if usage is None:
             return
         name = (process / "comm").read_text(errors="replace").strip()
-        print(pid, name, how, "(spared)" if spare else "", flush=True)  # noqa: T201 (a program)
+        print(pid, name, usage, "(spared)" if spare else "", flush=True)  # noqa: T201 (a program)
         if number is not None and not spare:
             signal.pidfd_send_signal(handle, number)
     finally:
@@ -49,14 +57,14 @@ def _end_holder(pid: int, mount: Mount, number: signal.Signals | None, *, spare:
 
 
 def _uses(process: Path, mount: Mount) -> Iterator[str]:
-    """The ways in which a process uses the mount: "cwd", "root", "exe", "fd 3", "mapped"."""
+    """Yield each way in which a process uses the mount: "cwd", "root", "exe", "fd N" or "mapped"."""
     points = _mount_points_for(process, mount)
     if not points:
         return
     for name, target in _links(process):
         if any(is_below(target, point) for point in points):
             yield name
-    if _state(process) != "D":  # else reading its maps may hang
+    if _state(process) != "D":  # Reading the maps of a process in uninterruptible sleep may block.
         for line in (process / "maps").read_text(errors="replace").splitlines():
             path = line.split(maxsplit=5)[5:]
             if path and any(is_below(path[0], point) for point in points):
@@ -64,27 +72,33 @@ def _uses(process: Path, mount: Mount) -> Iterator[str]:
 
 
 def _mount_points_for(process: Path, mount: Mount) -> list[str]:
-    """Where the process sees the same part of the same filesystem, in its own mount namespace."""
+    """Return the paths at which the same filesystem subtree is mounted in the process's mount namespace."""
     return [
-        seen.mount_point
-        for seen in read_mounts(process.name)
-        if (seen.device_number, seen.root) == (mount.device_number, mount.root)
+        entry.mount_point
+        for entry in read_mounts(process.name)
+        if (entry.device_number, entry.root) == (mount.device_number, mount.root)
     ]
 
 
 def _links(process: Path) -> Iterator[tuple[str, str]]:
-    """The paths a process holds. Reading a link of /proc doesn't touch what it points at."""
+    """Yield the name and target of the process's cwd, root, exe and file descriptor links in /proc.
+
+    Reading such a link does not access its target, so it cannot block on a hung disk.
+    """
     paths = [process / name for name in ("cwd", "root", "exe")]
     with suppress(OSError):
         paths += (process / "fd").iterdir()
     for path in paths:
-        with suppress(OSError):  # closed meanwhile, or a kernel thread's
+        with suppress(OSError):  # The file was closed in the meantime, or the process is a kernel thread.
             name = f"fd {path.name}" if path.parent.name == "fd" else path.name
             yield name, str(path.readlink()).removesuffix(" (deleted)")
 
 
 def _state(process: Path) -> str:
-    """R, S, D, Z, …: the field after the name, which may hold spaces and brackets."""
+    """Return the state letter of a process (R, S, D, Z and so on) from /proc/PID/stat.
+
+    The state follows the last ")", because the process name before it may contain spaces and parentheses.
+    """
     return (process / "stat").read_text(errors="replace").rpartition(")")[2].split()[0]
 
 

@@ -1,11 +1,12 @@
-"""A filesystem, mounted on the active node only.
+"""Recovery kit that mounts a filesystem on the active node only.
 
 Invariants:
-- the agent's own process never touches a file on the filesystem: a disk that doesn't answer would stop
-  it. What touches it are commands, which end, or are left behind, with their action;
-- `remove` returns only when the mount is gone and, for a block device, nobody else has it mounted, in
-  whatever mount namespace: the device itself says so;
-- the kit unmounts what it mounted; what somebody else mounted is reported.
+- The agent process never accesses a file on the filesystem, because a hung disk would block it. All access
+  goes through subprocesses, which are killed or abandoned when their action ends.
+- `remove` succeeds only if the filesystem is unmounted. For a block device, an exclusive open must also prove
+  that the device is not mounted in any mount namespace.
+- `remove` unmounts only the configured mount and the mounts over or below it. It reports any other mount of
+  the device as an error. Only `force_remove` unmounts those as well.
 """
 
 from __future__ import annotations
@@ -34,9 +35,10 @@ from recovery_kits.filesystem.validation import findings
 from recovery_kits.linux.disks import Remembered, is_unsteady, note
 
 _PROBE = ".kagemusha-check"
-# Unlinking first and creating exclusively: an application that owns the directory can't make root follow
-# a symbolic link. The file goes each time, so that a full disk has to find new room. The second block is
-# written as nobody: ext4 keeps room for root alone, which an application can't use.
+# A shell script that tests writing to the probe file. It unlinks the file and creates it exclusively, so that
+# an application that owns the directory cannot make root follow a symbolic link. It deletes the file
+# afterwards, so that every check has to allocate new blocks. It writes the second block as the user `nobody`,
+# because ext4 reserves space for root that an application cannot use.
 _WRITE = (
     'rm -f -- "$1" || exit; set -C; exec 3>"$1" || exit; '
     'write="dd if=/dev/zero bs=4096 count=1 conv=fsync status=none"; $write >&3; code=$?; '
@@ -46,35 +48,37 @@ _WRITE = (
 )
 _OWNERS = 'find "$1" -maxdepth 1 -printf "u %u\\ng %g\\n" | head -n 2000 | sort -u'
 _NO_ROOM = ("No space left on device", "Disk quota exceeded")
-# Said where this machine lacks memory, processes or descriptors for the check: it tells nothing of the disk.
+# Error texts which show that the host ran out of memory, processes or file descriptors during the check. They
+# say nothing about the health of the disk.
 _LACKING = (
     "Cannot fork",
-    *(os.strerror(each) for each in (errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE)),
+    *(os.strerror(code) for code in (errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE)),
 )
 _TERM_THEN_KILL = (signal.SIGTERM, signal.SIGKILL)
 
 
 @dataclass(frozen=True)
 class MountState:
-    """Where the device is mounted, and what is at the mount point."""
+    """A snapshot of the configured device's mounts and of the mounts on the mount point."""
 
-    found: bool  # False: no device has the tag now, so whatever is at the mount point counts as ours
-    ours: Mount | None  # the device at the mount point, seen or covered
-    top: Mount | None  # what is seen at the mount point
-    inside: list[Mount]  # ours, what covers it, and what is mounted below; in the order to unmount in
-    elsewhere: list[Mount]  # a block device's other mounts
+    # False if no device has the configured LABEL or UUID. Any mount on the mount point then counts as ours.
+    found: bool
+    ours: Mount | None  # The device's mount on the mount point, even if another mount hides it.
+    top: Mount | None  # The topmost, and therefore visible, mount on the mount point.
+    inside: list[Mount]  # The device's mount and all later mounts over or below it, in unmount order.
+    elsewhere: list[Mount]  # The mounts of the same block device outside the mount point.
 
     @property
     def in_place(self) -> bool:
-        """The device is what is seen at the mount point."""
+        """Return whether the configured device is the topmost mount on the mount point."""
         return self.ours is not None and self.top is self.ours
 
 
 class FilesystemKit(Kit[FilesystemParameters]):
-    """A mount, e.g. /dev/nvme1n1p1 on /mnt/DIR1."""
+    """Recovery kit that mounts one filesystem, such as /dev/nvme1n1p1 on /mnt/DIR1, on the active node."""
 
     kind = "filesystem"
-    brings, looks_at = ("files",), ()  # each finding says what it is of
+    brings, looks_at = ("files",), ()  # Each finding sets its own `Finding.of` instead.
     summary = "a filesystem that is mounted on the active node only"
     Parameters = FilesystemParameters
     is_application = False
@@ -85,19 +89,19 @@ class FilesystemKit(Kit[FilesystemParameters]):
 
     @classmethod
     def notes(cls, parameters: FilesystemParameters) -> tuple[str, ...]:
-        """A device's name may be another's one day."""
+        """Warn if `device` is a name like /dev/nvme1n1, which may denote another disk after a reboot."""
         return (note(parameters.device),) if is_unsteady(parameters.device) else ()
 
     @classmethod
     def touches(cls, parameters: FilesystemParameters) -> tuple[Thing, ...]:
-        """The mount point, and a block device: that is mounted once."""
+        """Return the objects that this resource manages: the mount point and any block device."""
         mount_point = Thing(f"mount point {parameters.mount_point}", local=True)
         return (
             (mount_point, device_on_node(parameters.device)) if parameters.is_block_device else (mount_point,)
         )
 
     async def touches_here(self) -> tuple[Thing, ...]:
-        """The device itself, whichever link or tag leads to it."""
+        """Return the block device that the configured path, LABEL or UUID resolves to, if any."""
         if not self.parameters.is_block_device:
             return ()
         try:
@@ -107,91 +111,106 @@ class FilesystemKit(Kit[FilesystemParameters]):
         return (device_itself(device.path),) if device.found else ()
 
     async def restore(self) -> None:
-        """Mount it; mounted right already is success."""
-        standing = await self._standing("restore")
-        if not standing.found:
-            raise self.error("restore", f"no device has {self.parameters.device}")
-        if standing.top is not None and (trouble := self._trouble(standing)):
-            raise self.error("restore", trouble)
-        if standing.in_place:
+        """Run fsck if configured and mount the filesystem, unless it is already mounted correctly."""
+        state = await self._standing("restore")
+        if not state.found:
+            raise self.error("restore", f"no block device matches {self.parameters.device}")
+        if state.top is not None and (problem := self._trouble(state)):
+            raise self.error("restore", problem)
+        if state.in_place:
             return
-        if standing.elsewhere:
-            raise self.error("restore", self._elsewhere_text(standing))
-        if why := await self._disk.why_not(self.parameters.device):
-            raise self.error("restore", why)
+        if state.elsewhere:
+            raise self.error("restore", self._elsewhere_text(state))
+        if reason := await self._disk.why_not(self.parameters.device):
+            raise self.error("restore", reason)
         await self._fsck()
         await self._mount("restore", self.parameters.options)
-        if trouble := self._trouble(await self._standing("restore")):
-            raise self.error("restore", f"mount reported success, but {trouble}")
+        if problem := self._trouble(await self._standing("restore")):
+            raise self.error("restore", f"mount reported success, but {problem}")
         await self._disk.keep(self.parameters.device)
 
     async def remove(self) -> None:
-        """Unmount it, ending the processes that keep it busy: SIGTERM, then SIGKILL."""
-        standing = await self._standing("remove")
-        await self._thaw(standing)
-        for mount in standing.inside:
+        """Unmount the filesystem. Send SIGTERM, then SIGKILL, to processes that keep it busy."""
+        state = await self._standing("remove")
+        await self._thaw(state)
+        for mount in state.inside:
             await self._unmount("remove", mount.mount_point, _TERM_THEN_KILL)
-        if standing.elsewhere:
-            raise self.error("remove", self._elsewhere_text(standing))
+        if state.elsewhere:
+            raise self.error("remove", self._elsewhere_text(state))
         await self._require_free("remove")
 
     async def force_remove(self) -> None:
-        """Unmount it wherever it is, SIGKILL first; the last means is a lazy unmount that proves itself."""
-        standing = await self._standing("force-remove")
-        await self._thaw(standing)
-        for mount in deepest_first(standing.elsewhere) + standing.inside:
+        """Unmount every mount of the device, sending SIGKILL to processes that keep one busy.
+
+        As a last resort, a block device is unmounted lazily. The action succeeds only if an exclusive open
+        then shows that the device is free.
+        """
+        state = await self._standing("force-remove")
+        await self._thaw(state)
+        for mount in deepest_first(state.elsewhere) + state.inside:
             try:
                 await self._unmount("force-remove", mount.mount_point, (signal.SIGKILL,))
             except KitError:
-                if not self.parameters.is_block_device:  # nothing could tell whether it is still in use
+                # Without a block device, nothing could prove that a lazy unmount has completed.
+                if not self.parameters.is_block_device:
                     raise
                 await self._detach(mount.mount_point)
         await self._require_free("force-remove")
 
     async def quick_check(self) -> Check:
-        """It is mounted, and a small file can be written, synced and deleted."""
+        """Check that the filesystem is mounted, and that a small file can be written, synced and deleted.
+
+        A filesystem that is configured as read-only is checked with `stat --file-system` instead of a write.
+        """
         try:
-            standing = await self._look()
+            state = await self._look()
         except (OSError, ValueError) as problem:
-            return Check.unknown(f"it is unknown what is mounted: {problem}")
-        if trouble := self._trouble(standing):
-            return Check.failed(trouble)
+            return Check.unknown(f"cannot determine what is mounted: {problem}")
+        if reason := self._trouble(state):
+            return Check.failed(reason)
         return await self._probe()
 
     async def recover(self) -> None:
-        """Mount it again if it has gone, or make it writable again. Unmounting would take its users along."""
-        standing = await self._standing("recover")
-        await self._thaw(standing)
-        if standing.in_place and standing.top is not None and standing.top.read_only:
+        """Mount the filesystem again if it is not mounted, or remount it read-write if it became read-only.
+
+        The filesystem is never unmounted, because that would kill the applications that use it.
+        """
+        state = await self._standing("recover")
+        await self._thaw(state)
+        if state.in_place and state.top is not None and state.top.read_only:
             await self._mount("recover", "remount,rw")
-        elif not standing.in_place:
+        elif not state.in_place:
             await self.restore()
         check = await self.quick_check()
         if check != Check.ok():
             raise self.error("recover", check.why)
 
     async def validate(self) -> list[Finding]:
-        """The device, the mount point, /etc/fstab."""
+        """Check the required programs, the device, the mount point and /etc/fstab."""
         return await findings(self.parameters, self.tools.run)
 
     async def relies_on(self) -> list[Same]:
-        """Who owns what lies at its top: a disk knows them by number."""
-        told = await self.tools.run("sh", "-c", _OWNERS, "sh", str(self.parameters.mount_point))
-        found = (line.partition(" ")[::2] for line in told.splitlines())
-        return [Same("user" if kind == "u" else "group", name) for kind, name in found if not name.isdigit()]
+        """Return the users and groups that own the mount point and its direct entries.
+
+        The filesystem stores owners by numeric ID, so these must have the same IDs on every node.
+        """
+        output = await self.tools.run("sh", "-c", _OWNERS, "sh", str(self.parameters.mount_point))
+        owners = (line.partition(" ")[::2] for line in output.splitlines())
+        return [Same("user" if kind == "u" else "group", name) for kind, name in owners if not name.isdigit()]
 
     def _trouble(self, standing: MountState) -> str:
-        """Why it isn't mounted as it should be, or ""."""
+        """Describe why the filesystem is not mounted as configured, or return "" if it is."""
         point, top = self.parameters.mount_point, standing.top
         if top is None:
             return f"nothing is mounted on {point}"
         if not standing.in_place:
-            return f"{top.source} ({top.type}) is mounted on {point}, not {self.parameters.device}"
+            return f"{top.source} ({top.type}) is mounted on {point} instead of {self.parameters.device}"
         if top.read_only and "ro" not in self.parameters.flags:
             return f"{point} has become read-only"
         return ""
 
     async def _probe(self) -> Check:
+        """Write a probe file in a subprocess, or only stat the filesystem if it has the `ro` option."""
         point = self.parameters.mount_point
         try:
             if "ro" in self.parameters.flags:
@@ -203,10 +222,10 @@ class FilesystemKit(Kit[FilesystemParameters]):
             if any(text in problem.output for text in _NO_ROOM) and self.parameters.full == "warn":
                 return Check.unknown(f"{point} is full")
             if any(text in problem.output for text in _LACKING):
-                return Check.unknown(f"{point} can't be tested: {problem.output.strip()}")
-            return Check.failed(f"{point} can't be written to: {problem.output.strip() or problem.code}")
+                return Check.unknown(f"cannot check {point}: {problem.output.strip()}")
+            return Check.failed(f"cannot write to {point}: {problem.output.strip() or problem.code}")
         except OSError as problem:
-            return Check.unknown(f"{point} can't be tested: {problem}")
+            return Check.unknown(f"cannot check {point}: {problem}")
         return Check.ok()
 
     async def _fsck(self) -> None:
@@ -215,30 +234,42 @@ class FilesystemKit(Kit[FilesystemParameters]):
         try:
             await self.tools.run("fsck", "-p", self.parameters.device, log=self.tools.log)
         except CommandFailed as problem:
-            if problem.code != 1:  # 1: errors were corrected; fsck(8)
+            if problem.code != 1:  # Exit code 1 means that errors were corrected; see fsck(8).
                 raise self.error("restore", str(problem)) from problem
         except OSError as problem:
             raise self.error("restore", str(problem)) from problem
 
     async def _mount(self, action: str, options: str) -> None:
-        ours = self.parameters
-        what = ["-t", ours.type, "-o", options, "--", ours.device, str(ours.mount_point)]
+        parameters = self.parameters
+        arguments = [
+            "-t",
+            parameters.type,
+            "-o",
+            options,
+            "--",
+            parameters.device,
+            str(parameters.mount_point),
+        ]
         if options.startswith("remount"):
-            what = ["-o", options, "--", str(ours.mount_point)]
+            arguments = ["-o", options, "--", str(parameters.mount_point)]
         try:
-            await self.tools.run("mount", *what, log=self.tools.log)
+            await self.tools.run("mount", *arguments, log=self.tools.log)
         except (CommandFailed, OSError) as problem:
             raise self.error(action, str(problem)) from problem
 
     async def _thaw(self, standing: MountState) -> None:
-        """A frozen filesystem keeps its device though it is unmounted, and its writers can't be killed."""
+        """Unfreeze the filesystem if it was frozen with fsfreeze.
+
+        A frozen filesystem keeps holding its device after it is unmounted, and processes that are blocked
+        writing to it cannot be killed.
+        """
         if not self.parameters.is_block_device or not standing.in_place:
             return
         try:
             await self.tools.run("fsfreeze", "--unfreeze", str(self.parameters.mount_point))
         except (CommandFailed, OSError):
-            return  # it wasn't frozen
-        self.tools.log(f"{self.parameters.mount_point} was frozen (fsfreeze), and was unfrozen")
+            return  # The filesystem was not frozen.
+        self.tools.log(f"unfroze {self.parameters.mount_point}, which had been frozen with fsfreeze")
 
     async def _unmount(self, action: str, mount_point: str, signals: tuple[signal.Signals, ...]) -> None:
         grace_s = self.parameters.holders_grace_ms / 1000
@@ -254,6 +285,7 @@ class FilesystemKit(Kit[FilesystemParameters]):
             raise self.error("force-remove", str(problem)) from problem
 
     async def _require_free(self, action: str) -> None:
+        """Raise KitError if the block device is still in use, for example in another mount namespace."""
         if not self.parameters.is_block_device:
             return
         try:
@@ -263,33 +295,40 @@ class FilesystemKit(Kit[FilesystemParameters]):
         if not device.found:
             return
         grace_s = self.parameters.holders_grace_ms / 1000
-        if why := await still_claimed(device.path, self.tools, grace_s=grace_s):
-            raise self.error(action, f"{device.path} is unmounted here, but still in use: {why}")
+        if reason := await still_claimed(device.path, self.tools, grace_s=grace_s):
+            raise self.error(
+                action, f"{device.path} was unmounted, but is still in use on this node: {reason}"
+            )
 
     def _elsewhere_text(self, standing: MountState) -> str:
         points = ", ".join(mount.mount_point for mount in standing.elsewhere)
-        return f"{self.parameters.device} is also mounted on {points}, by something other than this resource"
+        return f"{self.parameters.device} is also mounted on {points}, which this resource does not manage"
 
     async def _standing(self, action: str) -> MountState:
+        """Return the current mount state, or raise KitError for `action` if the state cannot be read."""
         try:
             return await self._look()
         except (OSError, ValueError) as problem:
-            raise self.error(action, f"it is unknown what is mounted: {problem}") from problem
+            raise self.error(action, f"cannot determine what is mounted: {problem}") from problem
 
     async def _look(self) -> MountState:
-        """Raises OSError when a program is missing, ValueError when the kernel's list can't be read."""
+        """Resolve the configured device and find its mounts in the kernel's mount table.
+
+        Raises OSError if findfs(8) cannot be run or the table cannot be read, and ValueError if the table is
+        malformed.
+        """
         device = await Device.find(self.parameters, self.tools.run)
         mounts, point = read_mounts(), str(self.parameters.mount_point)
-        same = device.among(mounts)
-        there = [mount for mount in mounts if mount.mount_point == point]
-        ours = [mount for mount in there if mount in same] if device.found else there
-        since = mounts[mounts.index(ours[0]) :] if ours else []
+        device_mounts = device.among(mounts)
+        on_point = [mount for mount in mounts if mount.mount_point == point]
+        ours = [mount for mount in on_point if mount in device_mounts] if device.found else on_point
+        later = mounts[mounts.index(ours[0]) :] if ours else []
         return MountState(
             found=device.found,
             ours=ours[-1] if ours else None,
             top=on_top(mounts, point),
-            inside=deepest_first(mount for mount in since if is_below(mount.mount_point, point)),
-            elsewhere=[mount for mount in same if not is_below(mount.mount_point, point)]
+            inside=deepest_first(mount for mount in later if is_below(mount.mount_point, point)),
+            elsewhere=[mount for mount in device_mounts if not is_below(mount.mount_point, point)]
             if self.parameters.is_block_device
             else [],
         )

@@ -1,4 +1,4 @@
-"""What is mounted, as the kernel tells it. Reading this touches no mounted filesystem.
+"""Parser for the kernel's mount table, /proc/PID/mountinfo. Reading it accesses no mounted filesystem.
 
 Source: proc_pid_mountinfo(5).
 """
@@ -10,57 +10,57 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-_OCTAL = re.compile(r"\\([0-7]{3})")  # space, tab, newline, backslash and # are written so
+_OCTAL = re.compile(r"\\([0-7]{3})")  # The kernel escapes space, tab, newline, backslash and # in octal.
 
 
 @dataclass(frozen=True)
 class Mount:
-    """One line of mountinfo."""
+    """One entry of the kernel's mount table (a line of /proc/PID/mountinfo)."""
 
-    device_number: str  # "259:1"
-    root: str  # which part of the filesystem is here; "/" is all of it
+    device_number: str  # "MAJOR:MINOR", such as "259:1".
+    root: str  # The directory of the filesystem that is mounted; "/" unless a subtree is mounted.
     mount_point: str
-    read_only: bool  # this mount, or the filesystem as a whole
+    read_only: bool  # True if either this mount or its superblock is read-only.
     type: str
-    source: str  # "/dev/nvme1n1p1"
+    source: str  # The mounted device, such as "/dev/nvme1n1p1".
 
     def covers(self, path: str) -> bool:
-        """Whether a path is this mount's mount point or below it."""
+        """Return whether `path` is this mount's mount point or lies below it."""
         return is_below(path, self.mount_point)
 
 
 def is_below(path: str, folder: str) -> bool:
-    """Whether `path` is `folder` or below it; both absolute and normal."""
+    """Return whether `path` equals `folder` or lies below it. Both must be absolute and normalized."""
     return path == folder or path.startswith(folder.rstrip("/") + "/")
 
 
 def parse_mountinfo(text: str) -> list[Mount]:
-    """The mounts in the kernel's order; raises ValueError for a line of another shape."""
+    """Parse the text of /proc/PID/mountinfo, keeping its order. Raises ValueError for a malformed line."""
     return [_parse(line) for line in text.split("\n") if line]
 
 
 def read_mounts(process: str = "self") -> list[Mount]:
-    """The mounts that a process sees; OSError when it has gone."""
+    """Return the mounts that are visible to a process. Raises OSError if the process has exited."""
     raw = Path(f"/proc/{process}/mountinfo").read_bytes()
     return parse_mountinfo(raw.decode(errors="surrogateescape"))
 
 
 def on_top(mounts: Iterable[Mount], mount_point: str) -> Mount | None:
-    """What is seen at a mount point: the last one mounted there."""
+    """Return the topmost (most recent) mount on `mount_point`, or None if nothing is mounted there."""
     return next((mount for mount in reversed(list(mounts)) if mount.mount_point == mount_point), None)
 
 
 def deepest_first(mounts: Iterable[Mount]) -> list[Mount]:
-    """The order to unmount in: below before above, and on one mount point the last one first."""
+    """Sort mounts into unmount order: deepest mount point first, and the most recent first at equal depth."""
     by_depth = sorted(mounts, key=lambda mount: mount.mount_point.rstrip("/").count("/"))
     return by_depth[::-1]
 
 
 def _parse(line: str) -> Mount:
-    here, separator, there = line.partition(" - ")
-    fields, rest = here.split(" "), there.split(" ")
+    before, separator, after = line.partition(" - ")
+    fields, rest = before.split(" "), after.split(" ")
     if not separator or len(fields) < 6 or len(rest) < 2:
-        raise ValueError(f"not a line of mountinfo: {line!r}")
+        raise ValueError(f"malformed line in mountinfo: {line!r}")
     return Mount(
         device_number=fields[2],
         root=plain(fields[3]),
@@ -72,5 +72,5 @@ def _parse(line: str) -> Mount:
 
 
 def plain(text: str) -> str:
-    """A field of mountinfo or fstab(5) as it is meant."""
+    """Decode the octal escapes in a field of mountinfo or fstab(5)."""
     return _OCTAL.sub(lambda found: chr(int(found[1], 8)), text)

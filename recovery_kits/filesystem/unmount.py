@@ -1,7 +1,6 @@
-"""Unmounts, if need be by ending the processes that keep a mount busy, and proves that it is over.
+"""Unmounting of a filesystem, including killing its users and verifying that its device is released.
 
-Everything that touches the filesystem or the device runs in a process of its own, which can be left
-behind when the disk doesn't answer.
+Every access to the filesystem or the device runs in a subprocess, which can be abandoned if the disk hangs.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from recovery_kits.contract import CommandFailed, Tools
 from recovery_kits.filesystem.mounts import on_top, read_mounts
 
 _RETRY_S = 0.1
-_IMPORT_ROOT = str(Path(__file__).parents[2])  # works from a source tree, too
+_IMPORT_ROOT = str(Path(__file__).parents[2])  # Lets the subprocess import this package from a source tree.
 _CLAIM = """
 import os, sys
 try:
@@ -30,34 +29,41 @@ except OSError as problem:
 
 
 class Busy(Exception):
-    """It can't be unmounted, and what the last try said."""
+    """Raised if a filesystem cannot be unmounted. The message includes the error of the last attempt."""
 
 
 async def unmount(
     mount_point: str, tools: Tools, *, signals: tuple[signal.Signals, ...], grace_s: float
 ) -> None:
-    """Unmount what is on top at a mount point; each signal goes to its holders, who then have `grace_s`.
+    """Unmount the topmost mount on `mount_point`, signaling the processes that keep it busy.
 
-    Raises Busy.
+    Each of `signals` is sent in turn, followed by retries for `grace_s` seconds. Raises MountBusyError if the
+    filesystem is still mounted after that.
     """
     problem = await _try(mount_point, tools, force=False)
     for number in signals:
         if problem is None:
             return
         await _signal_holders(number, mount_point, tools)
-        until = time.monotonic() + grace_s
+        deadline = time.monotonic() + grace_s
         while (problem := await _try(mount_point, tools, force=number == signal.SIGKILL)) is not None:
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 break
             await asyncio.sleep(_RETRY_S)
     if problem is not None:
         holders = await _signal_holders(None, mount_point, tools)
-        held_by = ", ".join(holders) or "no process: a swap file, a loop device or an NFS export may be on it"
+        held_by = (
+            ", ".join(holders) or "no process; check for a swap file, a loop device or an NFS export on it"
+        )
         raise Busy(f"{mount_point} is busy ({problem}); held by {held_by}")
 
 
 async def detach(mount_point: str, tools: Tools) -> None:
-    """Take a busy mount out of sight. It may still be written to: prove that it isn't by `still_claimed`."""
+    """Detach a busy mount with `umount --lazy`. Raises MountBusyError if the command fails.
+
+    Processes can still write to the filesystem afterwards, so the caller must verify with
+    `device_busy_reason` that the device has been released.
+    """
     try:
         await tools.run("umount", "--lazy", "--", mount_point, log=tools.log)
     except (CommandFailed, OSError) as problem:
@@ -65,25 +71,26 @@ async def detach(mount_point: str, tools: Tools) -> None:
 
 
 async def still_claimed(device: str, tools: Tools, *, grace_s: float) -> str:
-    """Why a block device isn't free, or "". Mounted anywhere, in any mount namespace, it is claimed.
+    """Wait up to `grace_s` seconds for a block device to be free. Return "" if it is, otherwise the error.
 
-    An exclusive open fails while a filesystem has the device: open(2), O_EXCL.
+    The test is an exclusive open, which fails while the device is mounted in any mount namespace; see O_EXCL
+    in open(2). A device that does not exist counts as free.
     """
-    until = time.monotonic() + grace_s
+    deadline = time.monotonic() + grace_s
     while True:
         try:
             await tools.run(sys.executable, "-I", "-S", "-c", _CLAIM, device)
         except (CommandFailed, OSError) as problem:
-            why = _said(problem)
-            if time.monotonic() > until:
-                return why
+            reason = _said(problem)
+            if time.monotonic() > deadline:
+                return reason
             await asyncio.sleep(_RETRY_S)
         else:
             return ""
 
 
 async def _try(mount_point: str, tools: Tools, *, force: bool) -> str | None:
-    """None when it is unmounted, else why not."""
+    """Run umount(8) once. Return None if the topmost mount is gone afterwards, otherwise the error text."""
     top = on_top(read_mounts(), mount_point)
     if top is None:
         return None
@@ -91,13 +98,16 @@ async def _try(mount_point: str, tools: Tools, *, force: bool) -> str | None:
         await tools.run("umount", *(["--force"] if force else []), "--", mount_point)
     except (CommandFailed, OSError) as problem:
         if on_top(read_mounts(), mount_point) != top:
-            return None  # somebody else was quicker
+            return None  # Another process unmounted the filesystem first.
         return _said(problem)
     return None
 
 
 async def _signal_holders(number: signal.Signals | None, mount_point: str, tools: Tools) -> list[str]:
-    """Signal whoever holds a mount (None: look only); who they are, as "PID NAME HOW"."""
+    """Send a signal to the processes that use a mount, and return them as "PID NAME USAGE" strings.
+
+    If `number` is None, only list the processes.
+    """
     program = "recovery_kits.filesystem.holders"
     try:
         printed = await tools.run(
@@ -110,15 +120,15 @@ async def _signal_holders(number: signal.Signals | None, mount_point: str, tools
             env={"PYTHONPATH": _IMPORT_ROOT},
         )
     except (CommandFailed, OSError) as problem:
-        tools.log(f"it is unknown which processes use {mount_point}: {problem}")
+        tools.log(f"cannot determine which processes use {mount_point}: {problem}")
         return []
     holders = [line.strip() for line in printed.splitlines()]
     if number is not None:
         for holder in holders:
-            tools.log(f"{number.name} to {holder}, which keeps {mount_point} busy")
+            tools.log(f"sent {number.name} to process {holder}, which keeps {mount_point} busy")
     return holders
 
 
 def _said(problem: CommandFailed | OSError) -> str:
-    """What a command said when it failed, never nothing."""
+    """Return the output of a failed command, or the exception's text if there is no output."""
     return (problem.output.strip() if isinstance(problem, CommandFailed) else "") or str(problem)

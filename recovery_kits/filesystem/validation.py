@@ -1,4 +1,4 @@
-"""What would keep a filesystem from being mounted here, or mount it behind the agent's back."""
+"""Checks for problems that would prevent mounting a filesystem, or mount it outside the agent's control."""
 
 from __future__ import annotations
 
@@ -14,19 +14,23 @@ from recovery_kits.filesystem.device import Device, FilesystemParameters
 from recovery_kits.filesystem.mounts import on_top, plain, read_mounts
 
 _FSTAB = Path("/etc/fstab")
-LIMIT_S = 2.0  # for the disk of what is mounted a second time
-_LIST = "lsblk --fs lists what there is"
+LIMIT_S = 2.0  # The timeout for checking that a bind mount's source directory or an image file exists.
+_LIST = "`lsblk --fs` lists the available devices"
 
 
 async def findings(parameters: FilesystemParameters, run: Run, fstab: Path = _FSTAB) -> list[Finding]:
-    """Look at the programs, the device, the mount point and fstab(5); raises OSError."""
+    """Check the required programs, the device, the mount point and fstab(5).
+
+    Raises OSError if a check cannot be run.
+    """
     missing = [name for name in ("mount", "umount", "findfs", "dd", "sh") if find_program(name) is None]
     if missing:
-        return [Finding(f"there is no {', '.join(missing)}", "install util-linux, mount and coreutils")]
-    on_files = [*await _path_findings(parameters), *_mount_point_findings(parameters.mount_point)]
+        problem = f"required programs are not installed: {', '.join(missing)}"
+        return [Finding(problem, "install util-linux, mount and coreutils")]
+    file_findings = [*await _path_findings(parameters), *_mount_point_findings(parameters.mount_point)]
     return [
-        *(replace(each, of="disks") for each in await _device_findings(parameters, run)),
-        *(replace(each, of="files") for each in on_files),
+        *(replace(finding, of="disks") for finding in await _device_findings(parameters, run)),
+        *(replace(finding, of="files") for finding in file_findings),
         *await asyncio.to_thread(_fstab_findings, parameters, fstab),
     ]
 
@@ -36,10 +40,10 @@ async def _device_findings(parameters: FilesystemParameters, run: Run) -> list[F
         return []
     device = await Device.find(parameters, run)
     if not device.found:
-        return [Finding(f"no device has {parameters.device}", f"correct `device`; {_LIST}")]
+        return [Finding(f"no block device matches {parameters.device}", f"correct `device`; {_LIST}")]
     if not _is_block_device(device.path):
-        remedy = f"correct `device`; {_LIST}; to mount a directory, write bind among `options`"
-        return [Finding(f"{device.path} is not a block device here", remedy)]
+        remedy = f"correct `device`; {_LIST}; to mount a directory, add bind to `options`"
+        return [Finding(f"{device.path} is not a block device on this node", remedy)]
     if parameters.type == "auto":
         return []
     try:
@@ -49,40 +53,49 @@ async def _device_findings(parameters: FilesystemParameters, run: Run) -> list[F
             Finding(f"there is no filesystem on {device.path}", f"mkfs -t {parameters.type} {device.path}")
         ]
     if type_ != parameters.type:
-        return [Finding(f"{device.path} holds {type_}, not {parameters.type}", f'write type = "{type_}"')]
+        problem = f"the filesystem on {device.path} has the type {type_}, not {parameters.type}"
+        return [Finding(problem, f'set type = "{type_}"')]
     return []
 
 
 async def _path_findings(parameters: FilesystemParameters) -> list[Finding]:
-    """The folder that is mounted a second time, or the image; raises TimeoutError where its disk hangs."""
+    """Check that the source directory of a bind mount, or the image file, exists.
+
+    Raises TimeoutError if the disk that contains the path does not respond.
+    """
     if not (parameters.is_bind or parameters.is_image):
         return []
     path = Path(parameters.device)
-    there, what = (path.is_dir, "directory") if parameters.is_bind else (path.is_file, "file")
-    if await Blocking(f"the disk of {path}", limit_s=LIMIT_S).do(there):
+    exists, kind = (path.is_dir, "directory") if parameters.is_bind else (path.is_file, "file")
+    if await Blocking(f"the disk of {path}", limit_s=LIMIT_S).do(exists):
         return []
-    elsewhere = "if it is on a filesystem of the hierarchy, check on the node that has it mounted"
-    return [Finding(f"{path} is not a {what} here", f"make it, or correct `device`; {elsewhere}")]
+    hint = "if it is on a filesystem of the hierarchy, run the check on the node that has it mounted"
+    return [Finding(f"{path} is not a {kind} on this node", f"create it, or correct `device`; {hint}")]
 
 
 def _is_block_device(path: str) -> bool:
-    return Path(path).is_block_device()  # below /dev, which never hangs
+    return Path(path).is_block_device()  # The path is under /dev, so this call cannot block.
 
 
 def _mount_point_findings(point: Path) -> list[Finding]:
-    """Nothing is looked at while something is mounted there: that disk may hang."""
+    """Check that the mount point is an empty directory, with no symbolic link in its path and no automount.
+
+    The directory is not inspected while a filesystem is mounted on it, because that disk could hang.
+    """
     top = on_top(read_mounts(), str(point))
     if top is not None and top.type == "autofs":
         problem = f"{point} is mounted automatically on access by {top.source} (autofs)"
-        return [Finding(problem, "turn that off: see `systemctl list-units --type=automount` or /etc/auto.*")]
+        remedy = "disable the automount; see `systemctl list-units --type=automount` or /etc/auto.*"
+        return [Finding(problem, remedy)]
     if top is not None:
         return []
     if not point.is_dir():
         return [Finding(f"{point} is not a directory", f"mkdir -p {point}, or correct `mount_point`")]
     if point.resolve() != point:
-        return [Finding(f"{point} leads to {point.resolve()}", f'write mount_point = "{point.resolve()}"')]
+        problem = f"{point} contains a symbolic link and resolves to {point.resolve()}"
+        return [Finding(problem, f'set mount_point = "{point.resolve()}"')]
     if any(point.iterdir()):
-        return [Finding(f"{point} holds files, which the mount will hide", "move them away")]
+        return [Finding(f"{point} contains files, which the mount will hide", "move the files elsewhere")]
     return []
 
 
@@ -96,12 +109,12 @@ def _fstab_findings(parameters: FilesystemParameters, fstab: Path) -> list[Findi
         fields = line.split()
         if len(fields) < 4 or fields[0].startswith("#"):
             continue
-        ours = parameters.device == fields[0] or str(parameters.mount_point) == normpath(plain(fields[1]))
+        matches = parameters.device == fields[0] or str(parameters.mount_point) == normpath(plain(fields[1]))
         options = fields[3].split(",")
-        if ours and "x-systemd.automount" in options:  # whatever else stands there
+        if matches and "x-systemd.automount" in options:  # This option takes effect even with noauto.
             problem = f"{fstab} makes systemd mount {fields[1]} on access"
             found.append(Finding(problem, "delete x-systemd.automount from the line"))
-        elif ours and "noauto" not in options:
+        elif matches and "noauto" not in options:
             found.append(
                 Finding(f"{fstab} mounts {fields[1]} at boot", "delete the line, or add noauto to it")
             )

@@ -1,4 +1,4 @@
-"""The `ip` kit: a virtual address on a network device."""
+"""The `ip` recovery kit, which adds a virtual IP address to a network device of the active node."""
 
 from recovery_kits.ip.kit import IpKit
 

@@ -1,7 +1,8 @@
-"""Tells the neighbours on a link that an address has moved here.
+"""Gratuitous ARP and unsolicited neighbor advertisements for an IP address that has moved to this node.
 
-Frames are built by hand because the tools that send them (arping, ndsend) differ between distributions.
-Sources: RFC 5227 §3 and RFC 826 (ARP announcement), RFC 4861 §4.4 and §7.2.6 (unsolicited neighbour
+The frames are built in this module because the usual tools (arping, ndsend) differ between distributions.
+
+Sources: RFC 5227 §3 and RFC 826 (ARP announcement), RFC 4861 §4.4 and §7.2.6 (unsolicited neighbor
 advertisement), RFC 2464 §7 (multicast over Ethernet), RFC 1071 (checksum).
 """
 
@@ -14,11 +15,14 @@ from ipaddress import IPv4Address, IPv6Address
 
 _ETHERTYPE_ARP, _ETHERTYPE_IPV6 = 0x0806, 0x86DD
 _ALL_NODES = IPv6Address("ff02::1")
-_REPEATS = 3  # a frame may be lost, and nobody acknowledges it
+_REPEATS = 3  # Each frame is sent several times, because frames can be lost and are not acknowledged.
 
 
 def announce(device: str, mac: str, address: IPv4Address | IPv6Address) -> None:
-    """Send the frame that fits the address; needs CAP_NET_RAW. Raises OSError."""
+    """Send a gratuitous ARP (IPv4) or an unsolicited neighbor advertisement (IPv6) for `address` on `device`.
+
+    Requires CAP_NET_RAW. Raises OSError if the frame cannot be sent.
+    """
     hardware = bytes.fromhex(mac.replace(":", ""))
     if isinstance(address, IPv4Address):
         frame = arp_announcement(hardware, address)
@@ -35,22 +39,22 @@ def announce(device: str, mac: str, address: IPv4Address | IPv6Address) -> None:
 
 
 def _close_beside(link: socket.socket) -> None:
-    """The kernel holds up who closes a packet socket, for 10 to 80 ms: this may be the event loop."""
+    """Close a packet socket in a background thread, so that the event loop is not blocked for 10 to 80 ms."""
     try:
         threading.Thread(target=link.close, name="announced", daemon=True).start()
-    except RuntimeError:  # the machine is out of threads
+    except RuntimeError:  # The host cannot start another thread.
         link.close()
 
 
 def arp_announcement(mac: bytes, address: IPv4Address) -> bytes:
-    """A broadcast ARP request in which sender and target are both the address."""
+    """Build a gratuitous ARP frame: a broadcast request whose sender and target are both `address`."""
     header = struct.pack("!6s6sH", b"\xff" * 6, mac, _ETHERTYPE_ARP)
     request = struct.pack("!HHBBH", 1, 0x0800, 6, 4, 1)
     return header + request + mac + address.packed + bytes(6) + address.packed
 
 
 def neighbour_advertisement(mac: bytes, address: IPv6Address) -> bytes:
-    """An unsolicited advertisement to all nodes of the link, overriding what they knew."""
+    """Build an unsolicited IPv6 neighbor advertisement to all nodes, with the Override flag set."""
     override = 0x20000000
     body = struct.pack("!I16sBB6s", override, address.packed, 2, 1, mac)
     pseudo = address.packed + _ALL_NODES.packed + struct.pack("!II", len(body) + 4, socket.IPPROTO_ICMPV6)
@@ -62,7 +66,7 @@ def neighbour_advertisement(mac: bytes, address: IPv6Address) -> bytes:
 
 
 def _internet_checksum(data: bytes) -> int:
-    """The one's complement sum of 16-bit words; `data` has an even length."""
+    """Compute the Internet checksum (RFC 1071) of `data`, which must have an even length."""
     total: int = sum(struct.unpack(f"!{len(data) // 2}H", data))
     while total >> 16:
         total = (total & 0xFFFF) + (total >> 16)

@@ -1,8 +1,11 @@
-"""A virtual IPv4 or IPv6 address on one network device, by netlink.
+"""Recovery kit that manages a virtual IPv4 or IPv6 address on a network device through netlink.
 
-Invariants: `remove` returns only when no device of this node holds the address; nothing here needs the
-network; an address that somebody else put there (another device, another prefix length) is reported and
-not adopted; one that somebody takes away while it is in service is back at once.
+Invariants:
+- `remove` succeeds only if no device of this node has the address.
+- No action needs network connectivity.
+- If the address exists on another device or with another prefix length, the kit reports it and does not adopt
+  it.
+- If another program deletes the address while the resource is in service, the kit adds it again immediately.
 """
 
 from __future__ import annotations
@@ -27,20 +30,22 @@ from recovery_kits.ip.links import AddressPlace, AddressView, Links, LinkState, 
 from recovery_kits.linux.netlink import MESSAGE_BYTES
 
 T = TypeVar("T")
-LIMIT_S = 5.0  # for the kernel, which answers within a millisecond unless it is busy with its devices
-MOST, WITHIN_S = 10, 10.0  # so often within so long it is put back: who takes it then means it
-GAP_S = 0.1  # for which it may be away until it is back
+# The timeout of a netlink request. The kernel responds within a millisecond unless it is busy with devices.
+LIMIT_S = 5.0
+# If the address must be re-added more often than this within the window, its removal is taken as deliberate.
+MOST, WITHIN_S = 10, 10.0
+GAP_S = 0.1  # How long a quick check waits for `attend` to re-add a missing address.
 
 
 @dataclass(frozen=True, kw_only=True)
 class IpParameters:
-    """The `ip` kit's parameters."""
+    """Parameters of a resource with `kit = "ip"`."""
 
     address: Annotated[
         IPv4Interface | IPv6Interface,
         Meta(
-            description="The virtual address with its prefix length; /32 (IPv6: /128) unless the "
-            "device should also get a route to the address's whole network."
+            description="The virtual address with its prefix length. Use /32 (IPv6: /128) unless the "
+            "device should also get a route to the address's entire network."
         ),
     ]
     device: Annotated[
@@ -55,23 +60,28 @@ class IpParameters:
     announce: Annotated[
         bool,
         Meta(
-            description="Announce to the neighbours on the link that the address has moved (gratuitous ARP, "
-            "unsolicited neighbour advertisement). Off: in a VPC it is the route that moves."
+            description="Announce the move to the neighbors on the link (gratuitous ARP or unsolicited "
+            "neighbor advertisement). Off by default, because a VPC redirects traffic by routes instead."
         ),
     ] = False
 
     def __post_init__(self) -> None:
         address = self.address.ip
         if address.is_multicast or address.is_loopback or address.is_unspecified:
-            raise BadParameter("address", f"{address} can't be a virtual address")
+            raise BadParameter(
+                "address",
+                f"{address} cannot be a virtual address: it is a multicast, loopback or unspecified address",
+            )
         network = self.address.network
-        ends = {network.network_address, network.broadcast_address}
-        if isinstance(self.address, IPv4Interface) and network.prefixlen < 31 and address in ends:
-            raise BadParameter("address", f"{address} is the first or the last of {network}: write a host's")
+        reserved = {network.network_address, network.broadcast_address}
+        if isinstance(self.address, IPv4Interface) and network.prefixlen < 31 and address in reserved:
+            raise BadParameter(
+                "address", f"{address} is the network or broadcast address of {network}; use a host address"
+            )
 
 
 class IpKit(Kit[IpParameters]):
-    """An address, e.g. 10.1.0.10/32 on eth0."""
+    """Recovery kit that adds one virtual IP address, such as 10.1.0.10/32, to a device of the active node."""
 
     kind = "ip"
     brings, looks_at = (), ("network devices",)
@@ -86,7 +96,7 @@ class IpKit(Kit[IpParameters]):
 
     @classmethod
     def touches(cls, parameters: IpParameters) -> tuple[Thing, ...]:
-        """The address; one of a link's own is there once on each device."""
+        """Return the address that this resource manages. A link-local address is identified per device."""
         address = parameters.address.ip
         if address.is_link_local:
             return (Thing(f"address {address} on {parameters.device}", local=True),)
@@ -94,20 +104,23 @@ class IpKit(Kit[IpParameters]):
 
     @classmethod
     def answers_on(cls, parameters: IpParameters) -> tuple[IPv4Address | IPv6Address, ...]:
-        """The address."""
+        """Return the virtual address that this resource adds to the node."""
         return (parameters.address.ip,)
 
     async def restore(self) -> None:
-        """Add the address; what is there already stays."""
+        """Add the address to the device unless it is already there, and announce it if configured."""
         view = await self._look("restore")
         link = view.links.get(self.parameters.device)
         if link is None:
-            raise self.error("restore", f"no such device {self.parameters.device}{_known(view)}")
+            raise self.error(
+                "restore", f"network device {self.parameters.device} does not exist{_known(view)}"
+            )
         if not link.up:
             raise self.error("restore", f"{self.parameters.device} is down")
-        if strangers := self._strangers(view):
-            raise self.error("restore", self._stranger_text(strangers[0]))
-        if any(holder.duplicate for holder in view.holders):  # adding without detection fixes it
+        if conflicts := self._strangers(view):
+            raise self.error("restore", self._stranger_text(conflicts[0]))
+        # An address that failed duplicate address detection (DAD) is usable once it is re-added without DAD.
+        if any(holder.duplicate for holder in view.holders):
             await self._delete("restore", view.holders)
             view.holders.clear()
         if not view.holders:
@@ -116,64 +129,70 @@ class IpKit(Kit[IpParameters]):
             self._announce(link)
 
     async def remove(self) -> None:
-        """Drop the address; needs no network."""
+        """Delete the address from the configured device. Raises KitError if another device also has it."""
         view = await self._look("remove")
         device = self.parameters.device
-        await self._delete("remove", [one for one in view.holders if one.device == device])
-        if elsewhere := [one for one in view.holders if one.device != device]:
+        await self._delete("remove", [holder for holder in view.holders if holder.device == device])
+        if elsewhere := [holder for holder in view.holders if holder.device != device]:
             raise self.error("remove", self._stranger_text(elsewhere[0]))
 
     async def force_remove(self) -> None:
-        """Drop the address from whatever device has it."""
+        """Delete the address from every device that has it."""
         await self._delete("force-remove", (await self._look("force-remove")).holders)
 
     async def quick_check(self) -> Check:
-        """The address is there and usable, the link is up."""
+        """Check that the device is up and has the address, and that the address is usable."""
         try:
             view = await self._view()
             if not view.holders:
-                await asyncio.sleep(GAP_S)  # it may be on its way back
+                await asyncio.sleep(GAP_S)  # `attend` may be about to re-add the address.
                 view = await self._view()
         except OSError as problem:
-            return Check.unknown(f"the kernel doesn't report its addresses: {problem}")
+            return Check.unknown(f"cannot read the IP addresses from the kernel: {problem}")
         device, address = self.parameters.device, self.parameters.address
         if device not in view.links:
-            return Check.failed(f"no such device {device}")
+            return Check.failed(f"network device {device} does not exist")
         if not view.links[device].up:
             return Check.failed(f"{device} is down")
-        if strangers := self._strangers(view):
-            return Check.failed(self._stranger_text(strangers[0]))
+        if conflicts := self._strangers(view):
+            return Check.failed(self._stranger_text(conflicts[0]))
         if not view.holders:
-            return Check.failed(f"{address} is not on {device}")
+            return Check.failed(f"{address} is not configured on {device}")
         if any(holder.duplicate for holder in view.holders):
-            return Check.failed(f"{address.ip} is in use on another machine of this link")
+            return Check.failed(f"{address.ip} is in use by another host on this link")
         if not all(holder.usable for holder in view.holders):
-            return Check.unknown(f"{address.ip} is still being checked for duplicates")
+            return Check.unknown(f"duplicate address detection for {address.ip} has not finished")
         return Check.ok()
 
     async def attend(self) -> None:
-        """Put the address back whenever somebody takes it away, and tell people who it was.
+        """Re-add the address whenever another program deletes it, and emit a notice that names the program.
 
-        As systemd-networkd does with every address that it didn't make, whenever it configures a link.
+        For example, systemd-networkd deletes all addresses that it did not create whenever it configures a
+        link. Raises KitError if the address is deleted more than MAX_READDS times within READD_WINDOW_S
+        seconds.
         """
         loop, address = asyncio.get_running_loop(), self.parameters.address.ip
-        with await self._do(self._links.listen) as ear:
+        with await self._do(self._links.listen) as events:
             times: deque[float] = deque(maxlen=MOST)
-            who: str | None = "somebody"  # before this began
+            # The address may have been deleted before the subscription started.
+            remover: str | None = "an unknown process"
             while True:
-                if who and await self._put_back(who):
+                if remover and await self._put_back(remover):
                     if len(times) == MOST and loop.time() - times[0] < WITHIN_S:
-                        raise self.error("attend", f"{address} is removed again and again by {who}")
+                        raise self.error("attend", f"{address} is being removed repeatedly by {remover}")
                     times.append(loop.time())
                 try:
-                    who = taken(await loop.sock_recv(ear, MESSAGE_BYTES), address)
+                    remover = taken(await loop.sock_recv(events, MESSAGE_BYTES), address)
                 except OSError as problem:
-                    if problem.errno != errno.ENOBUFS:  # more was told than could be kept
+                    if problem.errno != errno.ENOBUFS:  # ENOBUFS means that the kernel dropped events.
                         raise
-                    who = "somebody"
+                    remover = "an unknown process"
 
     async def _put_back(self, who: str) -> bool:
-        """Whether it was away, and is back; with its device gone or down that is left to the next check."""
+        """Re-add the address if it is missing, and return whether it was re-added.
+
+        If the device is missing or down, do nothing, and let the next quick check report the failure.
+        """
         address, device = self.parameters.address, self.parameters.device
         view = await self._view()
         link = view.links.get(device)
@@ -182,25 +201,28 @@ class IpKit(Kit[IpParameters]):
         adding = asyncio.create_task(self._add("attend"))
         try:
             await asyncio.shield(adding)
-        finally:  # also when this is cancelled: a remove that follows must find the address
+        finally:
+            # Finish adding even if cancelled. Otherwise the address could appear after a subsequent `remove`.
             await asyncio.wait({adding})
-        self.tools.tell(f"{who} removed {address} from {device}; it was added again")
+        self.tools.tell(f"{who} removed {address} from {device}; the address has been added again")
         if self.parameters.announce:
             self._announce(link)
         return True
 
     async def validate(self) -> list[Finding]:
-        """The device, and who else has the address."""
+        """Check that the device exists and is up, and that no conflicting local address exists."""
         view = await self._look("validate")
         device = self.parameters.device
         if device not in view.links:
-            return [Finding(f"no such device {device}{_known(view)}", "set device for this node")]
+            problem = f"network device {device} does not exist{_known(view)}"
+            return [Finding(problem, "set `device` for this node")]
         address = self.parameters.address.ip
         findings = [
             Finding(
-                self._stranger_text(one), f"ip address del {address}/{one.prefix_length} dev {one.device}"
+                self._stranger_text(holder),
+                f"ip address del {address}/{holder.prefix_length} dev {holder.device}",
             )
-            for one in self._strangers(view)
+            for holder in self._strangers(view)
         ]
         if not view.links[device].up:
             findings.append(Finding(f"{device} is down", f"ip link set {device} up"))
@@ -212,26 +234,28 @@ class IpKit(Kit[IpParameters]):
             await self._do(lambda: self._links.add(address, device))
         except OSError as problem:
             if problem.errno != errno.EEXIST:
-                raise self.error(action, f"{address} can't be added to {device}: {problem}") from problem
+                raise self.error(action, f"cannot add {address} to {device}: {problem}") from problem
 
     async def _delete(self, action: str, holders: list[AddressPlace]) -> None:
         for holder in holders:
-            written = type(self.parameters.address)((self.parameters.address.ip, holder.prefix_length))
-            if written.version == 4 and holder.prefix_length < 32:
+            address = type(self.parameters.address)((self.parameters.address.ip, holder.prefix_length))
+            if address.version == 4 and holder.prefix_length < 32:
                 await self._keep_others(holder.device)
             try:
-                await self._do(partial(self._links.delete, written, holder.device))
+                await self._do(partial(self._links.delete, address, holder.device))
             except OSError as problem:
-                if holder in (await self._look(action)).holders:  # else somebody else was quicker
-                    why = f"{written} can't be taken from {holder.device}: {problem}"
-                    raise self.error(action, why) from problem
+                # Ignore the error if another program has already deleted the address.
+                if holder in (await self._look(action)).holders:
+                    reason = f"cannot remove {address} from {holder.device}: {problem}"
+                    raise self.error(action, reason) from problem
 
     async def _keep_others(self, device: str) -> None:
         try:
             await self._do(lambda: self._links.keep_others(device))
         except OSError as problem:
             self.tools.log(
-                f"other addresses of its network may have been removed from {device} with it: {problem}"
+                f"cannot enable promote_secondaries on {device}, so removing the virtual address may also "
+                f"remove other addresses in its subnet: {problem}"
             )
 
     def _announce(self, link: LinkState) -> None:
@@ -239,26 +263,27 @@ class IpKit(Kit[IpParameters]):
             announce(self.parameters.device, link.mac, self.parameters.address.ip)
         except (OSError, ValueError) as problem:
             raise self.error(
-                "restore", f"the address was added, but can't be announced: {problem}"
+                "restore", f"the address was added, but cannot be announced on the link: {problem}"
             ) from problem
 
     def _strangers(self, view: AddressView) -> list[AddressPlace]:
-        """Where the address is, but shouldn't be."""
-        own = (self.parameters.device, self.parameters.address.network.prefixlen)
-        return [one for one in view.holders if (one.device, one.prefix_length) != own]
+        """Return the assignments of the address that have the wrong device or the wrong prefix length."""
+        expected = (self.parameters.device, self.parameters.address.network.prefixlen)
+        return [holder for holder in view.holders if (holder.device, holder.prefix_length) != expected]
 
     def _stranger_text(self, holder: AddressPlace) -> str:
         address, device = self.parameters.address, self.parameters.device
-        return f"{address.ip} exists as {holder}, not /{address.network.prefixlen} on {device}"
+        return f"{address.ip} is configured as {holder} instead of /{address.network.prefixlen} on {device}"
 
     async def _look(self, action: str) -> AddressView:
+        """Read the devices and the address's assignments, or raise KitError for `action` on failure."""
         try:
             return await self._view()
         except OSError as problem:
-            raise self.error(action, f"the kernel doesn't report its addresses: {problem}") from problem
+            raise self.error(action, f"cannot read the IP addresses from the kernel: {problem}") from problem
 
     async def _view(self) -> AddressView:
-        """Raises OSError."""
+        """Read the devices and the assignments of the address from the kernel. Raises OSError on failure."""
         return await self._do(lambda: self._links.view(self.parameters.address.ip, self.parameters.device))
 
     async def _do(self, work: Callable[[], T]) -> T:
@@ -266,4 +291,4 @@ class IpKit(Kit[IpParameters]):
 
 
 def _known(view: AddressView) -> str:
-    return f"; there are {', '.join(sorted(view.links))}"
+    return f"; available devices: {', '.join(sorted(view.links))}"

@@ -1,7 +1,8 @@
-"""The kernel's network devices and their addresses, by rtnetlink.
+"""Access to the kernel's network devices and IP addresses through rtnetlink.
 
-Everything here blocks until the kernel has done what was asked: call it in a thread.
-Source: rtnetlink(7); include/uapi/linux/if_addr.h, if_link.h, rtnetlink.h.
+The requests block until the kernel responds, so call them in a worker thread.
+
+Sources: rtnetlink(7); if_addr.h, if_link.h and rtnetlink.h in include/uapi/linux.
 """
 
 from __future__ import annotations
@@ -27,21 +28,22 @@ from recovery_kits.linux.netlink import (
 )
 
 Address = IPv4Address | IPv6Address
-_ROUTE = 0  # the netlink protocol
+_ROUTE = 0  # The netlink protocol NETLINK_ROUTE.
 _GET_LINK, _NEW_ADDRESS, _DELETE_ADDRESS, _GET_ADDRESS = 18, 20, 21, 22
-_ADDRESS_GROUPS = (5, 9)  # events of IPv4's and IPv6's addresses
+_ADDRESS_GROUPS = (5, 9)  # The multicast groups for IPv4 and IPv6 address events.
 _LINK_MAC, _LINK_NAME, _LINK_STATE = 1, 3, 16
-_ADDRESS, _LOCAL, _FLAGS = 1, 2, 8  # of an address's attributes
+_ADDRESS, _LOCAL, _FLAGS = 1, 2, 8  # The address attributes IFA_ADDRESS, IFA_LOCAL and IFA_FLAGS.
 _NO_DETECTION, _DUPLICATE, _TENTATIVE = 0x02, 0x08, 0x40
-_UP, _STATES_UP = 1, {0, 6}  # unknown (loopback, some tunnels have no state of their own) and up
+# IFF_UP, and the operational states "unknown" and "up". Loopback and some tunnels always report "unknown".
+_UP, _STATES_UP = 1, {0, 6}
 
-_LINK = struct.Struct("=BxHiII")  # family, type, index, flags, change
-_HELD = struct.Struct("=BBBBI")  # family, prefix length, flags, scope, index
+_LINK = struct.Struct("=BxHiII")  # struct ifinfomsg: family, type, index, flags, change mask.
+_HELD = struct.Struct("=BBBBI")  # struct ifaddrmsg: family, prefix length, flags, scope, index.
 
 
 @dataclass(frozen=True)
 class LinkState:
-    """A network device."""
+    """The index, MAC address and operational state of a network device."""
 
     index: int
     mac: str
@@ -50,65 +52,75 @@ class LinkState:
 
 @dataclass(frozen=True)
 class AddressPlace:
-    """One place where the address is on this node."""
+    """One assignment of an IP address to a local network device."""
 
     device: str
     prefix_length: int
-    usable: bool = True  # False while an IPv6 address is tentative or a duplicate
+    usable: bool = True  # False while an IPv6 address is tentative or has been detected as a duplicate.
     duplicate: bool = False
 
     def __str__(self) -> str:
-        """`/24 on eth0`."""
+        """Format the assignment for messages, for example `/24 on eth0`."""
         return f"/{self.prefix_length} on {self.device}"
 
 
 @dataclass(frozen=True)
 class AddressView:
-    """All links of this node, and where the address is."""
+    """A snapshot of all local network devices, by name, and of the assignments of one IP address."""
 
     links: dict[str, LinkState]
     holders: list[AddressPlace]
 
 
 class Links:
-    """The devices of this process's network namespace; each method raises OSError."""
+    """An rtnetlink client for this process's network namespace. Every method raises OSError on failure."""
 
     def view(self, address: Address, device: str) -> AddressView:
-        """What there is now, of this device to the moment: a list may have its state of a second ago."""
+        """Return all network devices and the assignments of `address`.
+
+        `device` is also queried individually, because its state in a dump can be up to a second old.
+        """
         links = dict(
-            _link(each.content) for each in request(_ROUTE, _GET_LINK, DUMP, _LINK.pack(0, 0, 0, 0, 0))
+            _link(message.content) for message in request(_ROUTE, _GET_LINK, DUMP, _LINK.pack(0, 0, 0, 0, 0))
         )
         if (known := links.get(device)) is not None:
-            (now,) = request(_ROUTE, _GET_LINK, ACKNOWLEDGE, _LINK.pack(0, 0, known.index, 0, 0))
-            links[device] = _link(now.content)[1]
+            (reply,) = request(_ROUTE, _GET_LINK, ACKNOWLEDGE, _LINK.pack(0, 0, known.index, 0, 0))
+            links[device] = _link(reply.content)[1]
         names = {link.index: name for name, link in links.items()}
         listed = request(_ROUTE, _GET_ADDRESS, DUMP, _HELD.pack(_family(address), 0, 0, 0, 0))
-        held = [_held(each.content) for each in listed]
+        addresses = [_held(message.content) for message in listed]
         return AddressView(
             links,
             [
                 AddressPlace(
                     names[index], length, not flags & (_TENTATIVE | _DUPLICATE), bool(flags & _DUPLICATE)
                 )
-                for index, length, flags, there in held
-                if there == address.packed and index in names
+                for index, length, flags, packed in addresses
+                if packed == address.packed and index in names
             ],
         )
 
     def add(self, address: IPv4Interface | IPv6Interface, device: str) -> None:
-        """Usable at once: without a search for duplicates."""
+        """Add the address to `device` without duplicate address detection, so it is usable at once."""
         self._change(_NEW_ADDRESS, CREATE | EXCLUSIVE, address, device)
 
     def delete(self, address: IPv4Interface | IPv6Interface, device: str) -> None:
-        """Of just this prefix length."""
+        """Delete the address with exactly this prefix length from `device`."""
         self._change(_DELETE_ADDRESS, 0, address, device)
 
     def keep_others(self, device: str) -> None:
-        """Else the kernel drops all addresses of a network with the first one that the device got of it."""
+        """Enable the `promote_secondaries` sysctl on `device`.
+
+        Without it, deleting the primary IPv4 address of a subnet also deletes the device's other addresses in
+        that subnet.
+        """
         Path(f"/proc/sys/net/ipv4/conf/{device}/promote_secondaries").write_text("1")
 
     def listen(self) -> socket.socket:
-        """A non-blocking socket that hears of every address that comes or goes; see `taken`."""
+        """Open a non-blocking socket that receives an event for every added or deleted IP address.
+
+        Pass the received data to `find_remover`.
+        """
         sock = open_socket(_ROUTE, _ADDRESS_GROUPS)
         sock.setblocking(False)
         return sock
@@ -116,44 +128,46 @@ class Links:
     def _change(self, kind: int, flags: int, address: IPv4Interface | IPv6Interface, device: str) -> None:
         index, length = socket.if_nametoindex(device), address.network.prefixlen
         body = _HELD.pack(_family(address.ip), length, _NO_DETECTION if address.version == 6 else 0, 0, index)
-        both = b"".join(attribute(each, address.ip.packed) for each in (_LOCAL, _ADDRESS))
-        request(_ROUTE, kind, ACKNOWLEDGE | flags, body + both)
+        payload = b"".join(attribute(key, address.ip.packed) for key in (_LOCAL, _ADDRESS))
+        request(_ROUTE, kind, ACKNOWLEDGE | flags, body + payload)
 
 
 def taken(data: bytes, address: Address) -> str | None:
-    """Who took the address away, of what a `listen`ing socket got; None: nobody did."""
-    for each in messages(data):
-        if each.type == _DELETE_ADDRESS and _held(each.content)[3] == address.packed:
-            return _who(each.port)
+    """Return the process that deleted `address` according to the netlink events in `data`.
+
+    Return None if the events contain no deletion of that address.
+    """
+    for message in messages(data):
+        if message.type == _DELETE_ADDRESS and _held(message.content)[3] == address.packed:
+            return _who(message.port)
     return None
 
 
 def _who(port: int) -> str:
-    """A program's first netlink socket has its process's number; of others nobody can tell."""
+    """Describe the process that owns a netlink port ID, for use in messages.
+
+    The port ID of a process's first netlink socket equals its PID. The owner of any other socket is unknown.
+    """
     try:
         return f"{Path(f'/proc/{port}/comm').read_text().strip()} (process {port})"
     except OSError:
-        return "somebody"
+        return "an unknown process"
 
 
 def _link(content: bytes) -> tuple[str, LinkState]:
     _, _, index, flags, _ = _LINK.unpack_from(content)
-    told = dict(attributes(content[_LINK.size :]))
-    up = bool(flags & _UP) and told.get(_LINK_STATE, b"\0")[0] in _STATES_UP
-    return text(told[_LINK_NAME]), LinkState(index, told.get(_LINK_MAC, b"").hex(":"), up)
+    values = dict(attributes(content[_LINK.size :]))
+    up = bool(flags & _UP) and values.get(_LINK_STATE, b"\0")[0] in _STATES_UP
+    return text(values[_LINK_NAME]), LinkState(index, values.get(_LINK_MAC, b"").hex(":"), up)
 
 
 def _held(content: bytes) -> tuple[int, int, int, bytes]:
-    """An address's device, prefix length, flags, and the address itself."""
+    """Parse an rtnetlink address message into its device index, prefix length, flags and packed address."""
     _, length, flags, _, index = _HELD.unpack_from(content)
-    told = dict(attributes(content[_HELD.size :]))
-    flags = as_u32(told[_FLAGS]) if _FLAGS in told else flags
-    return (
-        index,
-        length,
-        flags,
-        told.get(_LOCAL) or told.get(_ADDRESS, b""),
-    )  # IPv6 has no _LOCAL but with a peer
+    values = dict(attributes(content[_HELD.size :]))
+    flags = as_u32(values[_FLAGS]) if _FLAGS in values else flags
+    # An IPv6 address has the IFA_LOCAL attribute only if it has a point-to-point peer.
+    return index, length, flags, values.get(_LOCAL) or values.get(_ADDRESS, b"")
 
 
 def _family(address: Address) -> int:

@@ -1,4 +1,7 @@
-"""A secondary private address that follows the hierarchy within a subnet; see README.md beside this file."""
+"""The `private-ip` recovery kit, which moves a secondary private IP address between nodes in one subnet.
+
+See README.md in this package.
+"""
 
 from recovery_kits.private_ip.kit import PrivateIpKit, PrivateIpParameters
 

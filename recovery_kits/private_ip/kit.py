@@ -1,4 +1,7 @@
-"""Assigns a secondary private address to this node's ENI. The invariants are in aws/address_kit.py."""
+"""Recovery kit that assigns a secondary private IP address to the active node's network interface (ENI).
+
+The actions and their invariants are defined in `recovery_kits.aws.address_kit`.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +21,13 @@ from recovery_kits.private_ip.validation import Surroundings
 
 @dataclass(frozen=True, kw_only=True)
 class PrivateIpParameters:
-    """[hierarchy.….resource.…] with kit = "private-ip"."""
+    """Parameters of a resource with `kit = "private-ip"`."""
 
     address: Annotated[
         IPv4Address,
         Meta(
-            description="The address, of the subnet in which every node has its ENI.", examples=["10.0.3.50"]
+            description="The secondary private address. It must be in the subnet of every node's ENI.",
+            examples=["10.0.3.50"],
         ),
     ]
     device: OfDevice = "eth0"
@@ -31,26 +35,29 @@ class PrivateIpParameters:
 
 
 class PrivateIpKit(MovedAddressKit[PrivateIpParameters]):
-    """A secondary private address, e.g. 10.0.3.50, at the ENI of the active node."""
+    """Recovery kit that assigns one secondary private IP address to an ENI of the active node."""
 
     kind = "private-ip"
-    summary = "a secondary private address that moves between nodes of one subnet"
+    summary = "a secondary private IP address that moves between nodes in one subnet"
     Parameters: ClassVar[type[Any]] = PrivateIpParameters
     names = "`address` or `interface`"
 
     @classmethod
     def touches(cls, parameters: PrivateIpParameters) -> tuple[Thing, ...]:
-        """Who has the address in the subnet."""
+        """Return the object that this resource manages: the assignment of the address in the VPC."""
         return (address_in_vpc(parameters.address),)
 
     @classmethod
     def leads(cls, parameters: PrivateIpParameters) -> tuple[IPv4Network, ...]:
-        """The address alone."""
+        """Return the address, as a /32 network, whose traffic this resource directs to the active node."""
         return (IPv4Network(parameters.address),)
 
     @classmethod
     def permissions(cls, parameters: PrivateIpParameters) -> tuple[Permission, ...]:
-        """Assign addresses to this ENI, as far as the parameters name it; see it and what is around it."""
+        """Return the IAM permissions to assign addresses to the ENI and to validate the assignment.
+
+        The assignment is restricted to a specific ENI only if `interface` is set.
+        """
         interface = parameters.interface or "*"
         return (
             Permission(
@@ -79,20 +86,21 @@ class PrivateIpKit(MovedAddressKit[PrivateIpParameters]):
         )
 
     async def _findings(self, eni: Mapping[str, Any]) -> list[Finding]:
-        """See validation.py."""
+        """Check that the address can be assigned to `eni`, and that the peers are in the same zone."""
         peers = {node: paths for node, paths in self.tools.site.nodes.items() if node != self.tools.node}
         return await Surroundings(self.tools.aws.ec2, self.parameters.address, eni, peers).findings()
 
     async def _why_not(self, interface: str) -> str | None:
+        """Return None if the address is assigned to `interface`, otherwise describe where it is."""
         address, ec2 = str(self.parameters.address), self.tools.aws.ec2
         (own,) = (await ec2("describe_network_interfaces", NetworkInterfaceIds=[interface]))[
             "NetworkInterfaces"
         ]
-        if address in (each["PrivateIpAddress"] for each in own["PrivateIpAddresses"]):
+        if address in (entry["PrivateIpAddress"] for entry in own["PrivateIpAddresses"]):
             return None
-        # Within the VPC: by the address alone EC2 would look through all of the account's ENIs.
+        # Filter by VPC as well, because EC2 would otherwise search all ENIs of the account.
         wanted = {"vpc-id": own["VpcId"], "addresses.private-ip-address": address}
         filters = [{"Name": name, "Values": [value]} for name, value in wanted.items()]
-        having = (await ec2("describe_network_interfaces", Filters=filters))["NetworkInterfaces"]
-        elsewhere = " and ".join(sorted(each["NetworkInterfaceId"] for each in having))
-        return f"{address} is at {elsewhere or 'no ENI'}, not at {interface}"
+        holders = (await ec2("describe_network_interfaces", Filters=filters))["NetworkInterfaces"]
+        holder_ids = " and ".join(sorted(eni["NetworkInterfaceId"] for eni in holders))
+        return f"{address} is assigned to {holder_ids or 'no ENI'}, but should be assigned to {interface}"

@@ -1,8 +1,8 @@
-"""What `kage check` says about a private address and its ENI, each with what fixes it.
+"""Checks that `kage check` runs on a secondary private IP address and its ENI.
 
-A private address never leaves its subnet, and a subnet lies in one zone. So each node looks whether the
-address is of its own subnet, which they all can say of one subnet only; and one node can tell of another
-that it is in the wrong place by its zone.
+A private address cannot leave its subnet, and a subnet lies in one availability zone. Each node checks that
+the address belongs to its own subnet, which can succeed on all nodes only if they share that subnet. For its
+peers, a node checks only the availability zone.
 """
 
 from __future__ import annotations
@@ -14,16 +14,18 @@ from typing import Any
 
 from recovery_kits.contract import Ec2, Finding
 
-RESERVED_FIRST = 4  # addresses of each subnet that AWS keeps for itself, and the last one
-USE_A_ROUTE = (
-    "where nodes are in different subnets use the kit route, with an address outside the VPC's range"
-)
-Eni = Mapping[str, Any]  # as EC2 describes it
+RESERVED_FIRST = 4  # AWS reserves the first four addresses of each subnet, and the last one.
+USE_A_ROUTE = "for nodes in different subnets, use the route kit with an address outside the VPC's CIDR range"
+Eni = Mapping[str, Any]  # One entry of a DescribeNetworkInterfaces response.
 
 
 @dataclass(frozen=True)
 class Surroundings:
-    """The address, the ENI that is to have it, and the other nodes: name -> addresses of its comm paths."""
+    """Validator for the assignment of a secondary private address to this node's network interface (ENI).
+
+    `own_eni` is EC2's description of that interface. `peers` maps the name of each other node to the
+    addresses of its comm paths.
+    """
 
     ec2: Ec2
     address: IPv4Address
@@ -31,7 +33,10 @@ class Surroundings:
     peers: Mapping[str, Sequence[str]]
 
     async def findings(self) -> list[Finding]:
-        """All that would make AWS refuse the address or take it from a stranger; raises AwsError."""
+        """Report problems that would fail the assignment, or take another instance's address.
+
+        Raises AwsError if an EC2 call fails.
+        """
         others = await self._others()
         return [
             *await self._subnet_findings(),
@@ -41,87 +46,96 @@ class Surroundings:
         ]
 
     async def _others(self) -> list[Eni]:
-        """The ENIs of the VPC that have the address, or one of the other nodes'."""
+        """Fetch the ENIs in this VPC that have the configured address or a comm path address of a peer."""
         addresses = [str(self.address), *(path for paths in self.peers.values() for path in paths)]
         filters = [
             {"Name": "vpc-id", "Values": [self.own["VpcId"]]},
             {"Name": "addresses.private-ip-address", "Values": addresses},
         ]
-        answer = await self.ec2("describe_network_interfaces", Filters=filters)
-        return list(answer["NetworkInterfaces"])
+        response = await self.ec2("describe_network_interfaces", Filters=filters)
+        return list(response["NetworkInterfaces"])
 
     async def _subnet_findings(self) -> list[Finding]:
         (subnet,) = (await self.ec2("describe_subnets", SubnetIds=[self.own["SubnetId"]]))["Subnets"]
         network, name = IPv4Network(subnet["CidrBlock"]), subnet["SubnetId"]
-        where = f"{name} ({network}, {subnet['AvailabilityZone']})"
+        label = f"{name} ({network}, {subnet['AvailabilityZone']})"
         if self.address not in network:
             interface = self.own["NetworkInterfaceId"]
             problem = (
-                f"{self.address} isn't of {where}, the subnet of {interface}, and can't be assigned there"
+                f"{self.address} cannot be assigned to {interface} because it is outside the subnet {label}"
             )
-            return [Finding(problem, f"choose an address of {network}; {USE_A_ROUTE}")]
+            return [Finding(problem, f"choose an address in {network}; {USE_A_ROUTE}")]
         offset = int(self.address) - int(network.network_address)
         if offset < RESERVED_FIRST or self.address == network.broadcast_address:
-            problem = f"{self.address} is one of those that AWS keeps for itself in {where}"
-            return [Finding(problem, f"choose another address of {network}")]
+            problem = f"{self.address} is reserved by AWS in the subnet {label}"
+            return [Finding(problem, f"choose another address in {network}")]
         return []
 
     def _peer_findings(self, others: Sequence[Eni]) -> Iterator[Finding]:
         zone = self.own["AvailabilityZone"]
         for peer, paths in self.peers.items():
-            for each in others:
-                if _addresses(each).keys() & set(paths) and each["AvailabilityZone"] != zone:
+            for eni in others:
+                if _addresses(eni).keys() & set(paths) and eni["AvailabilityZone"] != zone:
                     problem = (
-                        f"{peer} is in {each['AvailabilityZone']}, but the subnet of {self.address} in {zone}"
+                        f"{peer} is in {eni['AvailabilityZone']}, but the subnet of {self.address} "
+                        f"is in {zone}"
                     )
                     yield Finding(problem, f"{USE_A_ROUTE}; or run the hierarchy in one zone")
                     break
 
     def _holder_findings(self, others: Sequence[Eni]) -> Iterator[Finding]:
-        """Who has the address now, unless that is a node of the cluster."""
-        seen = {peer: _instances(others, paths) for peer, paths in self.peers.items()}
-        cluster = {_instance(self.own)}.union(*seen.values())
+        """Report the address if it is a primary address, or is assigned outside the hierarchy.
+
+        The second check is skipped unless the instance of every peer could be identified.
+        """
+        peer_instances = {peer: _instances(others, paths) for peer, paths in self.peers.items()}
+        cluster = {_instance(self.own)}.union(*peer_instances.values())
         for holder in others:
-            held = _addresses(holder).get(str(self.address))
-            if held is None:
+            assignment = _addresses(holder).get(str(self.address))
+            if assignment is None:
                 continue
             name, instance = holder["NetworkInterfaceId"], _instance(holder)
-            if held.get("Primary"):
-                problem = f"{self.address} is the primary address of {name}, which never moves"
-                yield Finding(problem, "choose an address that no ENI has")
-            elif instance not in cluster and all(seen.values()):
+            if assignment.get("Primary"):
+                problem = f"{self.address} is the primary address of {name} and cannot be moved"
+                yield Finding(problem, "choose an address that is not assigned to any ENI")
+            elif instance not in cluster and all(peer_instances.values()):
                 problem = (
-                    f"{self.address} is at {name} of {instance or 'no instance'}, no node of this hierarchy"
+                    f"{self.address} is assigned to {name} (attached to {instance or 'no instance'}), which "
+                    "does not belong to a node of this hierarchy"
                 )
                 command = f"aws ec2 unassign-private-ip-addresses --network-interface-id {name}"
-                remedy = f"choose another address, or: {command} --private-ip-addresses {self.address}"
+                remedy = f"choose another address, or run: {command} --private-ip-addresses {self.address}"
                 yield Finding(problem, remedy)
 
     async def _limit_findings(self) -> list[Finding]:
-        """Whether the ENI can have one more address: that depends on the instance's type."""
-        instance, has = _instance(self.own), _addresses(self.own)
-        if not instance or str(self.address) in has:
+        """Report an ENI that already has the maximum number of addresses for its instance type."""
+        instance, assigned = _instance(self.own), _addresses(self.own)
+        if not instance or str(self.address) in assigned:
             return []
-        answer = await self.ec2("describe_instances", InstanceIds=[instance])
-        kind = answer["Reservations"][0]["Instances"][0]["InstanceType"]
-        (told,) = (await self.ec2("describe_instance_types", InstanceTypes=[kind]))["InstanceTypes"]
-        limit = int(told["NetworkInfo"]["Ipv4AddressesPerInterface"])
-        if len(has) + len(self.own.get("Ipv4Prefixes", ())) < limit:
+        response = await self.ec2("describe_instances", InstanceIds=[instance])
+        instance_type = response["Reservations"][0]["Instances"][0]["InstanceType"]
+        (type_info,) = (await self.ec2("describe_instance_types", InstanceTypes=[instance_type]))[
+            "InstanceTypes"
+        ]
+        limit = int(type_info["NetworkInfo"]["Ipv4AddressesPerInterface"])
+        if len(assigned) + len(self.own.get("Ipv4Prefixes", ())) < limit:
             return []
         interface = self.own["NetworkInterfaceId"]
-        problem = f"{interface} has {limit} addresses, and a {kind} can have no more at one ENI"
-        return [Finding(problem, "unassign one of them, use another ENI, or a larger instance type")]
+        problem = (
+            f"{interface} already has {limit} addresses, the maximum per ENI for the type {instance_type}"
+        )
+        return [Finding(problem, "unassign an address, use another ENI, or use a larger instance type")]
 
 
 def _addresses(eni: Eni) -> dict[str, Mapping[str, Any]]:
-    return {each["PrivateIpAddress"]: each for each in eni["PrivateIpAddresses"]}
+    return {entry["PrivateIpAddress"]: entry for entry in eni["PrivateIpAddresses"]}
 
 
 def _instance(eni: Eni) -> str:
-    """The instance it is attached to, or ""."""
+    """Return the ID of the instance to which the ENI is attached, or "" if there is none."""
     return str(eni.get("Attachment", {}).get("InstanceId", ""))
 
 
 def _instances(enis: Sequence[Eni], addresses: Sequence[str]) -> set[str]:
-    """Those of which an ENI has one of the addresses."""
-    return {_instance(each) for each in enis if _addresses(each).keys() & set(addresses)}
+    """Return the instance IDs of those `enis` that have at least one of `addresses`."""
+    return {_instance(eni) for eni in enis if _addresses(eni).keys() & set(addresses)}

@@ -1,4 +1,7 @@
-"""A virtual IP by VPC routes; see README.md beside this file."""
+"""The `route` recovery kit, which points VPC routes for a virtual IP address at the active node.
+
+See README.md in this package.
+"""
 
 from recovery_kits.route.kit import RouteKit
 from recovery_kits.route.parameters import RouteParameters

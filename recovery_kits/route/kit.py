@@ -1,15 +1,16 @@
-"""VPC routes that lead a virtual IP to this node's ENI.
+"""Recovery kit that points the VPC routes for a virtual IP address at the active node's ENI.
 
-Its invariants:
-- all tables are changed in parallel, and one that fails doesn't hide behind another that worked;
-- tables that a search found last are changed at once, without waiting for it to find them again; a route
-  is created only in a table that is named, or that AWS has just told of;
-- a change that nobody answered is settled by reading back, not by its error;
-- every change goes out by this node's authority: without it nothing is sent;
-- EC2 has no compare-and-set, so a former owner's change may land after this node's: `reassert` doesn't
-  look first (a reading may be older than that change) but writes again, then reads back;
-- a table that is gone is gone for every node: the others are led here all the same, and nothing moves for it;
-- `remove` calls nothing: the route belongs to whoever takes it next, and AWS may be out of reach.
+Invariants:
+- All route tables are updated in parallel, and success in one table does not mask a failure in another.
+- The tables cached from the last search are updated immediately, before the search is repeated.
+- A route is created only in a table that is listed in the configuration or that a search has just returned.
+- If a change gets no response, its outcome is determined by reading the route back.
+- A change is sent only while this node has authority over the hierarchy.
+- EC2 has no compare-and-swap, so a delayed change from the previous owner can overwrite this node's route.
+  `reassert` therefore writes unconditionally and then reads back, because a read beforehand could be stale.
+- A deleted table is missing for every node, so it does not cause a failover. The other tables are still
+  updated.
+- `remove` makes no AWS call, because the next owner replaces the route and AWS may be unreachable.
 """
 
 from __future__ import annotations
@@ -21,8 +22,7 @@ from typing import Any, ClassVar
 
 from agent.aws import AwsError, AwsFault
 from agent.core.model import Thing
-from recovery_kits.aws import consistency
-from recovery_kits.aws import errors as verdicts
+from recovery_kits.aws import consistency, errors
 from recovery_kits.aws.consistency import Settling, not_shown, worst
 from recovery_kits.aws.eni_lookup import find_interface
 from recovery_kits.aws.retry import patiently
@@ -48,25 +48,31 @@ from recovery_kits.route.validation import (
 
 
 class RouteKit(Kit[RouteParameters]):
-    """Routes to one destination, e.g. 10.1.0.10/32, in any number of tables."""
+    """Recovery kit that routes one destination to the active node in a set of VPC route tables."""
 
     kind = "route"
     brings, looks_at = (), ("network devices",)
     aws_services = ("ec2",)
     reasserts = True
-    summary = "VPC routes that lead a virtual IP to this node"
+    summary = "VPC routes that direct a virtual IP address to the active node"
     Parameters: ClassVar[type[Any]] = RouteParameters
-    default_check_interval_ms = 30_000  # at most two Describe calls a minute
+    default_check_interval_ms = 30_000  # This limits the quick checks to two Describe calls per minute.
 
     @classmethod
     def touches(cls, parameters: RouteParameters) -> tuple[Thing, ...]:
-        """The route in each table, or in those that are looked for."""
+        """Return the routes that this resource manages, one per configured table.
+
+        With `route_tables_by`, a single placeholder stands for all tables that the search finds.
+        """
         tables = parameters.route_tables or (f"the tables found by {parameters.route_tables_by}",)
         return tuple(Thing(f"route to {parameters.destination} in {table}") for table in tables)
 
     @classmethod
     def leads(cls, parameters: RouteParameters) -> tuple[IPv4Network | IPv6Network, ...]:
-        """The destination; only AWS knows what a prefix list holds."""
+        """Return the network whose traffic this resource directs to the active node.
+
+        The result is empty for a prefix list, because its entries are known only to AWS.
+        """
         destination = parameters.destination
         return () if isinstance(destination, PrefixListId) else (destination,)
 
@@ -76,7 +82,7 @@ class RouteKit(Kit[RouteParameters]):
         self._settling = Settling(self)
 
     async def touches_here(self) -> tuple[Thing, ...]:
-        """The route in each table that is found."""
+        """Return the managed routes, resolving `route_tables_by` to table IDs through EC2."""
         if self.parameters.route_tables:
             return self.touches(self.parameters)
         try:
@@ -87,83 +93,91 @@ class RouteKit(Kit[RouteParameters]):
 
     @classmethod
     def permissions(cls, parameters: RouteParameters) -> tuple[Permission, ...]:
-        """See and change the tables' routes, or assume the role that may; see and repair the ENI."""
+        """Return the IAM permissions that the node's role needs for the route tables and the ENI."""
         return permissions(parameters)
 
     async def restore(self) -> None:
-        """Lead the route in every table here and let the ENI take its packets, if that is wished.
+        """Point the route in every table at this node's ENI, and disable the source/dest check if configured.
 
-        Raises KitError naming what isn't so, and why; Unanswered where nobody could tell, and where this
-        node may not act any more; NotShownYet where EC2 accepted everything and shows something older.
+        Raises KitError with the reason for each step that failed. Raises Unanswered if the outcome is unknown
+        or this node has lost its authority over the hierarchy, NotShownYet if EC2 accepted all changes but
+        still reports the old state, and WorksInPart if only some of the tables exist.
         """
         interface = await self._interface("restore")
         steps = [self._lead("restore", interface)]
         if self.parameters.repair_source_dest_check:
             steps.append(self._pass_packets(interface))
         failures: list[KitError] = []
-        for each in await asyncio.gather(*steps, return_exceptions=True):
-            if isinstance(each, KitError):
-                failures.append(each)
-            elif each is not None:
-                raise each
+        for outcome in await asyncio.gather(*steps, return_exceptions=True):
+            if isinstance(outcome, KitError):
+                failures.append(outcome)
+            elif outcome is not None:
+                raise outcome
         if failures:
             raise worst(self, "restore", failures)
 
     async def reassert(self) -> None:
-        """Write the routes again, and nothing else."""
+        """Write the routes again, in case a delayed request from the previous owner has overwritten them."""
         await self._lead("reassert", await self._interface("reassert"))
 
     async def remove(self) -> None:
-        """Nothing: the route is left to the next owner."""
+        """Do nothing, because the next owner replaces the routes."""
 
     async def quick_check(self) -> Check:
-        """One DescribeRouteTables for all tables; UNKNOWN unless AWS answered it."""
+        """Check with one DescribeRouteTables call that the route in every table points at this node's ENI.
+
+        The result is UNKNOWN if EC2 does not respond or denies the request.
+        """
         try:
             interface = await self._find_interface()
-            seen = await self._tables.look_and_remember(interface)
-            if not seen:
+            tables = await self._tables.look_and_remember(interface)
+            if not tables:
                 return Check.failed(await self._nothing_found(interface))
         except AwsError as error:
-            return verdicts.check(error)
-        wrong = _wrong(seen, interface)
-        if not wrong:
+            return errors.check(error)
+        mismatches = _wrong(tables, interface)
+        if not mismatches:
             return Check.ok()
-        reasons = "; ".join(f"{table} {why}" for table, why in wrong.items())
-        return self._settling.check(reasons, everywhere=all(why == GONE for why in wrong.values()))
+        reasons = "; ".join(f"{table} {reason}" for table, reason in mismatches.items())
+        return self._settling.check(reasons, everywhere=all(reason == GONE for reason in mismatches.values()))
 
     async def validate(self) -> list[Finding]:
-        """Whether tables and ENI exist, belong together, and the ENI takes packets for the destination."""
+        """Check that the tables and the ENI exist in one VPC, and that the ENI accepts routed packets.
+
+        If the destination is a prefix list, also check that the list exists.
+        """
         aws, parameters = self.tools.aws, self.parameters
         try:
             interface = await self._find_interface()
-            seen = await self._tables.look(interface)
-            findings = [missing_table(each.id) for each in seen.values() if not each.exists]
-            if not seen:
+            tables = await self._tables.look(interface)
+            findings = [missing_table(table.id) for table in tables.values() if not table.exists]
+            if not tables:
                 findings.append(nothing_found(parameters, await self._tables.vpc(interface)))
-            vpcs = {each.vpc for each in seen.values() if each.exists}
+            vpcs = {table.vpc for table in tables.values() if table.exists}
             findings += await interface_findings(aws, parameters, interface, vpcs)
             return findings + await prefix_list_findings(aws, parameters)
         except AwsError as error:
-            return [verdicts.finding(error, "`route_tables`, `vpc` or `interface`")]
+            return [errors.finding(error, "`route_tables`, `vpc` or `interface`")]
 
     async def _find_interface(self) -> str:
-        """The ENI that the routes are to lead to; raises AwsError."""
+        """Return the ID of the ENI that the routes must point at. Raises AwsError if the lookup fails."""
         return await find_interface(self.tools.aws, self.parameters.interface, self.parameters.device)
 
     async def _interface(self, action: str) -> str:
+        """Return the ID of the ENI that the routes must point at, or raise KitError for `action`."""
         try:
             return await self._find_interface()
         except AwsError as error:
-            raise verdicts.failure(self, action, error) from error
+            raise errors.failure(self, action, error) from error
 
     async def _pass_packets(self, interface: str) -> None:
-        """Have the ENI take packets for addresses that aren't its own."""
+        """Disable the ENI's source/dest check, so that it accepts packets for the virtual IP address."""
         ec2 = self.tools.aws.ec2
 
-        async def why_not() -> str | None:
-            answer = await ec2("describe_network_interfaces", NetworkInterfaceIds=[interface])
-            on = answer["NetworkInterfaces"][0].get("SourceDestCheck", True)
-            return f"the source/dest check of {interface} is on" if on else None
+        async def describe_mismatch() -> str | None:
+            response = await ec2("describe_network_interfaces", NetworkInterfaceIds=[interface])
+            enabled = response["NetworkInterfaces"][0].get("SourceDestCheck", True)
+            return f"the source/dest check of {interface} is enabled" if enabled else None
 
         await Settling(self).settle(
             "restore",
@@ -173,25 +187,25 @@ class RouteKit(Kit[RouteParameters]):
                 NetworkInterfaceId=interface,
                 SourceDestCheck={"Value": False},
             ),
-            why_not,
+            describe_mismatch,
         )
 
     async def _lead(self, action: str, interface: str) -> None:
-        """Create or replace the route in every table, and read back that all lead to `interface`."""
+        """Create or replace the route in every table, then verify that all of them point at `interface`."""
         known, named = await self._tables.known(), self._tables.named
-        tried = await self._change_all(action, known, interface, create=named)
-        read = True
+        results = await self._change_all(action, known, interface, create=named)
+        was_read = True
         try:
-            wrong = await self._read_back(action, interface, tried)
+            mismatches = await self._read_back(action, interface, results)
         except AwsError as error:
-            if not tried:
-                raise verdicts.failure(self, action, error) from error
-            read, wrong = False, dict.fromkeys(tried, f"it can't be read back: {error}")
-        if None in tried.values():
+            if not results:
+                raise errors.failure(self, action, error) from error
+            was_read, mismatches = False, dict.fromkeys(results, f"cannot read the route back: {error}")
+        if None in results.values():
             self._settling.changed()
-        if wrong:
-            # What was found long ago may be gone for good reason: its refusal proves nothing.
-            raise self._failure(action, wrong, tried, refusals_count=read or named)
+        if mismatches:
+            # A cached table may no longer be in use, so its rejection counts only if a fresh search found it.
+            raise self._failure(action, mismatches, results, refusals_count=was_read or named)
 
     def _failure(
         self,
@@ -201,12 +215,17 @@ class RouteKit(Kit[RouteParameters]):
         *,
         refusals_count: bool,
     ) -> KitError:
-        """What it means that these tables don't lead here, each with why."""
-        reasons = "; ".join(f"{table}: {tried.get(table) or why}" for table, why in wrong.items())
-        gone = [table for table, why in wrong.items() if why == GONE]
-        errors = [error for table, error in tried.items() if error and table in wrong and table not in gone]
-        if errors:
-            refused = refusals_count and any(not each.unanswered for each in errors)
+        """Choose the error to raise for the tables whose route does not point at this node.
+
+        `mismatches` maps each such table to its problem, and `results` maps each updated table to the error
+        of the update, or None. If `refusals_count` is false, a rejected update gives an unknown outcome
+        instead of a failure.
+        """
+        reasons = "; ".join(f"{table}: {tried.get(table) or reason}" for table, reason in wrong.items())
+        gone = [table for table, reason in wrong.items() if reason == GONE]
+        failures = [error for table, error in tried.items() if error and table in wrong and table not in gone]
+        if failures:
+            refused = refusals_count and any(not error.unanswered for error in failures)
             return (self.error if refused else self.unanswered)(action, reasons)
         if len(gone) == len(tried):
             return self.error(action, reasons, everywhere=True)
@@ -215,30 +234,33 @@ class RouteKit(Kit[RouteParameters]):
     async def _read_back(
         self, action: str, interface: str, tried: dict[str, AwsError | None]
     ) -> dict[str, str]:
-        """The tables that don't lead to `interface`, and where they lead; raises AwsError.
+        """Read the routes back, and return the problem of each table that does not use `interface`.
 
-        A table that is found only now is changed, and added to `tried`.
+        If the search finds a new table, update that table too and add the outcome to `results`. Raises
+        AwsError if the tables cannot be read, and KitError if the search finds none.
         """
-        wrong: dict[str, str] = {}
+        mismatches: dict[str, str] = {}
         for wait_s in consistency.WAITS_S:
             await asyncio.sleep(wait_s)
-            seen = await patiently(lambda: self._tables.look_and_remember(interface))
-            if not seen:
+            tables = await patiently(lambda: self._tables.look_and_remember(interface))
+            if not tables:
                 raise self.error(action, await self._nothing_found(interface))
-            wrong = _wrong(seen, interface)
-            errors = [tried.get(table) for table in wrong]
-            if all(each and not each.maybe_applied for each in errors):  # waiting longer fixes none of these
+            mismatches = _wrong(tables, interface)
+            outcomes = [tried.get(table) for table in mismatches]
+            # Stop if every remaining update has definitely failed, because waiting cannot fix those.
+            if all(error and not error.maybe_applied for error in outcomes):
                 break
-            late = [table for table in wrong if table not in tried]
-            tried |= await self._change_all(action, late, interface, create=True)
-        return wrong
+            new_tables = [table for table in mismatches if table not in tried]
+            tried |= await self._change_all(action, new_tables, interface, create=True)
+        return mismatches
 
     async def _change_all(
         self, action: str, tables: Iterable[str], interface: str, *, create: bool
     ) -> dict[str, AwsError | None]:
-        """Each table that was changed, or why it couldn't be; without `create` those alone that have a route.
+        """Point the route at `interface` in all `tables` in parallel, and return each table's error or None.
 
-        Raises Unanswered where this node may not act any more.
+        If `create` is false, tables without an existing route are skipped and omitted from the result. Raises
+        Unanswered if this node has lost its authority over the hierarchy.
         """
         routes = [
             {
@@ -248,26 +270,27 @@ class RouteKit(Kit[RouteParameters]):
             }
             for table in tables
         ]
-        errors = await asyncio.gather(*(self._point(route, create=create) for route in routes))
-        tried: dict[str, AwsError | None] = {}
-        for route, error in zip(routes, errors, strict=True):
+        outcomes = await asyncio.gather(*(self._point(route, create=create) for route in routes))
+        results: dict[str, AwsError | None] = {}
+        for route, error in zip(routes, outcomes, strict=True):
             if error and error.kind is AwsFault.NO_AUTHORITY:
                 raise self.unanswered(action, str(error)) from error
             if create or not (error and _no_such_route(error)):
-                tried[route["RouteTableId"]] = error
-        return tried
+                results[route["RouteTableId"]] = error
+        return results
 
     async def _point(self, route: Mapping[str, str], *, create: bool) -> AwsError | None:
-        """Replace one table's route, or create it where there is none yet."""
+        """Replace one table's route, or create a missing route if `create` is true. Return any error."""
         error = await self._change("replace_route", route)
         if create and error and _no_such_route(error):
             error = await self._change("create_route", route)
-            if error and error.code == "RouteAlreadyExists":  # made by another meanwhile, or by our lost try
+            # Another node created the route in the meantime, or an attempt whose response was lost did.
+            if error and error.code == "RouteAlreadyExists":
                 error = await self._change("replace_route", route)
         return error
 
     async def _change(self, operation: str, route: Mapping[str, str]) -> AwsError | None:
-        """Send one change; returns its error, for the other tables' changes go on."""
+        """Send one route change with retries. Return any error, so that other tables can proceed."""
         role, authority = self.parameters.role_arn, self.tools.authority
         try:
             await patiently(lambda: self.tools.aws.ec2(operation, authority=authority, role=role, **route))
@@ -281,11 +304,14 @@ class RouteKit(Kit[RouteParameters]):
 
 
 def _wrong(seen: Mapping[str, RouteTable], interface: str) -> dict[str, str]:
-    """The tables that don't lead to `interface`, each with why."""
-    reasons = {table: each.why_not(interface) for table, each in seen.items()}
-    return {table: why for table, why in reasons.items() if why}
+    """Map each table whose route does not point at `interface` to a description of the problem."""
+    reasons = {table_id: table.why_not(interface) for table_id, table in seen.items()}
+    return {table_id: reason for table_id, reason in reasons.items() if reason}
 
 
 def _no_such_route(error: AwsError) -> bool:
-    """EC2 answers InvalidParameterValue where one would expect NotFound, and says the rest in words."""
+    """Return whether a ReplaceRoute error means that the table has no route to the destination.
+
+    EC2 can report this with the generic code InvalidParameterValue, so the message text is checked as well.
+    """
     return error.code == "InvalidRoute.NotFound" or "no route defined" in error.text.lower()

@@ -1,4 +1,4 @@
-"""What a route needs AWS to permit."""
+"""The IAM permissions that a `route` resource needs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ _EC2 = "arn:{partition}:ec2:{region}:{account}:"
 
 
 def permissions(parameters: RouteParameters) -> tuple[Permission, ...]:
-    """What the node's role needs; with `role_arn` the tables are that role's affair, and assuming it ours."""
+    """Return the IAM permissions that the node's role needs for a `route` resource.
+
+    If `role_arn` is set, that role accesses the route tables, and the node's role only needs to assume it.
+    """
     needs = [Permission(why="SeeInterfaces", actions=("ec2:DescribeNetworkInterfaces",))]
     if parameters.role_arn:
         needs.append(
@@ -30,15 +33,18 @@ def permissions(parameters: RouteParameters) -> tuple[Permission, ...]:
 
 
 def table_permissions(parameters: RouteParameters) -> tuple[Permission, ...]:
-    """What whoever changes the tables needs: these tables, or those with the tag, or those of the VPC."""
+    """Return the IAM permissions to describe route tables and change their routes.
+
+    Changes are restricted to the configured table IDs, tag or VPC, whichever are set.
+    """
     tables, conditions = parameters.route_tables or ("*",), dict[str, dict[str, str]]()
     if tag := parameters.tag:
         conditions["StringEquals"] = {f"ec2:ResourceTag/{tag[0]}": tag[1]}
     if parameters.vpc:
         conditions["ArnLike"] = {"ec2:Vpc": f"arn:*:ec2:*:*:vpc/{parameters.vpc}"}
-    sees = ["ec2:DescribeRouteTables"]
+    describe_actions = ["ec2:DescribeRouteTables"]
     if isinstance(parameters.destination, PrefixListId):
-        sees.append("ec2:DescribeManagedPrefixLists")
+        describe_actions.append("ec2:DescribeManagedPrefixLists")
     return (
         Permission(
             why="MoveRoutes",
@@ -46,5 +52,5 @@ def table_permissions(parameters: RouteParameters) -> tuple[Permission, ...]:
             resources=tuple(f"{_EC2}route-table/{table}" for table in tables),
             conditions=conditions,
         ),
-        Permission(why="SeeRoutes", actions=tuple(sees)),
+        Permission(why="SeeRoutes", actions=tuple(describe_actions)),
     )

@@ -1,10 +1,11 @@
-"""Which route tables a resource's route is kept in, and what AWS says of them.
+"""Discovery of the route tables of a `route` resource: listed by ID, or found by tag or by existing route.
 
-Keeps:
-- one DescribeRouteTables tells both which tables there are and where they lead;
-- a search stays in one VPC: an address like this may be in use in several;
-- a table found by its route stays found when somebody deletes that route, else nobody would notice;
-- a search that finds nothing doesn't make anybody forget what was found before.
+Invariants:
+- A single DescribeRouteTables call returns both the set of tables and the targets of their routes.
+- A search is limited to one VPC, because other VPCs may use the same virtual IP address.
+- A table that was found by its route stays in the result if the route is deleted, so that the deletion is
+  detected.
+- An empty search result does not overwrite the cached result.
 """
 
 from __future__ import annotations
@@ -21,66 +22,73 @@ Filters = Sequence[dict[str, Any]]
 
 
 class Tables:
-    """The tables of one resource: those that are named, or those that a search finds."""
+    """The route tables of one resource, either listed in the configuration or found by a search."""
 
     def __init__(self, parameters: RouteParameters, tools: Tools) -> None:
         self._parameters, self._ec2 = parameters, tools.aws.ec2
-        of = " ".join(
-            str(each) for each in (parameters.route_tables_by, parameters.destination, parameters.role_arn)
+        query = " ".join(
+            str(part) for part in (parameters.route_tables_by, parameters.destination, parameters.role_arn)
         )
-        self._vpcs: dict[str, str] = {}  # ENI -> VPC, until that is remembered
-        self._memory = SearchMemory(tools.site.state_dir / "route" / f"{tools.tag}.json", of, tools.log)
+        # Maps the ENI to its VPC until the search cache has that information.
+        self._vpcs: dict[str, str] = {}
+        self._memory = SearchMemory(tools.site.state_dir / "route" / f"{tools.tag}.json", query, tools.log)
 
     @property
     def named(self) -> bool:
-        """Whether the configuration names them."""
+        """Return whether the configuration lists the tables by ID, so that no search is needed."""
         return bool(self._parameters.route_tables)
 
     async def known(self) -> tuple[str, ...]:
-        """Those named, or found last; asks AWS nothing."""
+        """Return the configured table IDs, or those cached from the last search, without calling AWS."""
         return self._parameters.route_tables or (await self._memory.recall()).tables
 
     async def look(self, interface: str) -> dict[str, RouteTable]:
-        """All tables, by id, also those named that don't exist; of a search only what there is.
+        """Fetch the resource's route tables from EC2, keyed by ID. Raises AwsError if a call fails.
 
-        Raises AwsError.
+        A configured table that does not exist is included with `exists=False`. A search returns only existing
+        tables.
         """
         if self.named:
             ids = self._parameters.route_tables
-            # Unlike a list of ids, a filter passes over missing ones.
-            there = await self._describe([_filter("route-table-id", *ids)])
-            return {each: there.get(each) or RouteTable(each, exists=False) for each in ids}
+            # With a filter, EC2 omits missing tables. With RouteTableIds, the entire call would fail.
+            existing = await self._describe([_filter("route-table-id", *ids)])
+            return {
+                table_id: existing.get(table_id) or RouteTable(table_id, exists=False) for table_id in ids
+            }
         filters = [_filter("vpc-id", await self.vpc(interface))]
         if tag := self._parameters.tag:
             filters.append(_filter(f"tag:{tag[0]}", tag[1]))
         tables = await self._describe(filters)
         if self._parameters.route_tables_by == BY_VIP:
             known = set(await self.known())
-            tables = {id_: each for id_, each in tables.items() if each.target is not None or id_ in known}
+            tables = {id_: table for id_, table in tables.items() if table.target is not None or id_ in known}
         return tables
 
     async def look_and_remember(self, interface: str) -> dict[str, RouteTable]:
-        """The same; what a search finds is what is known from now on."""
+        """Fetch the resource's route tables from EC2, and cache the IDs if a search found any."""
         tables = await self.look(interface)
         if tables and not self.named:
             await self._memory.keep(interface, await self.vpc(interface), tuple(sorted(tables)))
         return tables
 
     async def vpc(self, interface: str) -> str:
-        """Where a search looks; asked of AWS once for each ENI, which never changes its VPC."""
+        """Return the ID of the VPC to search: the `vpc` parameter, or the VPC of the ENI `interface`.
+
+        An ENI never changes its VPC, so EC2 is queried only once per ENI.
+        """
         if self._parameters.vpc:
             return self._parameters.vpc
-        seen = await self._memory.recall()
-        if seen.interface == interface:
-            return seen.vpc
+        cached = await self._memory.recall()
+        if cached.interface == interface:
+            return cached.vpc
         if interface not in self._vpcs:
-            answer = await self._ec2("describe_network_interfaces", NetworkInterfaceIds=[interface])
-            self._vpcs = {interface: answer["NetworkInterfaces"][0]["VpcId"]}
+            response = await self._ec2("describe_network_interfaces", NetworkInterfaceIds=[interface])
+            self._vpcs = {interface: response["NetworkInterfaces"][0]["VpcId"]}
         return self._vpcs[interface]
 
     async def _describe(self, filters: Filters) -> dict[str, RouteTable]:
-        answer = await self._ec2("describe_route_tables", role=self._parameters.role_arn, Filters=filters)
-        return read_tables(answer, self._parameters.destination)
+        response = await self._ec2("describe_route_tables", role=self._parameters.role_arn, Filters=filters)
+        return read_tables(response, self._parameters.destination)
 
 
 def _filter(name: str, *values: str) -> dict[str, Any]:

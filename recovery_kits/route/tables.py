@@ -1,4 +1,4 @@
-"""Route tables as EC2 describes them, reduced to one destination."""
+"""Parsing of EC2 DescribeRouteTables responses, reduced to the route for one destination."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from typing import Annotated, Any, Self
 from msgspec import Meta
 
 TableId = Annotated[str, Meta(pattern=r"^rtb-[0-9a-f]{8,17}\Z", examples=["rtb-0123456789abcdef0"])]
-TARGETS = (  # what a route can lead to; an ENI first: its instance stands beside it, or is hidden from us
+# The keys that can name a route's target. The ENI comes first, because a route to an ENI also lists the ENI's
+# instance, unless the instance is hidden from the calling account.
+TARGETS = (
     "NetworkInterfaceId",
     "InstanceId",
     "GatewayId",
@@ -25,17 +27,17 @@ TARGETS = (  # what a route can lead to; an ENI first: its instance stands besid
 )
 
 
-PROPAGATED = "EnableVgwRoutePropagation"  # the origin of a route that nobody made in the table
-GONE = "doesn't exist"  # deleted, or a wrong id: the same for every node
+PROPAGATED = "EnableVgwRoutePropagation"  # The origin of a route propagated by a virtual private gateway.
+GONE = "does not exist"  # The table was deleted or its ID is wrong, which affects every node equally.
 
 
 class PrefixListId(str):
-    """A managed prefix list, e.g. pl-0123456789abcdef0; ValueError where it can't be one."""
+    """The ID of a managed prefix list, such as pl-0123456789abcdef0."""
 
     __slots__ = ()
 
     def __new__(cls, text: str) -> Self:
-        """Check the text."""
+        """Create the ID. Raises ValueError if `text` does not have the format of a prefix list ID."""
         if not re.fullmatch(r"pl-[0-9a-f]{8,17}", text):
             raise ValueError(text)
         return super().__new__(cls, text)
@@ -46,33 +48,37 @@ Destination = IPv4Network | IPv6Network | PrefixListId
 
 @dataclass(frozen=True)
 class RouteTable:
-    """One route table, and where it sends the destination."""
+    """A VPC route table and the target of its route to the resource's destination."""
 
     id: str
     vpc: str = ""
-    target: str | None = None  # an ENI or whatever else; None: it has no such route
+    target: str | None = None  # The ID of an ENI or another target, or None if the table has no such route.
     blackhole: bool = False
     exists: bool = True
 
     def why_not(self, interface: str) -> str | None:
-        """What is wrong unless the destination leads to `interface`."""
+        """Return None if the route is active and points at `interface`, otherwise describe the problem."""
         if not self.exists:
             return GONE
         if self.target is None:
-            return "has no such route"
+            return "has no route to the destination"
         if self.target != interface:
-            return f"points at {self.target}"
-        return "is a blackhole: the ENI is detached or its instance stopped" if self.blackhole else None
+            return f"points at {self.target} instead of {interface}"
+        return (
+            "has a blackhole route: the ENI is detached or its instance is stopped"
+            if self.blackhole
+            else None
+        )
 
 
 def read_tables(answer: Mapping[str, Any], destination: Destination) -> dict[str, RouteTable]:
-    """The tables of a DescribeRouteTables answer, by id."""
-    tables = (_read_table(each, destination) for each in answer["RouteTables"])
+    """Parse the tables of a DescribeRouteTables response, keyed by ID."""
+    tables = (_read_table(entry, destination) for entry in answer["RouteTables"])
     return {table.id: table for table in tables}
 
 
 def destination_parameter(destination: Destination) -> dict[str, str]:
-    """How EC2's route calls want the destination."""
+    """Return the argument that specifies `destination` in EC2's CreateRoute and ReplaceRoute calls."""
     if isinstance(destination, PrefixListId):
         return {"DestinationPrefixListId": destination}
     name = "DestinationCidrBlock" if destination.version == 4 else "DestinationIpv6CidrBlock"
@@ -89,7 +95,11 @@ def _read_table(described: Mapping[str, Any], destination: Destination) -> Route
 
 
 def _find(routes: Iterable[Mapping[str, Any]], destination: Destination) -> Mapping[str, Any] | None:
-    """A virtual private gateway may tell of a route to the same destination, which ours goes before."""
+    """Return the route to `destination`, or None.
+
+    Routes propagated by a virtual private gateway are ignored, because a static route takes precedence over
+    them.
+    """
     return next(
         (route for route in routes if route.get("Origin") != PROPAGATED and _is_to(route, destination)), None
     )
@@ -98,5 +108,6 @@ def _find(routes: Iterable[Mapping[str, Any]], destination: Destination) -> Mapp
 def _is_to(route: Mapping[str, Any], destination: Destination) -> bool:
     if isinstance(destination, PrefixListId):
         return bool(route.get("DestinationPrefixListId") == destination)
-    said = route.get("DestinationCidrBlock") or route.get("DestinationIpv6CidrBlock")
-    return said is not None and ip_network(said, strict=False) == destination  # IPv6 has many spellings
+    cidr = route.get("DestinationCidrBlock") or route.get("DestinationIpv6CidrBlock")
+    # Compare parsed networks, because an IPv6 network has several textual forms.
+    return cidr is not None and ip_network(cidr, strict=False) == destination

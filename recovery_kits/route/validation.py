@@ -1,4 +1,4 @@
-"""What `kage check` says about a route's surroundings, each with the command that fixes it."""
+"""Checks that `kage check` runs on the route tables, ENI and prefix list of a `route` resource."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from recovery_kits.route.tables import PrefixListId, destination_parameter
 
 
 def missing_table(table: str) -> Finding:
-    """A configured table that AWS doesn't have."""
+    """Return the finding for a configured route table that does not exist."""
     return Finding(
-        f"route table {table} doesn't exist in this region",
-        "correct route_tables; `aws ec2 describe-route-tables` lists what there is",
+        f"route table {table} does not exist in this region",
+        "correct route_tables; `aws ec2 describe-route-tables` lists the existing tables",
     )
 
 
 def nothing_found(parameters: RouteParameters, vpc: str) -> Finding:
-    """A search that was answered, and found no table."""
+    """Return the finding for a `route_tables_by` search that succeeded but matched no table."""
     if tag := parameters.tag:
         key, value = tag
         return Finding(
-            f"no route table of {vpc} has the tag {key}={value}",
-            "tag each one whose subnets must reach the destination: aws ec2 create-tags --resources rtb-… "
-            f"--tags {shlex.quote(f'Key={key},Value={value}')}",
+            f"no route table in {vpc} has the tag {key}={value}",
+            "tag the table of each subnet that must reach the destination: aws ec2 create-tags "
+            f"--resources rtb-… --tags {shlex.quote(f'Key={key},Value={value}')}",
         )
     ((name, destination),) = destination_parameter(parameters.destination).items()
     option = {
@@ -35,8 +35,8 @@ def nothing_found(parameters: RouteParameters, vpc: str) -> Finding:
         "DestinationPrefixListId": "--destination-prefix-list-id",
     }[name]
     return Finding(
-        f"no route table of {vpc} has a route to {destination}",
-        "create the first one in each table whose subnets must reach it: aws ec2 create-route "
+        f"no route table in {vpc} has a route to {destination}",
+        "create the initial route in the table of each subnet that must reach it: aws ec2 create-route "
         f"--route-table-id rtb-… {option} {destination} --network-interface-id eni-…",
     )
 
@@ -44,41 +44,44 @@ def nothing_found(parameters: RouteParameters, vpc: str) -> Finding:
 async def interface_findings(
     aws: Aws, parameters: RouteParameters, interface: str, vpcs: Collection[str]
 ) -> list[Finding]:
-    """What is wrong with the ENI as the target of routes in tables of `vpcs`; raises AwsError."""
+    """Check that the ENI exists, accepts routed packets, and is in the same VPC as the route tables.
+
+    `vpcs` contains the VPC IDs of the tables. Raises AwsError if the EC2 call fails.
+    """
     try:
-        answer = await aws.ec2("describe_network_interfaces", NetworkInterfaceIds=[interface])
+        response = await aws.ec2("describe_network_interfaces", NetworkInterfaceIds=[interface])
     except AwsError as error:
         if error.kind is not AwsFault.NOT_FOUND:
             raise
-        return [Finding(f"{interface} doesn't exist in this region", "correct `interface`, or use `device`")]
+        return [Finding(f"{interface} does not exist in this region", "correct `interface`, or use `device`")]
     findings: list[Finding] = []
-    eni = answer["NetworkInterfaces"][0]
+    eni = response["NetworkInterfaces"][0]
     if eni.get("SourceDestCheck", True) and not parameters.repair_source_dest_check:
         findings.append(
             Finding(
-                f"{interface} drops packets for other addresses than its own: its source/dest check is on",
+                f"{interface} drops packets for the destination because its source/dest check is enabled",
                 "aws ec2 modify-network-interface-attribute "
                 f"--network-interface-id {interface} --no-source-dest-check",
             )
         )
-    if strange := sorted(set(vpcs) - {eni["VpcId"]}):
-        problem = f"{interface} is in {eni['VpcId']}, but there are route tables of {', '.join(strange)}"
-        remedy = "route to an ENI of the same VPC: correct route_tables, or vpc"
+    if other_vpcs := sorted(set(vpcs) - {eni["VpcId"]}):
+        problem = f"{interface} is in {eni['VpcId']}, but some route tables are in {', '.join(other_vpcs)}"
+        remedy = "correct route_tables or vpc, so that the tables and the ENI are in the same VPC"
         findings.append(Finding(problem, remedy))
     return findings
 
 
 async def prefix_list_findings(aws: Aws, parameters: RouteParameters) -> list[Finding]:
-    """Whether the destination exists, where it is a prefix list; raises AwsError."""
+    """Check that the destination exists if it is a managed prefix list. Raises AwsError if the call fails."""
     wanted = parameters.destination
     if not isinstance(wanted, PrefixListId):
         return []
-    answer = await aws.ec2(
+    response = await aws.ec2(
         "describe_managed_prefix_lists",
         role=parameters.role_arn,
         Filters=[{"Name": "prefix-list-id", "Values": [wanted]}],
     )
-    if answer["PrefixLists"]:
+    if response["PrefixLists"]:
         return []
-    remedy = "correct destination; `aws ec2 describe-managed-prefix-lists` lists what there is"
-    return [Finding(f"prefix list {wanted} doesn't exist in this region", remedy)]
+    remedy = "correct destination; `aws ec2 describe-managed-prefix-lists` shows the existing lists"
+    return [Finding(f"prefix list {wanted} does not exist in this region", remedy)]

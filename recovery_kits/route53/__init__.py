@@ -1,4 +1,4 @@
-"""A DNS record that follows a hierarchy; see README.md beside this file."""
+"""The `route53` recovery kit, which points a DNS record at the active node. See README.md in this package."""
 
 from recovery_kits.route53.kit import Route53Kit
 from recovery_kits.route53.parameters import Route53Parameters

@@ -1,13 +1,16 @@
-"""A Route 53 record that leads a name to the node that runs the hierarchy.
+"""Recovery kit that points a Route 53 DNS record at the active node.
 
-Its invariants:
-- the record and its owner change together, by compare-and-set (see records.py): whoever read before another
-  node's claim can't undo it, however late the change arrives, so nothing needs to be reasserted;
-- for that, each restore claims the record anew, even where it leads here already: a change that was made of
-  the same reading may be on its way;
-- a record of another owner, or of none, is left alone; `recover` takes none that another node has claimed;
-- a change that nobody answered is settled by reading back, not by its error;
-- `remove` calls nothing: the record belongs to whoever claims it next, and AWS may be out of reach.
+Invariants:
+- The record and the TXT record that names its owner change together in one compare-and-swap (see records.py).
+  A node that read them before another node's claim cannot undo that claim, however late its request arrives,
+  so no reassertion is needed.
+- Every restore makes a new claim, even if the record already points at this node. This invalidates any
+  request that is based on the previous state and is still in flight.
+- A record that belongs to another resource is not changed. A record without an owner is changed only if
+  `adopt` is set.
+- `recover` does not take back a record that another node has claimed.
+- If a change gets no response, its outcome is determined by reading the record back.
+- `remove` makes no AWS call, because the next owner claims the record and AWS may be unreachable.
 """
 
 from __future__ import annotations
@@ -25,24 +28,25 @@ from recovery_kits.route53.parameters import NoValue, Route53Parameters, own_val
 from recovery_kits.route53.records import DnsRecord, Owner, Reading, owner_name, read_records
 from recovery_kits.route53.validation import record_findings, zone_findings
 
-NOT_AS_READ = frozenset({"InvalidChangeBatch", "InvalidInput"})  # perhaps: other mistakes are called so too
-SETTLE_S = (0.0, 0.3, 0.6)  # waits before each reading back, in case it shows late
-POLL_S = 2.0  # between two GetChange: Route 53 allows an account ten calls a second, all told
+# Error codes of a failed compare-and-swap. Route 53 also uses them for other invalid requests.
+NOT_AS_READ = frozenset({"InvalidChangeBatch", "InvalidInput"})
+SETTLE_S = (0.0, 0.3, 0.6)  # The delay before each read-back attempt, because a change may appear late.
+POLL_S = 2.0  # The time between GetChange calls. Route 53 allows ten requests per second per account.
 
 
 class Route53Kit(Kit[Route53Parameters]):
-    """One record, e.g. groupware.example.com A 10.0.3.4, and its owner beside it."""
+    """Recovery kit that manages one Route 53 record and the TXT record that names its owner."""
 
     kind = "route53"
     brings, looks_at = (), ()
     aws_services = ("route53",)
-    summary = "a DNS record in Route 53 that leads to this node"
+    summary = "a DNS record in Route 53 that points at the active node"
     Parameters: ClassVar[type[Any]] = Route53Parameters
     default_check_interval_ms = 30_000
 
     @classmethod
     def touches(cls, parameters: Route53Parameters) -> tuple[Thing, ...]:
-        """The record."""
+        """Return the DNS record that this resource manages, identified by its type, name and hosted zone."""
         record = f"{parameters.record_type} record {parameters.name}"
         return (Thing(f"{record} in {parameters.hosted_zone_id}"),)
 
@@ -50,11 +54,14 @@ class Route53Kit(Kit[Route53Parameters]):
         super().__init__(parameters, tools)
         self._me = Owner(tools.site.cluster, tools.tag, tools.node)
         self._owner_name = owner_name(parameters.name, parameters.record_type)
-        self._in_sync: bool | None = None  # the last change, as far as this node has asked
+        self._in_sync: bool | None = None  # Whether the last change was INSYNC when polled; None if unknown.
 
     @classmethod
     def permissions(cls, parameters: Route53Parameters) -> Sequence[Permission]:
-        """Change this record and its owner, see the zone; with `role_arn` that role needs these."""
+        """Return the IAM permissions to change the record and its owner record, and to read the zone.
+
+        If `role_arn` is set, that role needs these permissions, and the node's role only needs to assume it.
+        """
         if parameters.role_arn:
             return (
                 Permission(why="AssumeRole", actions=("sts:AssumeRole",), resources=(parameters.role_arn,)),
@@ -88,38 +95,41 @@ class Route53Kit(Kit[Route53Parameters]):
         )
 
     async def restore(self) -> None:
-        """Claim the record, wait until Route 53's servers have it, and read it back.
+        """Claim the record for this node, wait for the change to propagate, and read the record back.
 
-        Raises KitError where it is another's; Unanswered where nobody could tell, where Route 53 shows
-        something else again, and where this node may not act any more. A change that was accepted, but isn't
-        in sync in time, is a success: it comes.
+        An accepted change counts as success even if it has not propagated within `sync_timeout`. Raises
+        KitError if the record belongs to another resource. Raises Unanswered if the outcome is unknown, if
+        the read-back shows a different record, or if this node has lost its authority over the hierarchy.
         """
         await self._bring_in("restore", from_other_nodes=True)
 
     async def remove(self) -> None:
-        """Nothing: the record is left to the next owner."""
+        """Do nothing, because the next owner claims the record."""
 
     async def recover(self) -> None:
-        """Put back what somebody changed; raises KitError where another node has claimed the record since."""
+        """Undo an external change to the record. Raises KitError if another node has claimed the record."""
         await self._bring_in("recover", from_other_nodes=False)
 
     async def quick_check(self) -> Check:
-        """One ListResourceRecordSets; UNKNOWN unless Route 53 answered it."""
+        """Check that this node owns the DNS record, and that the record's value and TTL are correct.
+
+        The result is UNKNOWN if Route 53 does not respond or denies the request.
+        """
         try:
             wanted = await self._wanted()
-            why = (await self._look()).why_not(wanted, self._me)
+            mismatch = (await self._look()).why_not(wanted, self._me)
         except NoValue as error:
             return Check.failed(str(error))
         except AwsError as error:
             return errors.check(error)
-        return Check.failed(f"{self.parameters.name} {why}") if why else Check.ok()
+        return Check.failed(f"{self.parameters.name} {mismatch}") if mismatch else Check.ok()
 
     def details(self) -> Mapping[str, Any]:
-        """Whether all of Route 53's servers had this node's last change when it was asked."""
+        """Report whether this node's last change had reached all Route 53 servers when it was last polled."""
         return {"in_sync": self._in_sync}
 
     async def validate(self) -> list[Finding]:
-        """Whether the zone is there and takes the record, whose it is, and what this node puts into it."""
+        """Check that this node has a value for the record and may write it in the hosted zone."""
         findings = []
         try:
             await self._wanted()
@@ -130,130 +140,154 @@ class Route53Kit(Kit[Route53Parameters]):
             findings += zone_findings(zone["HostedZone"], self.parameters)
             findings += record_findings(await self._look(), self.parameters, self._me)
         except AwsError as error:
-            otherwise = (
-                "try again when AWS answers" if error.unanswered else "correct `hosted_zone_id` or `name`"
+            fallback = (
+                "try again when AWS responds" if error.unanswered else "correct `hosted_zone_id` or `name`"
             )
-            step = error.step or otherwise
+            remedy = error.step or fallback
             if error.kind is AwsFault.NOT_FOUND:
-                step = "correct hosted_zone_id; `aws route53 list-hosted-zones` lists what there is"
-            findings.append(Finding(str(error), step, certain=not error.unanswered))
+                remedy = "correct hosted_zone_id; `aws route53 list-hosted-zones` lists the existing zones"
+            findings.append(Finding(str(error), remedy, certain=not error.unanswered))
         return findings
 
     async def _bring_in(self, action: str, *, from_other_nodes: bool) -> None:
+        """Claim the record, wait for propagation and verify the result, on behalf of `restore` or `recover`.
+
+        If `from_other_nodes` is false, fail instead of taking the record from another node.
+        """
         name = self.parameters.name
         try:
             wanted = await self._wanted()
             change = await self._claim(action, wanted, from_other_nodes=from_other_nodes)
             await self._wait_for_sync(change)
-            why = await self._read_back(wanted)
+            mismatch = await self._read_back(wanted)
         except NoValue as error:
             raise self.error(action, f"{error}: set `value` for {self.tools.node}") from error
         except AwsError as error:
             raise errors.failure(self, action, error) from error
-        if why:
+        if mismatch:
             reason = (
-                f"Route 53 accepted the change, but doesn't show it: {name} {why}; it may have been "
-                "changed again"
+                f"Route 53 accepted the change, but does not show it: {name} {mismatch}; the record may have "
+                "been changed again"
             )
             raise self.unanswered(action, reason)
 
     async def _read_back(self, wanted: DnsRecord) -> str | None:
-        """What is wrong with the record now, in spite of the claim; raises AwsError."""
-        why: str | None = None
+        """Poll the record briefly. Return None if it matches `wanted`, otherwise describe the mismatch.
+
+        Raises AwsError if the record cannot be read.
+        """
+        mismatch: str | None = None
         for wait_s in SETTLE_S:
             await asyncio.sleep(wait_s)
-            why = (await patiently(self._look)).why_not(wanted, self._me)
-            if why is None:
+            mismatch = (await patiently(self._look)).why_not(wanted, self._me)
+            if mismatch is None:
                 break
-        return why
+        return mismatch
 
     async def _claim(self, action: str, wanted: DnsRecord, *, from_other_nodes: bool) -> str | None:
-        """Make the record this node's; returns the change's id, None where only its answer was lost.
+        """Write the record and its owner by compare-and-swap, retrying conflicts and transient errors.
 
-        Raises AwsError, and KitError where the record is another's.
+        Return the Route 53 change ID, or None if the change was applied but its response was lost. Raises
+        KitError if this node may not claim the record, and AwsError if the change fails.
         """
-        reading = await patiently(self._look)
+        snapshot = await patiently(self._look)
         for attempt in range(TRIES):
-            self._refuse(action, reading, from_other_nodes=from_other_nodes)
-            owner, changes = reading.claim(wanted, self._owner_name, self._me)
+            self._refuse(action, snapshot, from_other_nodes=from_other_nodes)
+            owner, changes = snapshot.claim(wanted, self._owner_name, self._me)
             try:
-                answer = await self._call(
+                response = await self._call(
                     "change_resource_record_sets",
                     authority=self.tools.authority,
                     HostedZoneId=self.parameters.hosted_zone_id,
                     ChangeBatch={"Changes": changes},
                 )
-                return str(answer["ChangeInfo"]["Id"])
+                return str(response["ChangeInfo"]["Id"])
             except AwsError as error:
                 if not error.passing and error.code not in NOT_AS_READ:
                     raise
                 await pause(attempt)
-                reading = await patiently(self._look)
+                snapshot = await patiently(self._look)
                 if attempt == TRIES - 1:
-                    if reading.owner == owner:
+                    if snapshot.owner == owner:
                         return None
                     raise
-        raise AssertionError("the last try returns or raises")
+        raise AssertionError("unreachable: the last attempt returns or raises")
 
     def _refuse(self, action: str, reading: Reading, *, from_other_nodes: bool) -> None:
-        """Raise KitError where the record isn't this node's to claim."""
+        """Raise KitError if this node may not claim the record in its current state."""
         name = self.parameters.name
-        if objection := reading.objection(self._me, adopt=self.parameters.adopt):
-            problem, remedy = objection
-            raise self.error(action, f"{name} wasn't changed: {problem}; {remedy}")
+        if blocker := reading.objection(self._me, adopt=self.parameters.adopt):
+            problem, remedy = blocker
+            raise self.error(action, f"cannot change {name}: {problem}; {remedy}")
         owner = reading.owner
         if owner and owner.node != self.tools.node and not from_other_nodes:
             reason = (
-                f"{owner.node} took {name} over in the meantime: check whether {owner.node} also runs the "
-                "hierarchy"
+                f"{owner.node} has claimed {name} in the meantime; check whether the hierarchy is also in "
+                f"service on {owner.node}"
             )
             raise self.error(action, reason)
 
     async def _wait_for_sync(self, change: str | None) -> None:
-        """Ask until all of Route 53's servers have the change, but no longer than configured."""
+        """Poll until the change has reached all Route 53 servers, for at most `sync_timeout`.
+
+        A timeout or an error is only logged, because Route 53 has already accepted the change.
+        """
         self._in_sync = None
         if change is None or not self.parameters.in_sync_within_ms:
             return
         self._in_sync = False
         try:
             async with asyncio.timeout(self.parameters.in_sync_within_ms / 1_000):
-                while not (in_sync := await self._is_in_sync(change)):  # noqa: ASYNC110 (it tells nobody)
+                while not (in_sync := await self._is_in_sync(change)):  # noqa: ASYNC110 (AWS must be polled)
                     await asyncio.sleep(POLL_S)
             self._in_sync = in_sync
         except TimeoutError:
-            self.tools.log(f"{change} is accepted, but Route 53's servers don't all have it yet")
+            self.tools.log(f"Route 53 accepted {change}, but has not yet propagated it to all servers")
         except AwsError as error:
-            self.tools.log(f"{change} is accepted, but its state is unknown: {error}")
+            self.tools.log(f"Route 53 accepted {change}, but its propagation status is unknown: {error}")
 
     async def _is_in_sync(self, change: str) -> bool:
-        """Raises AwsError unless asking once more may help."""
+        """Return whether the Route 53 change has the status INSYNC.
+
+        A transient AwsError gives False, and any other AwsError is raised.
+        """
         try:
-            answer = await self._call("get_change", Id=change)
+            response = await self._call("get_change", Id=change)
         except AwsError as error:
             if not error.passing:
                 raise
             return False
-        return bool(answer["ChangeInfo"]["Status"] == "INSYNC")
+        return bool(response["ChangeInfo"]["Status"] == "INSYNC")
 
     async def _wanted(self) -> DnsRecord:
-        """The record as this node would have it; raises NoValue."""
+        """Return the DNS record that points at this node.
+
+        Raises NoRecordValueError if the node has no suitable address.
+        """
         value = await own_value(self.parameters, self.tools)
         return DnsRecord(self.parameters.name, self.parameters.record_type, self.parameters.ttl_s, (value,))
 
     async def _look(self) -> Reading:
-        """The record and its owner, which Route 53 lists soon after it; raises AwsError."""
+        """Fetch the record and its owner TXT record from Route 53. Raises AwsError if a call fails.
+
+        One call usually returns both, because the TXT record sorts shortly after the record.
+        """
         zone, name = self.parameters.hosted_zone_id, self.parameters.name
-        answer = await self._call("list_resource_record_sets", HostedZoneId=zone, StartRecordName=name)
-        if answer["IsTruncated"] and not read_records(answer, name, self.parameters.record_type).owner_record:
-            beside = await self._call(  # hundreds of records stand between the two
+        response = await self._call("list_resource_record_sets", HostedZoneId=zone, StartRecordName=name)
+        if (
+            response["IsTruncated"]
+            and not read_records(response, name, self.parameters.record_type).owner_record
+        ):
+            # Hundreds of other records may sort between the two, so request the TXT record directly.
+            owner_page = await self._call(
                 "list_resource_record_sets",
                 HostedZoneId=zone,
                 StartRecordName=self._owner_name,
                 StartRecordType="TXT",
                 MaxItems="1",
             )
-            answer["ResourceRecordSets"] += beside["ResourceRecordSets"]
-        return read_records(answer, name, self.parameters.record_type)
+            response["ResourceRecordSets"] += owner_page["ResourceRecordSets"]
+        return read_records(response, name, self.parameters.record_type)
 
     async def _call(self, operation: str, **parameters: Any) -> dict[str, Any]:
         return await self.tools.aws.call("route53", operation, role=self.parameters.role_arn, **parameters)

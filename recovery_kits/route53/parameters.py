@@ -1,4 +1,4 @@
-"""What the operator says about one record, and what this node puts into it."""
+"""Configuration parameters of the `route53` kit, and selection of the record's value for this node."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from recovery_kits.aws.roles import RoleArn
 from recovery_kits.contract import CommandFailed, Tools
 
 RecordType = Literal["A", "AAAA", "CNAME"]
-VERSIONS = {"A": 4, "AAAA": 6}  # record type -> version of the address in it
+VERSIONS = {"A": 4, "AAAA": 6}  # The IP version of each address record type.
 HOSTNAME = r"^([a-z0-9_][a-z0-9_-]{0,62}\.)+[a-z0-9-]{1,63}\Z"
 HostedZoneId = Annotated[str, Meta(pattern=r"^Z[A-Z0-9]{1,31}\Z", examples=["Z0123456789ABCDEFGHIJ"])]
 Hostname = Annotated[
     str,
     Meta(
-        title="a whole DNS name in small letters, without a dot at its end,",
+        title="a fully qualified DNS name in lower case, without a trailing dot,",
         pattern=HOSTNAME,
-        max_length=230,  # leaves room for the owner's label: names have at most 253 characters
+        max_length=230,  # A DNS name has at most 253 characters, and the owner TXT record adds a label.
         examples=["groupware.example.com"],
     ),
 ]
@@ -30,64 +30,72 @@ Hostname = Annotated[
 
 @dataclass(frozen=True, kw_only=True)
 class Route53Parameters:
-    """[hierarchy.….resource.…] with kit = "route53"."""
+    """Parameters of a resource with `kit = "route53"`."""
 
-    hosted_zone_id: Annotated[HostedZoneId, Meta(description="The id of the zone that holds the record.")]
-    name: Annotated[Hostname, Meta(description="The name that clients resolve.")]
-    record_type: Annotated[RecordType, Meta(description="What the name resolves to.")] = "A"
+    hosted_zone_id: Annotated[HostedZoneId, Meta(description="The ID of the hosted zone of the record.")]
+    name: Annotated[Hostname, Meta(description="The DNS name that clients resolve.")]
+    record_type: Annotated[RecordType, Meta(description="The type of the DNS record.")] = "A"
     value: Annotated[
         str | None,
         Meta(
-            description="This node's address, or for a CNAME its name; else the address of `device`, "
-            "or of the comm path of highest priority.",
+            description="This node's IP address, or its DNS name for a CNAME record. Defaults to the address "
+            "of `device` if that is set, and otherwise to the address of the highest-priority comm path.",
             examples=["10.0.3.4"],
         ),
     ] = None
     device: Annotated[
-        str | None, Meta(description="The device whose first address is the value.", min_length=1)
+        str | None,
+        Meta(description="The network device whose first address becomes the record's value.", min_length=1),
     ] = None
     ttl_ms: Annotated[
         int,
-        Meta(description="How long resolvers keep the answer, in whole seconds.", ge=1_000, le=86_400_000),
+        Meta(
+            description="How long resolvers may cache the record, in whole seconds.", ge=1_000, le=86_400_000
+        ),
     ] = 30_000
     adopt: Annotated[
-        bool, Meta(description="Take over a record that no cluster owns; else it is left alone.")
+        bool,
+        Meta(description="Take over an existing record that no cluster owns. Otherwise, the restore fails."),
     ] = False
     in_sync_within_ms: Annotated[
         int,
         Meta(
-            description="How long a restore waits for all of Route 53's servers; the rest of it may take two "
-            "minutes more, and all must be done within `limits.restore`.",
+            description="How long a restore waits for the change to reach all Route 53 servers. The rest of "
+            "the restore can take up to two minutes, and the total must fit within `timeouts.restore`.",
             ge=0,
             le=180_000,
         ),
     ] = 60_000
     role_arn: Annotated[
-        RoleArn | None, Meta(description="A role to call as, where the zone is another account's.")
+        RoleArn | None, Meta(description="The IAM role to assume if the zone belongs to another account.")
     ] = None
 
     def __post_init__(self) -> None:
-        """Refuse a value that doesn't suit the type."""
+        """Reject a fractional TTL, and a `value` that is missing, invalid or combined with `device`."""
         if self.ttl_ms % 1_000:
-            raise BadParameter("ttl", "write whole seconds: DNS has no smaller unit")
+            raise BadParameter("ttl", "must be a whole number of seconds")
         if self.value is not None and self.device is not None:
-            raise BadParameter("device", "write either `value` or `device`")
+            raise BadParameter("device", "set either `value` or `device`, not both")
         if self.record_type == "CNAME" and self.value is None:
-            raise BadParameter("value", "missing; a CNAME needs the name that it points to, for each node")
+            raise BadParameter("value", "missing; a CNAME record needs a target name for each node")
         if self.value is not None and canonical(self.record_type, self.value) is None:
             wanted = (
-                f"an IPv{VERSIONS[self.record_type]} address" if self.record_type in VERSIONS else "a name"
+                f"an IPv{VERSIONS[self.record_type]} address"
+                if self.record_type in VERSIONS
+                else "a DNS name"
             )
-            raise BadParameter("value", f"{self.value!r} isn't {wanted}, which {self.record_type} needs")
+            raise BadParameter(
+                "value", f"{self.value!r} is not {wanted}, which the record type {self.record_type} requires"
+            )
 
     @property
     def ttl_s(self) -> int:
-        """As Route 53 counts it."""
+        """Return the record's TTL in seconds, the unit that Route 53 uses."""
         return self.ttl_ms // 1_000
 
 
 def canonical(record_type: RecordType, value: str) -> str | None:
-    """The one spelling of a record's value, to compare by; None if it is no such value."""
+    """Normalize a record value for comparison. Return None if the value is invalid for the record type."""
     if record_type == "CNAME":
         name = value.lower().rstrip(".")
         return name if name and not any(character.isspace() for character in name) else None
@@ -99,19 +107,23 @@ def canonical(record_type: RecordType, value: str) -> str | None:
 
 
 class NoValue(Exception):
-    """This node has nothing to put into the record."""
+    """Raised if this node has no address that can be used as the value of the DNS record."""
 
 
 async def own_value(parameters: Route53Parameters, tools: Tools) -> str:
-    """What the record holds while this node owns it; raises NoValue."""
+    """Return the value that the DNS record must have while this node is active.
+
+    This is `value` if set, otherwise the first suitable address of `device` or of the node's comm paths.
+    Raises NoRecordValueError if there is no such address.
+    """
     kind = parameters.record_type
     if parameters.value is not None:
         value = canonical(kind, parameters.value)
         assert value is not None, parameters.value
         return value
     if parameters.device is None:
-        source = f"{tools.node}'s comm paths have"
-        found = [ip_address(each) for each in tools.site.nodes.get(tools.node, ())]
+        source = f"the comm paths of {tools.node} have"
+        found = [ip_address(text) for text in tools.site.nodes.get(tools.node, ())]
     else:
         source = f"device {parameters.device} has"
         found = await _device_addresses(parameters.device, tools)
@@ -122,15 +134,18 @@ async def own_value(parameters: Route53Parameters, tools: Tools) -> str:
 
 
 async def _device_addresses(device: str, tools: Tools) -> list[IPv4Address | IPv6Address]:
-    """The device's own addresses of global scope, as ip(8) lists them; raises NoValue."""
+    """Return the global addresses of a network device, except secondary, temporary and deprecated ones.
+
+    Raises NoRecordValueError if ip(8) fails.
+    """
     try:
         links = json.loads(await tools.run("ip", "-json", "address", "show", "dev", device))
     except CommandFailed as error:
-        raise NoValue(f"device {device}: {error}") from error
-    passing = ("secondary", "temporary", "deprecated")
+        raise NoValue(f"cannot list the addresses of device {device}: {error}") from error
+    excluded = ("secondary", "temporary", "deprecated")
     return [
-        ip_address(each["local"])
+        ip_address(entry["local"])
         for link in links
-        for each in link.get("addr_info", ())
-        if each.get("scope") == "global" and not any(each.get(flag) for flag in passing)
+        for entry in link.get("addr_info", ())
+        if entry.get("scope") == "global" and not any(entry.get(flag) for flag in excluded)
     ]

@@ -1,4 +1,4 @@
-"""What `kage check` says about a record's surroundings, each with what fixes it."""
+"""Checks that `kage check` runs on a Route 53 record and its hosted zone. Each finding includes a remedy."""
 
 from __future__ import annotations
 
@@ -11,30 +11,35 @@ from recovery_kits.route53.records import Owner, Reading
 
 
 def zone_findings(zone: Mapping[str, Any], parameters: Route53Parameters) -> list[Finding]:
-    """Whether the zone (as GetHostedZone tells of it) can hold the record."""
+    """Check that the record's name is in the hosted zone, and that it is not a CNAME at the zone apex.
+
+    `zone` is the HostedZone object of a GetHostedZone response.
+    """
     name, apex = parameters.name, zone["Name"].rstrip(".").lower()
     if name != apex and not name.endswith(f".{apex}"):
-        problem = f"{name} isn't in the zone {parameters.hosted_zone_id}, which is {apex}"
-        return [Finding(problem, f"correct hosted_zone_id, or write a name that ends in .{apex}")]
+        problem = f"{name} is not in the hosted zone {parameters.hosted_zone_id} ({apex})"
+        return [Finding(problem, f"correct hosted_zone_id, or use a name that ends in .{apex}")]
     if name == apex and parameters.record_type == "CNAME":
         return [
-            Finding(f"{name} is the zone itself, and can't be a CNAME", "use A or AAAA, or a name below it")
+            Finding(
+                f"{name} is the zone apex and cannot be a CNAME", "use an A or AAAA record, or a subdomain"
+            )
         ]
     return []
 
 
 def record_findings(reading: Reading, parameters: Route53Parameters, me: Owner) -> list[Finding]:
-    """Whether the record may be written: whose it is, and what else stands at its name."""
+    """Check that this resource may claim the record, and that its name has no CNAME conflict."""
     name, kind = parameters.name, parameters.record_type
     findings = []
-    if objection := reading.objection(me, adopt=parameters.adopt):
-        problem, remedy = objection
-        findings.append(Finding(f"{name} {kind} can't be written: {problem}", remedy))
-    clashing = reading.other_types if kind == "CNAME" else reading.other_types & {"CNAME"}
-    if clashing:
+    if blocker := reading.objection(me, adopt=parameters.adopt):
+        problem, remedy = blocker
+        findings.append(Finding(f"cannot write the {kind} record {name}: {problem}", remedy))
+    conflicting = reading.other_types if kind == "CNAME" else reading.other_types & {"CNAME"}
+    if conflicting:
         problem = (
-            f"{name} has other records already ({', '.join(sorted(clashing))}): no {kind} record can exist "
-            "beside them"
+            f"{name} already has other records ({', '.join(sorted(conflicting))}), which cannot coexist with "
+            f"a record of type {kind}"
         )
-        findings.append(Finding(problem, "delete those, or choose another name"))
+        findings.append(Finding(problem, "delete those records, or choose another name"))
     return findings

@@ -1,8 +1,8 @@
-"""Targets as DescribeTargetHealth tells of them: who is registered, and what the load balancer thinks of it.
+"""Parsing of the registration and health of targets in a DescribeTargetHealth response.
 
-The first is this kit's work, the second is not: a load balancer that finds a target unhealthy tells of the
-application or of the way to it. The application has checks of its own, and from a load balancer's way to one
-node nothing follows for the other. So no opinion of it ever fails a check.
+The kit is responsible for registration only, so the load balancer's health status never fails a quick check.
+An unhealthy target indicates a problem in the application, which has its own checks, or in the network path
+to one node, which says nothing about the paths to the other nodes.
 
 Source: the ELB API reference, version 2015-12-01, "TargetHealth".
 """
@@ -19,46 +19,49 @@ _WELL = frozenset({"initial", "healthy"})
 
 @dataclass(frozen=True)
 class GroupTarget:
-    """One target of a group."""
+    """One target of a target group, with its health status as reported by the load balancer."""
 
     id: str
-    state: str  # "healthy", …; see the source
-    reason: str = ""  # "Target.FailedHealthChecks", …; none where it is healthy
+    state: str  # The TargetHealth state, such as "healthy" or "draining".
+    reason: str = ""  # A reason code such as "Target.FailedHealthChecks"; empty for a healthy target.
     description: str = ""
 
     @property
     def registered(self) -> bool:
-        """Whether new connections may be sent to it."""
+        """Return whether the target is registered in the group and is not draining."""
         return self.state != "draining" and self.reason != "Target.NotRegistered"
 
     @property
     def doubt(self) -> str | None:
-        """Why the load balancer may send it nothing though it is registered; None where it does."""
+        """Return a warning if the load balancer may withhold traffic from this target, otherwise None."""
         if self.state in _WELL or self.reason == "Target.HealthCheckDisabled":
             return None
-        said = ", ".join(filter(None, (self.reason, self.description)))
-        return f"the load balancer finds {self.id} {self.state}: {said or 'it gives no reason'}"
+        details = ", ".join(filter(None, (self.reason, self.description)))
+        return f"the load balancer reports that {self.id} is {self.state}: {details or 'no reason given'}"
 
 
 def read_targets(answer: Mapping[str, Any], port: int) -> dict[str, GroupTarget]:
-    """The targets with that port of a DescribeTargetHealth answer, by id: others are another service's."""
+    """Parse the targets that use `port` from a DescribeTargetHealth response, keyed by ID.
+
+    Targets on other ports belong to other services and are ignored.
+    """
     described = answer["TargetHealthDescriptions"]
-    targets = (_read_target(each) for each in described if each["Target"].get("Port") == port)
+    targets = (_read_target(entry) for entry in described if entry["Target"].get("Port") == port)
     return {target.id: target for target in targets}
 
 
 def why_not(targets: Mapping[str, GroupTarget], own: str, others: Collection[str]) -> str | None:
-    """What is wrong unless of the cluster's targets just `own` is registered."""
-    wrong = [
-        f"{other} is registered beside {own}"
+    """Return None if `own` is registered and none of `others` is, otherwise describe the mismatch."""
+    problems = [
+        f"{other} is registered, but only {own} should be"
         for other in others
         if other in targets and targets[other].registered
     ]
     if own not in targets:
-        wrong.insert(0, f"{own} isn't registered")
+        problems.insert(0, f"{own} is not registered")
     elif not targets[own].registered:
-        wrong.insert(0, f"{own} is {targets[own].state}: {targets[own].reason}")
-    return ", ".join(wrong) or None
+        problems.insert(0, f"{own} is {targets[own].state}: {targets[own].reason}")
+    return ", ".join(problems) or None
 
 
 def _read_target(described: Mapping[str, Any]) -> GroupTarget:
@@ -72,5 +75,5 @@ def _read_target(described: Mapping[str, Any]) -> GroupTarget:
 
 
 def _plain(target: str) -> str:
-    """IPv6 addresses have many spellings."""
+    """Normalize a target ID for comparison, because an IPv6 address has several textual forms."""
     return str(ip_address(target)) if ":" in target else target

@@ -1,13 +1,14 @@
-"""Target groups of load balancers, in which this node's target is the only one of the cluster's.
+"""Recovery kit that makes the active node the cluster's only registered target in ELB target groups.
 
-Its invariants:
-- all groups are changed in parallel, and one that fails doesn't hide behind another that worked;
-- only the targets of the parameters are touched, and of those only the ones with the parameters' port;
-- who is registered is this kit's work, whether the load balancer finds it healthy isn't: health.py;
-- every change goes out by this node's authority. ELB has no compare-and-set, so a former owner's change may
-  land after this node's: `reassert` writes again without looking first;
-- `remove` needs no network: whatever deregistering comes to, it is over after REMOVE_LIMIT_S, and the next
-  owner deregisters this node's target as well.
+Invariants:
+- All groups are updated in parallel, and success in one group does not mask a failure in another.
+- Only the configured targets are changed, and only on the configured port.
+- The kit is responsible for registration, not for the load balancer's health status; see health.py.
+- A change is sent only while this node has authority over the hierarchy.
+- ELB has no compare-and-swap, so a delayed change from the previous owner can overwrite this node's.
+  `reassert` therefore writes again without reading first.
+- `remove` needs no network. It gives up deregistering after REMOVE_TIMEOUT_S and succeeds regardless, because
+  the next owner also deregisters this node's target.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ from recovery_kits.contract import Check, Finding, Kit, KitError, Permission, To
 from recovery_kits.target_group.health import GroupTarget, read_targets, why_not
 from recovery_kits.target_group.validation import GroupAdvice
 
-REMOVE_LIMIT_S = 1.0  # for deregistering at remove
-SERVICE = "elasticloadbalancing"  # what IAM calls it
+REMOVE_LIMIT_S = 1.0  # The timeout for deregistering this node's target in `remove`.
+SERVICE = "elasticloadbalancing"  # The service prefix of ELB actions in IAM policies.
 GroupArn = Annotated[
     str,
     Meta(
@@ -47,58 +48,60 @@ InstanceId = Annotated[str, Meta(pattern=r"^i-[0-9a-f]{8,17}\Z", examples=["i-01
 
 @dataclass(frozen=True, kw_only=True)
 class TargetGroupParameters:
-    """[hierarchy.….resource.…] with kit = "target-group"."""
+    """Parameters of a resource with `kit = "target-group"`."""
 
     target_groups: Annotated[
         tuple[GroupArn, ...], Meta(description="The ARNs of the target groups.", min_length=1)
     ]
-    port: Annotated[int, Meta(description="The port that clients are sent to.", ge=1, le=65_535)]
+    port: Annotated[int, Meta(description="The port on which the targets receive traffic.", ge=1, le=65_535)]
     instances: Annotated[
         tuple[InstanceId, ...],
-        Meta(description="The instances of all nodes, where the groups' target type is instance."),
+        Meta(description="The instance IDs of all nodes, for groups with the target type instance."),
     ] = ()
     addresses: Annotated[
         tuple[IPv4Address | IPv6Address, ...],
         Meta(
-            description="An address of each node that stays with it, where the target type is ip; this or "
-            "`instances`."
+            description="One fixed IP address of each node, for groups with the target type ip. Set either "
+            "this or `instances`."
         ),
     ] = ()
     deregister_on_remove: Annotated[
         bool,
         Meta(
-            description="Whether a node that stops the resource deregisters its own target; it tries for 1 s."
+            description="Deregister the node's own target when the resource stops. The attempt times out "
+            "after 1 s."
         ),
     ] = True
 
     def __post_init__(self) -> None:
-        """Refuse what is named twice, and anything but one kind of target."""
+        """Require exactly one of `instances` and `addresses`, and reject duplicate list entries."""
         if self.instances and self.addresses:
-            raise BadParameter("addresses", "delete it: instances names the targets already")
+            raise BadParameter("addresses", "cannot be combined with instances; remove one of them")
         if not self.targets:
-            raise BadParameter("instances", "missing; write the nodes' instance ids, or addresses")
+            raise BadParameter("instances", "missing; list the nodes' instance IDs, or set addresses instead")
         for key in ("target_groups", "instances", "addresses"):
-            named = getattr(self, key)
-            for each in named:
-                if named.count(each) > 1:
-                    raise BadParameter(key, f"{each} is listed twice: delete one")
+            values = getattr(self, key)
+            for value in values:
+                if values.count(value) > 1:
+                    raise BadParameter(key, f"{value} is listed twice; remove the duplicate")
 
     @property
     def targets(self) -> tuple[str, ...]:
-        """The ids of all nodes' targets."""
+        """Return the target IDs of all nodes: either their instance IDs or their IP addresses."""
         return self.instances or tuple(map(str, self.addresses))
 
 
 class TargetGroupKit(Kit[TargetGroupParameters]):
-    """The target of the active node, e.g. i-0123 port 443, in any number of groups."""
+    """Recovery kit that registers the active node in ELB target groups and deregisters the other nodes."""
 
     kind = "target-group"
     brings, looks_at = (), ("network devices",)
     aws_services = ("elbv2",)
     reasserts = True
-    summary = "the active node as the only target of load balancers"
+    summary = "registration of the active node in load balancer target groups"
     Parameters: ClassVar[type[Any]] = TargetGroupParameters
-    default_check_interval_ms = 30_000  # at most two Describe calls a minute for each group
+    # This limits the quick checks to two Describe calls per minute and group.
+    default_check_interval_ms = 30_000
 
     def __init__(self, parameters: TargetGroupParameters, tools: Tools) -> None:
         super().__init__(parameters, tools)
@@ -106,14 +109,14 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
 
     @classmethod
     def touches(cls, parameters: TargetGroupParameters) -> tuple[Thing, ...]:
-        """Who is registered in each group for the port."""
+        """Return the objects that this resource manages: each group's targets on the configured port."""
         port, groups = parameters.port, parameters.target_groups
         return tuple(Thing(f"targets with port {port} of {group}") for group in groups)
 
     @classmethod
     def permissions(cls, parameters: TargetGroupParameters) -> tuple[Permission, ...]:
-        """Change who is registered in these groups; see them, their load balancers, and the instances."""
-        see = ["DescribeLoadBalancers", "DescribeTargetGroups", "DescribeTargetHealth"]
+        """Return the IAM permissions to register and deregister targets, and to validate the groups."""
+        describe_actions = ["DescribeLoadBalancers", "DescribeTargetGroups", "DescribeTargetHealth"]
         return (
             Permission(
                 why="MoveTargets",
@@ -124,24 +127,25 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
                 why="SeeTargets",
                 actions=(
                     *(("ec2:DescribeInstances",) if parameters.instances else ()),
-                    *(f"{SERVICE}:{action}" for action in see),
+                    *(f"{SERVICE}:{action}" for action in describe_actions),
                 ),
             ),
         )
 
     async def restore(self) -> None:
-        """Register this node's target in every group, deregister the others', and read back that it is so.
+        """Register this node in every group, deregister the other nodes, and verify the result.
 
-        Raises KitError naming each group that isn't, and why; Unanswered where nobody could tell, and where
-        this node may not act any more; NotShownYet where AWS accepted it.
+        Raises KitError with the reason for each group that failed. Raises Unanswered if the outcome is
+        unknown or this node has lost its authority over the hierarchy, and NotShownYet if AWS accepted the
+        changes but does not show them yet.
         """
         own = await self._own("restore")
         results = await asyncio.gather(*(self._take(group, own) for group in self.parameters.target_groups))
-        if failures := [each for each in results if each]:
+        if failures := [error for error in results if error]:
             raise worst(self, "restore", failures)
 
     async def remove(self) -> None:
-        """Deregister this node's target, if so wished and as far as that can be had at once."""
+        """Try once to deregister this node's target if `deregister_on_remove` is set. Only log a failure."""
         if not self.parameters.deregister_on_remove:
             return
         groups = self.parameters.target_groups
@@ -153,19 +157,20 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
         except KitError as error:
             failures = (error.reason,)
         except TimeoutError:
-            failures = (f"no answer within {REMOVE_LIMIT_S:g} s",)
-        for why in filter(None, failures):
-            self.tools.log(f"may stay registered until another node takes over: {why}")
+            failures = (f"no response within {REMOVE_LIMIT_S:g} s",)
+        for reason in filter(None, failures):
+            self.tools.log(f"this node's target may stay registered until another node takes over: {reason}")
 
     async def recover(self) -> None:
-        """Say again who is to be registered."""
+        """Repeat `restore` to correct the registrations, without deregistering this node's target first."""
         await self.restore()
 
     async def quick_check(self) -> Check:
-        """One DescribeTargetHealth for each group.
+        """Check the registrations with one DescribeTargetHealth call per group.
 
-        FAILED: this node's target isn't registered in a group, or another node's is. UNKNOWN: AWS didn't
-        answer, or the load balancer doesn't find the target healthy: an alarm, which moves nothing.
+        The result is FAILED if this node's target is not registered in a group, or if another node's target
+        is. It is UNKNOWN if AWS does not respond or the load balancer reports the target as unhealthy, which
+        raises an alarm but causes no failover.
         """
         try:
             own = await self._own("quick-check")
@@ -176,54 +181,66 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
         return errors.worst(checks)
 
     async def validate(self) -> list[Finding]:
-        """Whether groups and instances exist, belong together, and a load balancer uses the groups here."""
+        """Check that the groups and instances exist and match, and that a load balancer serves this zone."""
         try:
             await self._own("validate")
             identity = await self.tools.aws.identity()
-            advice = GroupAdvice(self.tools.aws, identity.availability_zone)
-            return await advice.findings(self.parameters.target_groups, self.parameters.instances)
+            validator = GroupAdvice(self.tools.aws, identity.availability_zone)
+            return await validator.findings(self.parameters.target_groups, self.parameters.instances)
         except KitError as error:
-            step = getattr(error.__cause__, "step", "name an instance or address of every node")
+            remedy = getattr(error.__cause__, "step", "list an instance ID or an address for every node")
             certain = not isinstance(error, Unanswered)
-            return [Finding(error.reason, step or "try again when AWS answers", certain=certain)]
+            return [Finding(error.reason, remedy or "try again when AWS responds", certain=certain)]
         except AwsError as error:
             return [errors.finding(error, "`target_groups`")]
 
     async def _own(self, action: str) -> str:
-        """The id of this node's target; raises KitError, Unanswered when IMDS doesn't tell."""
-        named = self.parameters.targets
+        """Return the configured target ID (instance ID or IP address) that belongs to this node.
+
+        Raises KitError unless exactly one target matches, and Unanswered if the instance metadata service is
+        unavailable.
+        """
+        targets = self.parameters.targets
         if self.parameters.addresses:
-            held = {each.address for links in psutil.net_if_addrs().values() for each in links}
-            mine = [each for each in named if each in held]
-            if len(mine) != 1:
-                has = " and ".join(mine) or "none"
-                raise self.error(action, f"of the addresses {', '.join(named)} this node has {has}")
-            return mine[0]
+            local = {entry.address for entries in psutil.net_if_addrs().values() for entry in entries}
+            matches = [target for target in targets if target in local]
+            if len(matches) != 1:
+                found = " and ".join(matches) or "none"
+                raise self.error(
+                    action,
+                    f"this node must have exactly one of the addresses {', '.join(targets)}, but has {found}",
+                )
+            return matches[0]
         try:
             own = (await self.tools.aws.identity()).instance_id
         except AwsError as error:
-            raise self.unanswered(action, f"it is unknown which instance this is: {error}") from error
-        if own not in named:
-            raise self.error(action, f"this is {own}, which isn't among the instances {', '.join(named)}")
+            raise self.unanswered(action, f"cannot determine this node's instance ID: {error}") from error
+        if own not in targets:
+            raise self.error(
+                action, f"this node's instance {own} is not listed in instances ({', '.join(targets)})"
+            )
         return own
 
     def _others(self, own: str) -> Sequence[str]:
-        return [each for each in self.parameters.targets if each != own]
+        return [target for target in self.parameters.targets if target != own]
 
     async def _take(self, group: str, own: str) -> KitError | None:
-        """Make it so in one group; returns the error, for the other groups' changes go on."""
+        """Make `own` the cluster's only registered target in one group, and verify the result.
 
-        async def wrong() -> str | None:
+        Return the error instead of raising it, so that the other groups can proceed.
+        """
+
+        async def find_mismatch() -> str | None:
             return why_not(await self._describe(group), own, self._others(own))
 
         try:
-            await self._settling[group].settle("restore", lambda: self._change(group, own), wrong)
+            await self._settling[group].settle("restore", lambda: self._change(group, own), find_mismatch)
         except KitError as error:
             return type(error)(self.tools.tag, "restore", f"{_name(group)}: {error.reason}")
         return None
 
     async def _leave(self, group: str, own: str) -> AwsError | None:
-        """Deregister this node's target; returns the error, for the other groups' changes go on."""
+        """Deregister this node from one group. Return any error, so that the other groups can proceed."""
         try:
             await self._call("deregister_targets", group, own)
         except AwsError as error:
@@ -231,8 +248,12 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
         return None
 
     async def _change(self, group: str, own: str) -> None:
-        """Register, then deregister: what got no answer keeps nothing else from being tried."""
-        unanswered: AwsError | None = None
+        """Register this node's target in one group, then deregister the targets of the other nodes.
+
+        A transient error does not stop the remaining calls, and is raised after them. Any other error is
+        raised immediately.
+        """
+        transient_error: AwsError | None = None
         for target in (own, *self._others(own)):
             operation = "register_targets" if target == own else "deregister_targets"
             try:
@@ -240,19 +261,23 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
             except AwsError as error:
                 if not error.passing:
                     raise
-                unanswered = error
-        if unanswered:
-            raise unanswered
+                transient_error = error
+        if transient_error:
+            raise transient_error
 
     async def _call(self, operation: str, group: str, target: str) -> None:
-        """Send one change of one target: a terminated instance among several would spoil them all."""
-        wish = [{"Id": target, "Port": self.parameters.port}]
+        """Register or deregister a single target.
+
+        Targets are not batched, because one terminated instance would make AWS reject the entire request.
+        """
+        targets = [{"Id": target, "Port": self.parameters.port}]
         try:
             await self.tools.aws.call(
-                "elbv2", operation, authority=self.tools.authority, TargetGroupArn=group, Targets=wish
+                "elbv2", operation, authority=self.tools.authority, TargetGroupArn=group, Targets=targets
             )
         except AwsError as error:
-            if (operation, error.code) != ("deregister_targets", "InvalidTarget"):  # there is none: as wished
+            # A target that does not exist needs no deregistration.
+            if (operation, error.code) != ("deregister_targets", "InvalidTarget"):
                 raise
 
     async def _check(self, group: str, own: str) -> Check:
@@ -261,17 +286,20 @@ class TargetGroupKit(Kit[TargetGroupParameters]):
         except AwsError as error:
             health = Check.failed if error.kind is AwsFault.NOT_FOUND else Check.unknown
             return health(f"{_name(group)}: {error}")
-        if why := why_not(targets, own, self._others(own)):
-            return self._settling[group].check(f"{_name(group)}: {why}")
-        doubt = targets[own].doubt
-        return Check.unknown(f"{_name(group)}: {doubt}") if doubt else Check.ok()
+        if mismatch := why_not(targets, own, self._others(own)):
+            return self._settling[group].check(f"{_name(group)}: {mismatch}")
+        warning = targets[own].doubt
+        return Check.unknown(f"{_name(group)}: {warning}") if warning else Check.ok()
 
     async def _describe(self, group: str) -> dict[str, GroupTarget]:
-        """All that are registered: asking for a terminated instance by name would be refused."""
-        answer = await self.tools.aws.call("elbv2", "describe_target_health", TargetGroupArn=group)
-        return read_targets(answer, self.parameters.port)
+        """Fetch the group's targets on the configured port, keyed by ID.
+
+        The request names no targets, because AWS would reject it if one of them were a terminated instance.
+        """
+        response = await self.tools.aws.call("elbv2", "describe_target_health", TargetGroupArn=group)
+        return read_targets(response, self.parameters.port)
 
 
 def _name(group: str) -> str:
-    """The group's name, of its ARN."""
+    """Extract the name of a target group from its ARN."""
     return group.split("/")[1]

@@ -1,4 +1,4 @@
-"""What `kage check` says about target groups and their surroundings, each with what fixes it."""
+"""Checks that `kage check` runs on target groups, their load balancers and the nodes' instances."""
 
 from __future__ import annotations
 
@@ -12,13 +12,16 @@ from recovery_kits.contract import Aws, Finding
 
 @dataclass(frozen=True)
 class GroupAdvice:
-    """Looks at groups as a node of this zone would use them."""
+    """Validator that checks whether target groups can send traffic to a node in the given zone."""
 
     aws: Aws
     zone: str
 
     async def findings(self, groups: Sequence[str], instances: Sequence[str]) -> list[Finding]:
-        """What is wrong with the groups, and with the instances as their targets; raises AwsError."""
+        """Check the existence, target type and load balancers of each group, and the VPC of each instance.
+
+        Raises AwsError if an AWS call fails.
+        """
         findings: list[Finding] = []
         vpcs: set[str] = set()
         for arn in groups:
@@ -26,8 +29,8 @@ class GroupAdvice:
             if group is None:
                 findings.append(
                     Finding(
-                        f"target group {arn} doesn't exist",
-                        "correct target_groups; `aws elbv2 describe-target-groups` lists what there is",
+                        f"target group {arn} does not exist",
+                        "correct target_groups; `aws elbv2 describe-target-groups` lists the existing groups",
                     )
                 )
                 continue
@@ -40,45 +43,49 @@ class GroupAdvice:
 
     async def _group(self, arn: str) -> Mapping[str, Any] | None:
         try:
-            answer = await self.aws.call("elbv2", "describe_target_groups", TargetGroupArns=[arn])
+            response = await self.aws.call("elbv2", "describe_target_groups", TargetGroupArns=[arn])
         except AwsError as error:
             if error.kind is not AwsFault.NOT_FOUND:
                 raise
             return None
-        found: Mapping[str, Any] = answer["TargetGroups"][0]
+        found: Mapping[str, Any] = response["TargetGroups"][0]
         return found
 
     async def _balancer_findings(self, group: Mapping[str, Any]) -> list[Finding]:
-        """Whether load balancers use the group, and reach this zone."""
+        """Check that a load balancer uses the group, and that all such balancers serve this zone."""
         name, balancers = group["TargetGroupName"], group.get("LoadBalancerArns", [])
         if not balancers:
-            return [Finding(f"no load balancer uses {name}", "forward a listener to it")]
-        answer = await self.aws.call("elbv2", "describe_load_balancers", LoadBalancerArns=list(balancers))
+            problem = f"no load balancer uses the target group {name}"
+            return [Finding(problem, "configure a listener that forwards to this target group")]
+        response = await self.aws.call("elbv2", "describe_load_balancers", LoadBalancerArns=list(balancers))
         return [
             Finding(
-                f"{each['LoadBalancerName']} isn't enabled in {self.zone}: it sends no traffic to this node",
-                f"aws elbv2 set-subnets --load-balancer-arn {each['LoadBalancerArn']} --subnets … "
-                f"(those it has, and one of {self.zone})",
+                f"load balancer {balancer['LoadBalancerName']} is not enabled in {self.zone}, so it sends no "
+                "traffic to this node",
+                f"aws elbv2 set-subnets --load-balancer-arn {balancer['LoadBalancerArn']} --subnets … "
+                f"(its current subnets, plus one in {self.zone})",
             )
-            for each in answer["LoadBalancers"]
-            if self.zone not in {zone["ZoneName"] for zone in each["AvailabilityZones"]}
+            for balancer in response["LoadBalancers"]
+            if self.zone not in {zone["ZoneName"] for zone in balancer["AvailabilityZones"]}
         ]
 
     async def _instance_findings(self, instance: str, vpcs: set[str]) -> list[Finding]:
         try:
-            answer = await self.aws.ec2("describe_instances", InstanceIds=[instance])
+            response = await self.aws.ec2("describe_instances", InstanceIds=[instance])
         except AwsError as error:
             if error.kind is not AwsFault.NOT_FOUND:
                 raise
-            answer = {"Reservations": []}
-        if not answer["Reservations"]:  # which is EC2's own answer for one that was terminated long ago
-            return [Finding(f"{instance} doesn't exist in this region", "correct instances")]
-        vpc = answer["Reservations"][0]["Instances"][0].get("VpcId", "")
-        if strange := sorted(vpcs - {vpc}):
+            response = {"Reservations": []}
+        # EC2 also returns an empty list for an instance that was terminated long ago.
+        if not response["Reservations"]:
+            return [Finding(f"{instance} does not exist in this region", "correct `instances`")]
+        vpc = response["Reservations"][0]["Instances"][0].get("VpcId", "")
+        if other_vpcs := sorted(vpcs - {vpc}):
             problem = (
-                f"{instance} is in {vpc or 'no VPC'}, but there are target groups of {', '.join(strange)}"
+                f"{instance} is in {vpc or 'no VPC'}, but some target groups are in {', '.join(other_vpcs)}"
             )
-            return [Finding(problem, "use target groups of the nodes' VPC, or addresses of target type ip")]
+            remedy = "use target groups in the nodes' VPC, or use `addresses` with the target type ip"
+            return [Finding(problem, remedy)]
         return []
 
 
@@ -87,8 +94,8 @@ def _type_finding(group: Mapping[str, Any], wanted: str) -> list[Finding]:
     if found == wanted:
         return []
     remedies = {
-        "instance": "name the nodes in `instances`",
-        "ip": "name the nodes in `addresses`",
+        "instance": "list the nodes in `instances`",
+        "ip": "list the nodes in `addresses`",
     }
     remedy = remedies.get(found, "use a target group whose target type is instance or ip")
-    return [Finding(f"{group['TargetGroupName']}'s target type is {found}, not {wanted}", remedy)]
+    return [Finding(f"the target type of {group['TargetGroupName']} is {found}, not {wanted}", remedy)]

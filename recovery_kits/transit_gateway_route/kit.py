@@ -1,12 +1,12 @@
-"""Transit gateway routes that lead a destination to the VPC of the node that runs the hierarchy.
+"""Recovery kit that points transit gateway routes at the VPC attachment of the active node.
 
-Its invariants:
-- all tables are changed in parallel, and one that fails doesn't hide behind another that worked;
-- a change that nobody answered is settled by reading back, not by its error;
-- every change goes out by this node's authority: without it nothing is sent;
-- EC2 has no compare-and-set, so a former owner's change may land after this node's: `reassert` (which is
-  `restore`) doesn't look first but writes again, then reads back;
-- `remove` calls nothing: the route belongs to whoever takes it next, and AWS may be out of reach.
+Invariants:
+- All route tables are updated in parallel, and success in one table does not mask a failure in another.
+- If a change gets no response, its outcome is determined by reading the route back.
+- A change is sent only while this node has authority over the hierarchy.
+- EC2 has no compare-and-swap, so a delayed change from the previous owner can overwrite this node's route.
+  `reassert`, which calls `restore`, therefore writes unconditionally and then reads back.
+- `remove` makes no AWS call, because the next owner replaces the route and AWS may be unreachable.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from recovery_kits.transit_gateway_route.validation import findings
 
 
 class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
-    """Static routes to one destination, e.g. 10.1.0.10/32, in any number of tables."""
+    """Recovery kit that manages the static route to one destination in transit gateway route tables."""
 
     kind = "transit-gateway-route"
     brings, looks_at = (), ()
     aws_services = ("ec2",)
     reasserts = True
-    summary = "transit gateway routes that lead a destination to this node's VPC"
+    summary = "transit gateway routes that direct a destination to the active node's VPC"
     Parameters: ClassVar[type[Any]] = TransitGatewayRouteParameters
     default_check_interval_ms = 30_000
 
@@ -42,23 +42,30 @@ class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
 
     @classmethod
     def touches(cls, parameters: TransitGatewayRouteParameters) -> tuple[Thing, ...]:
-        """The route in each table."""
+        """Return the routes that this resource manages, one per transit gateway route table."""
         tables = parameters.route_tables
         return tuple(Thing(f"route to {parameters.destination} in {table}") for table in tables)
 
     @classmethod
     def permissions(cls, parameters: TransitGatewayRouteParameters) -> Sequence[Permission]:
-        """See and change these tables' routes, or assume the role that may; see where this node is."""
+        """Return the IAM permissions to read and change the routes, and to look up this node's VPC.
+
+        If `role_arn` is set, that role accesses the transit gateway, and the node's role needs to assume it
+        instead.
+        """
         arn = "arn:{partition}:ec2:{region}:{account}:transit-gateway-"
-        tables = tuple(f"{arn}route-table/{each}" for each in parameters.route_tables)
-        here = ("ec2:DescribeInstances", "ec2:DescribeSubnets")
+        tables = tuple(f"{arn}route-table/{table}" for table in parameters.route_tables)
+        node_actions = ("ec2:DescribeInstances", "ec2:DescribeSubnets")
         if parameters.role_arn:
             return (
-                Permission(why="SeeThisNode", actions=here),
+                Permission(why="SeeThisNode", actions=node_actions),
                 Permission(why="AssumeRole", actions=("sts:AssumeRole",), resources=(parameters.role_arn,)),
             )
-        attachments = dict.fromkeys(f"{arn}attachment/{each}" for each in parameters.attachments)
-        gateway = ("ec2:DescribeTransitGatewayRouteTables", "ec2:DescribeTransitGatewayVpcAttachments")
+        attachments = dict.fromkeys(f"{arn}attachment/{attachment}" for attachment in parameters.attachments)
+        gateway_actions = (
+            "ec2:DescribeTransitGatewayRouteTables",
+            "ec2:DescribeTransitGatewayVpcAttachments",
+        )
         return (
             Permission(
                 why="MoveTransitRoutes",
@@ -66,14 +73,15 @@ class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
                 resources=(*tables, *attachments),
             ),
             Permission(why="SeeTransitRoutes", actions=("ec2:SearchTransitGatewayRoutes",), resources=tables),
-            Permission(why="SeeTransitGateway", actions=(*here, *gateway)),
+            Permission(why="SeeTransitGateway", actions=(*node_actions, *gateway_actions)),
         )
 
     async def restore(self) -> None:
-        """Create or replace the route in every table, and read back that all lead to this node's VPC.
+        """Create or replace the route in every table, then verify that all of them point at this node's VPC.
 
-        Raises KitError naming each table that doesn't, and why; Unanswered where nobody could tell, and
-        where this node may not act any more; NotShownYet where AWS accepted it.
+        Raises KitError with the reason for each table that failed. Raises Unanswered if the outcome is
+        unknown or this node has lost its authority over the hierarchy, and NotShownYet if AWS accepted the
+        changes but does not show them yet.
         """
         tables = self.parameters.route_tables
         outcomes = await asyncio.gather(*map(self._lead, tables), return_exceptions=True)
@@ -87,15 +95,18 @@ class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
             raise worst(self, "restore", failures)
 
     async def remove(self) -> None:
-        """Nothing: the route is left to the next owner."""
+        """Do nothing, because the next owner replaces the routes."""
 
     async def quick_check(self) -> Check:
-        """One SearchTransitGatewayRoutes for each table; UNKNOWN where nobody answers, or it is pending."""
+        """Check the route with one SearchTransitGatewayRoutes call per table.
+
+        The result is UNKNOWN if EC2 does not respond or a route is still pending.
+        """
         checks = await asyncio.gather(*(self._check(table) for table in self.parameters.route_tables))
         return errors.worst(checks)
 
     async def validate(self) -> list[Finding]:
-        """Whether tables and attachments exist and belong together, and lead to where this node is."""
+        """Check that the tables and attachments exist and match, and that they can reach this node."""
         try:
             found = await findings(self.tools.aws, self.parameters)
             if not found:
@@ -105,39 +116,43 @@ class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
         return found
 
     async def _lead(self, table: str) -> None:
-        """Lead one table's route here; raises KitError."""
+        """Point one table's route at this node's VPC attachment and verify it, or raise KitError."""
         attachment, route = self.parameters.attachment_of[table], None
 
-        async def wrong() -> str | None:
+        async def find_mismatch() -> str | None:
             nonlocal route
             route = await self._look(table)
-            why = why_not(route, attachment)
-            if why and route == Route((attachment,), "blackhole"):
-                raise self.error("restore", why)  # it leads here already, and waiting doesn't fix it
-            return why
+            mismatch = why_not(route, attachment)
+            if mismatch and route == Route((attachment,), "blackhole"):
+                # The route already has the correct attachment, so waiting cannot fix the blackhole.
+                raise self.error("restore", mismatch)
+            return mismatch
 
         try:
-            await self._settling[table].settle("restore", lambda: self._point(table), wrong)
+            await self._settling[table].settle("restore", lambda: self._point(table), find_mismatch)
         except NotShownYet:
             raise
         except KitError as error:
-            if route == Route((attachment,), "pending"):  # refused because AWS is at an earlier try still
-                raise self.unanswered("restore", f"is pending; {error.reason}") from error
+            # AWS rejected the change because it is still applying an earlier attempt.
+            if route == Route((attachment,), "pending"):
+                raise self.unanswered("restore", f"an earlier change is pending; {error.reason}") from error
             raise
 
     async def _point(self, table: str) -> None:
-        """Replace the table's route, or create it where there is none yet; raises AwsError."""
+        """Replace the route in one table, or create it if it does not exist. Raises AwsError on failure."""
         try:
             await self._change("replace_transit_gateway_route", table)
         except AwsError as error:
+            # AWS does not document the error for a missing route, so try to create it after either kind.
             if error.kind not in (AwsFault.NOT_FOUND, AwsFault.REFUSED):
-                raise  # else perhaps for want of a route: AWS doesn't document how it says so
+                raise
         else:
             return
         try:
             await self._change("create_transit_gateway_route", table)
         except AwsError as error:
-            if error.code != "RouteAlreadyExists":  # made by another meanwhile, or by our lost try
+            # The route exists if another node created it, or if an attempt whose response was lost did.
+            if error.code != "RouteAlreadyExists":
                 raise
             await self._change("replace_transit_gateway_route", table)
 
@@ -157,15 +172,15 @@ class TransitGatewayRouteKit(Kit[TransitGatewayRouteParameters]):
         except AwsError as error:
             certain = error.kind is AwsFault.NOT_FOUND
             return (Check.failed if certain else Check.unknown)(f"{table}: {error}")
-        why = why_not(route, self.parameters.attachment_of[table])
-        if why is None:
+        mismatch = why_not(route, self.parameters.attachment_of[table])
+        if mismatch is None:
             return Check.ok()
         if route is not None and route.state == "pending":
-            return Check.unknown(f"{table} {why}")
-        return self._settling[table].check(f"{table} {why}")
+            return Check.unknown(f"{table} {mismatch}")
+        return self._settling[table].check(f"{table} {mismatch}")
 
     async def _look(self, table: str) -> Route | None:
-        """The table's route; raises AwsError."""
+        """Fetch the table's static route to the destination, or None. Raises AwsError if the call fails."""
         query = search(table, self.parameters.destination)
         role = self.parameters.role_arn
         return read_route(await self.tools.aws.ec2("search_transit_gateway_routes", role=role, **query))

@@ -1,4 +1,4 @@
-"""What the TOML says of transit gateway routes."""
+"""Configuration parameters of the `transit-gateway-route` kit."""
 
 from __future__ import annotations
 
@@ -20,42 +20,48 @@ AttachmentId = Annotated[
 
 @dataclass(frozen=True, kw_only=True)
 class TransitGatewayRouteParameters:
-    """[hierarchy.….resource.…] with kit = "transit-gateway-route"."""
+    """Parameters of a resource with `kit = "transit-gateway-route"`."""
 
     destination: Annotated[
         IPv4Network | IPv6Network,
-        Meta(description="What clients beyond the transit gateway connect to.", examples=["10.1.0.10/32"]),
+        Meta(
+            description="The address or network that clients connect to through the transit gateway.",
+            examples=["10.1.0.10/32"],
+        ),
     ]
     route_tables: Annotated[
         tuple[TableId, ...],
-        Meta(description="Every transit gateway route table that is to lead there.", min_length=1),
+        Meta(
+            description="All transit gateway route tables that need a route to the destination.", min_length=1
+        ),
     ]
     attachments: Annotated[
         tuple[AttachmentId, ...],
         Meta(
-            description="The attachment of this node's VPC: one for all tables, or one for each in their "
-            "order where they are several transit gateways'.",
+            description="The transit gateway attachment of this node's VPC. List one for all tables, or one "
+            "per table in the same order if the tables belong to different transit gateways.",
             min_length=1,
         ),
     ]
     role_arn: Annotated[
         RoleArn | None,
-        Meta(description="The role to call as, where the transit gateway is another account's."),
+        Meta(description="The IAM role to assume if the transit gateway belongs to another account."),
     ] = None
 
     def __post_init__(self) -> None:
-        """Refuse a table named twice, and attachments that don't match the tables."""
+        """Reject duplicate route tables, and require either a single attachment or one per table."""
         for table in self.route_tables:
             if self.route_tables.count(table) > 1:
-                raise BadParameter("route_tables", f"{table} is listed twice: delete one")
+                raise BadParameter("route_tables", f"{table} is listed twice; remove the duplicate")
         if len(self.attachments) not in (1, len(self.route_tables)):
             raise BadParameter(
-                "attachments", f"list one, or {len(self.route_tables)}: one for each of route_tables"
+                "attachments",
+                f"list one attachment for all route_tables, or one per table ({len(self.route_tables)})",
             )
 
     @property
     def attachment_of(self) -> Mapping[str, str]:
-        """Where each table's route leads while this node owns it."""
+        """Map each route table to the attachment that its route must use while this node is active."""
         attachments = self.attachments
         if len(attachments) == 1:
             attachments *= len(self.route_tables)

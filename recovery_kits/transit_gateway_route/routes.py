@@ -1,4 +1,4 @@
-"""One table's route to one destination, as EC2 lists it."""
+"""Request and response handling for looking up one static route with SearchTransitGatewayRoutes."""
 
 from __future__ import annotations
 
@@ -13,38 +13,38 @@ GONE = frozenset({"deleting", "deleted"})
 
 @dataclass(frozen=True)
 class Route:
-    """A static route."""
+    """A static route in a transit gateway route table."""
 
-    attachments: tuple[str, ...]  # one; none where it drops the packets
-    state: str  # "active", "blackhole", or "pending": AWS is at it still
+    attachments: tuple[str, ...]  # One attachment ID, or none for a route that was created as a blackhole.
+    state: str  # "active", "blackhole", or "pending" while AWS is applying a change.
 
 
 def why_not(route: Route | None, attachment: str) -> str | None:
-    """What is wrong unless the route leads to `attachment`."""
+    """Describe the problem with `route`, or return None if it is active and points at `attachment`."""
     if route is None:
         return "has no static route to the destination"
     if route.attachments and route.attachments != (attachment,):
-        return f"leads to {', '.join(route.attachments)}"
+        return f"points at {', '.join(route.attachments)} instead of {attachment}"
     if route.state == "blackhole":
         return (
-            f"is a blackhole: {attachment} doesn't exist any more"
+            f"has a blackhole route: {attachment} no longer exists"
             if route.attachments
-            else "drops the packets (a blackhole)"
+            else "has a blackhole route, which drops the packets"
         )
-    return None if route.state == "active" else f"is {route.state}"
+    return None if route.state == "active" else f"has a route in state {route.state}"
 
 
 def search(table: str, destination: Network) -> dict[str, Any]:
-    """What to ask SearchTransitGatewayRoutes, which takes one table."""
+    """Return the SearchTransitGatewayRoutes arguments that find the static route to `destination`."""
     wanted = {"route-search.exact-match": str(destination), "type": "static"}
     filters = [{"Name": name, "Values": [value]} for name, value in wanted.items()]
     return {"TransitGatewayRouteTableId": table, "Filters": filters}
 
 
 def read_route(answer: Mapping[str, Any]) -> Route | None:
-    """The route in the answer; None if there is none."""
-    for each in answer.get("Routes", ()):
-        if each["State"] not in GONE:
-            leads_to = each.get("TransitGatewayAttachments", ())
-            return Route(tuple(one["TransitGatewayAttachmentId"] for one in leads_to), each["State"])
+    """Return the first route in a SearchTransitGatewayRoutes response that is not being deleted, or None."""
+    for entry in answer.get("Routes", ()):
+        if entry["State"] not in GONE:
+            targets = entry.get("TransitGatewayAttachments", ())
+            return Route(tuple(target["TransitGatewayAttachmentId"] for target in targets), entry["State"])
     return None

@@ -1,4 +1,4 @@
-"""What `kage check` says about a transit gateway's side, each with what fixes it."""
+"""Checks that `kage check` runs on transit gateway route tables and VPC attachments."""
 
 from __future__ import annotations
 
@@ -10,75 +10,81 @@ from recovery_kits.transit_gateway_route.parameters import TransitGatewayRoutePa
 
 
 async def findings(aws: Aws, parameters: TransitGatewayRouteParameters) -> list[Finding]:
-    """Whether tables and attachments exist and belong together, and the node is behind them.
+    """Check that each table and its attachment exist on one gateway and can reach this node.
 
-    Raises AwsError.
+    Raises AwsError if an EC2 call fails.
     """
-    role, named = parameters.role_arn, parameters.attachment_of
-    tables = await _tables(aws, named.keys(), role)
-    attachments = await _attachments(aws, set(named.values()), role)
+    role, attachment_of = parameters.role_arn, parameters.attachment_of
+    tables = await _tables(aws, attachment_of.keys(), role)
+    attachments = await _attachments(aws, set(attachment_of.values()), role)
     found = [
         Finding(
-            f"transit gateway route table {table} doesn't exist in this region",
-            "correct route_tables; `aws ec2 describe-transit-gateway-route-tables` lists what there is",
+            f"transit gateway route table {table} does not exist in this region",
+            "correct route_tables; `aws ec2 describe-transit-gateway-route-tables` lists the existing tables",
         )
-        for table in named
+        for table in attachment_of
         if table not in tables
     ]
-    for table, attachment in named.items():
+    for table, attachment in attachment_of.items():
         if table in tables and attachment in attachments:
-            theirs, ours = tables[table], attachments[attachment]["TransitGatewayId"]
-            if theirs != ours:
-                problem = f"{table} belongs to {theirs}, but {attachment} to {ours}"
+            table_gateway, attachment_gateway = tables[table], attachments[attachment]["TransitGatewayId"]
+            if table_gateway != attachment_gateway:
+                problem = (
+                    f"{table} belongs to {table_gateway}, but {attachment} belongs to {attachment_gateway}"
+                )
                 found.append(Finding(problem, "list one attachment for each table, in the same order"))
-    for attachment in sorted(set(named.values())):
+    for attachment in sorted(set(attachment_of.values())):
         if attachment in attachments:
             found += await _place_findings(aws, attachments[attachment])
         else:
-            problem = f"VPC attachment {attachment} doesn't exist in this region"
-            step = (
-                "correct attachments; `aws ec2 describe-transit-gateway-vpc-attachments` lists what there is"
+            problem = f"VPC attachment {attachment} does not exist in this region"
+            remedy = (
+                "correct attachments; `aws ec2 describe-transit-gateway-vpc-attachments` lists the existing "
+                "attachments"
             )
-            found.append(Finding(problem, step))
+            found.append(Finding(problem, remedy))
     return found
 
 
 async def _tables(aws: Aws, ids: Collection[str], role: str | None) -> dict[str, str]:
-    """Each of the tables that exists, and its transit gateway."""
-    named = [{"Name": "transit-gateway-route-table-id", "Values": sorted(ids)}]
-    answer = await aws.ec2("describe_transit_gateway_route_tables", role=role, Filters=named)
-    listed = answer["TransitGatewayRouteTables"]
-    return {each["TransitGatewayRouteTableId"]: each["TransitGatewayId"] for each in listed}
+    """Map each of the route table `ids` that exists to the ID of its transit gateway."""
+    filters = [{"Name": "transit-gateway-route-table-id", "Values": sorted(ids)}]
+    response = await aws.ec2("describe_transit_gateway_route_tables", role=role, Filters=filters)
+    listed = response["TransitGatewayRouteTables"]
+    return {table["TransitGatewayRouteTableId"]: table["TransitGatewayId"] for table in listed}
 
 
 async def _attachments(aws: Aws, ids: Collection[str], role: str | None) -> dict[str, dict[str, Any]]:
-    """Each of the attachments that exists, as EC2 describes it."""
-    named = [{"Name": "transit-gateway-attachment-id", "Values": sorted(ids)}]
-    answer = await aws.ec2("describe_transit_gateway_vpc_attachments", role=role, Filters=named)
-    return {each["TransitGatewayAttachmentId"]: each for each in answer["TransitGatewayVpcAttachments"]}
+    """Map each of the VPC attachment `ids` that exists to its EC2 description."""
+    filters = [{"Name": "transit-gateway-attachment-id", "Values": sorted(ids)}]
+    response = await aws.ec2("describe_transit_gateway_vpc_attachments", role=role, Filters=filters)
+    return {entry["TransitGatewayAttachmentId"]: entry for entry in response["TransitGatewayVpcAttachments"]}
 
 
 async def _place_findings(aws: Aws, attachment: Mapping[str, Any]) -> list[Finding]:
-    """Whether packets that leave the transit gateway here reach this node: its VPC, its zone."""
+    """Check that the attachment is available, is in this node's VPC, and has a subnet in this node's zone."""
     name, state = attachment["TransitGatewayAttachmentId"], attachment["State"]
     if state != "available":
         return [
-            Finding(f"{name} is {state}", "accept it in the transit gateway's account, or create it again")
+            Finding(
+                f"attachment {name} is not available: its state is {state}",
+                "accept the attachment in the transit gateway's account, or create it again",
+            )
         ]
     identity = await aws.identity()
-    answer = await aws.ec2("describe_instances", InstanceIds=[identity.instance_id])
-    vpc = answer["Reservations"][0]["Instances"][0]["VpcId"]
+    response = await aws.ec2("describe_instances", InstanceIds=[identity.instance_id])
+    vpc = response["Reservations"][0]["Instances"][0]["VpcId"]
     if attachment["VpcId"] != vpc:
-        problem = f"{name} leads to {attachment['VpcId']}, but this node is in {vpc}"
-        return [Finding(problem, "give each node the attachment of its own VPC")]
+        problem = f"{name} is an attachment of {attachment['VpcId']}, but this node is in {vpc}"
+        return [Finding(problem, "configure each node with the attachment of its own VPC")]
     subnets = await aws.ec2("describe_subnets", SubnetIds=list(attachment["SubnetIds"]))
-    zones = {each["AvailabilityZone"] for each in subnets["Subnets"]}
+    zones = {subnet["AvailabilityZone"] for subnet in subnets["Subnets"]}
     if identity.availability_zone in zones:
         return []
     return [
         Finding(
-            f"{name} has no subnet in {identity.availability_zone}, where this node is: "
-            "its answers don't reach the transit gateway",
+            f"{name} has no subnet in this node's zone {identity.availability_zone}, "
+            "so the node's replies cannot reach the transit gateway",
             "aws ec2 modify-transit-gateway-vpc-attachment "
             f"--transit-gateway-attachment-id {name} --add-subnet-ids subnet-…",
         )
