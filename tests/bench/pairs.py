@@ -95,7 +95,7 @@ class Pair(ClusterLab):
         self.vpc.run("ip", "link", "set", "lan", "up")
 
     def start(self, *nodes: str) -> None:
-        """Boot the nodes, connect them to the client's network, and start the address probe and the cluster
+        """Boot the nodes, attach them to the client's network, and start the always-on engine and the cluster
         manager.
         """
         self.boot(*nodes)

@@ -1,4 +1,4 @@
-"""Fixtures of the mirror kit's tests."""
+"""Fixtures for the tests of the mirror kit."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from tests.kits.mirror.nbd_servers import Place
 
 @pytest.fixture
 def place(tmp_path: Path, real_run: Runner) -> Iterator[Place]:
-    """Where nbd-servers run."""
+    """Provide a directory with a disk image for real NBD disk servers, and stop the servers after the
+    test.
+    """
     place = Place(tmp_path, real_run)
     try:
         yield place

@@ -1,4 +1,6 @@
-"""Disk images with a filesystem's superblock, before and after a conversion."""
+"""Disk images with an ext4 or xfs superblock, before and after their in-place conversion into a mirror
+leg.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,7 @@ from recovery_kits.mirror.convert.layout import MIB, Layout
 from tests.kits.mirror.legs import DiskLeg
 
 FILESYSTEM_BYTES = 3 * MIB
-HEADER_BYTES = MIB  # the data offset of a DiskLeg
+HEADER_BYTES = MIB  # The data offset of a `DiskLeg`.
 
 
 def filesystem_image(kind: str, size_bytes: int = FILESYSTEM_BYTES, *, clean: bool = True) -> bytes:
@@ -17,13 +19,14 @@ def filesystem_image(kind: str, size_bytes: int = FILESYSTEM_BYTES, *, clean: bo
     image = bytearray(random.Random(kind).randbytes(FILESYSTEM_BYTES))
     if kind == "xfs":
         struct.pack_into(">4sIQQ", image, 0, b"XFSB", 4096, size_bytes // 4096, 0)
-        struct.pack_into(">Q", image, 48, 5)  # an internal log
+        struct.pack_into(">Q", image, 48, 5)  # Mark the log as internal.
     else:
         image[1024:2048] = bytes(1024)
         struct.pack_into("<I", image, 1024 + 4, size_bytes // 4096)
-        struct.pack_into("<I", image, 1024 + 24, 2)  # blocks of 4096 bytes
+        struct.pack_into("<I", image, 1024 + 24, 2)  # Set a block size of 4096 bytes.
         struct.pack_into("<HH", image, 1024 + 56, 0xEF53, 1)
-        struct.pack_into("<I", image, 1024 + 96, 0 if clean else 4)  # the journal needs recovery
+        # Flag 4 means that the journal needs recovery.
+        struct.pack_into("<I", image, 1024 + 96, 0 if clean else 4)
     return bytes(image)
 
 
@@ -34,11 +37,11 @@ def layout_of(kind: str) -> Layout:
 
 
 def first_leg(size_bytes: int = FILESYSTEM_BYTES) -> DiskLeg:
-    """Return the header that mdadm writes during a conversion."""
+    """Return the md metadata that mdadm writes when a disk is converted into a mirror leg."""
     return DiskLeg(size_sectors=size_bytes // 512)
 
 
 def converted_image(kind: str, header: bytes | None = None, filesystem: bytes | None = None) -> bytes:
-    """Return a converted disk, built independently of the conversion's writes."""
+    """Return the image of a converted disk, built without the product's conversion code."""
     filesystem = filesystem or filesystem_image(kind)
     return layout_of(kind).with_label(filesystem) + (header or first_leg().image()) + filesystem[:MIB]

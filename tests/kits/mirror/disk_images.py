@@ -1,4 +1,4 @@
-"""Disk contents for the mirror tests, and a helper that inspects them."""
+"""Sample disk contents for the mirror tests, and a helper that classifies them with `inspect_disk`."""
 
 from __future__ import annotations
 

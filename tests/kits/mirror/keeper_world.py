@@ -1,4 +1,6 @@
-"""One keeper of a leg, against a link, an array and a note that only remember."""
+"""Test harness that runs one `LegController` against a fake NBD link, md array and record of unsent
+writes.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +48,7 @@ STEP_MS = 200
 
 
 class FakeSession(Image):
-    """A session that reads an image, and takes no write where it is `full`."""
+    """A fake NBD session that reads from a disk image. If `full` is set, every write fails with a timeout."""
 
     description = "sync "
 
@@ -71,13 +73,14 @@ class FakeSession(Image):
 
 
 class FakeUnsent:
-    """An `Unsent` that remembers what was noted."""
+    """An in-memory fake of `UnsentWrites`, which tracks async writes that a target may lack. It logs each
+    update.
+    """
 
     def __init__(self, nodes: dict[str, Chunks | None]) -> None:
-        self.nodes = nodes  # -> what the relay's record says; None: nothing tells
-        self.told: LagReport | None = LagReport(
-            at_ms=1 << 40, lag_bytes=0, lag_ms=0
-        )  # everything has been sent
+        self.nodes = nodes  # Maps each node to its unsent chunks, or to None if they are unknown.
+        # By default, the relay reports that it has sent everything.
+        self.told: LagReport | None = LagReport(at_ms=1 << 40, lag_bytes=0, lag_ms=0)
         self.notes: list[str] = []
 
     def __contains__(self, node: str) -> bool:
@@ -107,7 +110,10 @@ class FakeUnsent:
 
 
 class World:
-    """One keeper, its link and its array in one; `done` is what was done to them."""
+    """A `LegController` under test. This object acts as both the controller's NBD link and its md array.
+
+    `actions` lists the operations that the controller has performed on the link and the array.
+    """
 
     def __init__(
         self, monkeypatch: pytest.MonkeyPatch, place: MirrorSpec = PLACE, unsent: FakeUnsent | None = None
@@ -120,10 +126,12 @@ class World:
         self.voters.open.set()
         self.copies = AgreedCopies(self.voters, self.said.append, self.said.clear)
         self.waiting, self.answered, self.busy_ms = 0, 0, 0
-        self.disk_ms: int | None = 1  # what this node's disk takes for an answer
-        self.leg: dict[str, Any] | None = {"slot": 1}  # md's, None: not in the array
-        self.image: bytes | None = None  # behind a new connection; None: nobody answers
-        self.size_bytes = 1 << 30  # of the disk behind it
+        self.disk_ms: int | None = 1  # The latency of the source's own disk.
+        # The leg's state in md, or None if the leg is not in the array.
+        self.leg: dict[str, Any] | None = {"slot": 1}
+        # The target's disk as a new connection sees it, or None if connections are refused.
+        self.image: bytes | None = None
+        self.size_bytes = 1 << 30  # The size of the target's disk.
         self.peer_sector_bytes: int | None = 512
         self.own = DiskLeg(number=0, device=DEVICES[0])
         self.index: int | None = 0
@@ -131,9 +139,9 @@ class World:
         self.preferred_address = self.address
         self.cut = asyncio.Event()
         self.fail_hangs = self.deaf = self.full = False
-        self.unshared = 0  # how often the leg's bitmap still lacks something
+        self.unshared = 0  # The number of times that writing the leg's bitmap will still fail.
         self.queue = CopyQueue()
-        self.chunks: Chunks | None = None  # that were re-added last
+        self.chunks: Chunks | None = None  # The chunks that were passed to the most recent `re_add`.
         hands = Hands(
             place=place,
             array=self,  # type: ignore[arg-type]
@@ -230,19 +238,23 @@ class World:
         return replace(RUNNING, members=(member("sdx"), *others))
 
     async def live(self, steps: int) -> None:
-        """As the source does: look, decide, say."""
+        """Run `steps` iterations of the source's loop: poll the leg, step the controller, update the in-sync
+        set.
+        """
         for _ in range(steps):
             self.now = Instant(self.now + STEP_MS)
             self.keeper.look(self.state())
             await self.keeper.step()
             self.copies.whole({"db-01", "db-02"} if self.keeper.whole else {"db-01"})
             for _ in range(10):
-                await asyncio.sleep(0)  # whoever tells the voters has its turn
+                await asyncio.sleep(0)  # Let the task that reports to the voters run.
 
 
 @asynccontextmanager
 async def healthy(world: World) -> AsyncIterator[None]:
-    """In sync, and counted."""
+    """Report to the voters during the block, starting with a leg that is in sync and in the agreed in-sync
+    set.
+    """
     async with telling(world.copies):
         await world.live(3)
         assert world.copies.counted("db-02") is Usable.YES

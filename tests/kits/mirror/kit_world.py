@@ -1,4 +1,4 @@
-"""The environment and array states for the tests of the mirror kit."""
+"""Test harness that runs a `MirrorKit` against a fake md array, and sample array states."""
 
 from __future__ import annotations
 
@@ -57,7 +57,10 @@ RUNNING = ArrayState(
 
 
 class World:
-    """A kit, and what happens to its array, its server, its links and the voters, in `done`."""
+    """A `MirrorKit` under test. This object acts as the kit's md array.
+
+    `actions` lists, in order, the kit's operations on the array, the disk server, the links and the voters.
+    """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, folder: Path) -> None:
         self.done: list[str] = []
@@ -115,7 +118,7 @@ class World:
 
 
 class Voice:
-    """What the kit says to voters, and to its own agent."""
+    """A fake `Replicas` interface that records each update of the in-sync set in the `World`."""
 
     def __init__(self, world: World) -> None:
         self._world = world

@@ -1,4 +1,4 @@
-"""Legs made by hand: the bytes that md would have on a disk."""
+"""Builders for the on-disk md metadata (superblock and write-intent bitmap) of a mirror leg."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FAULTY, SPARE = 0xFFFE, 0xFFFF
 
 @dataclass(kw_only=True)
 class DiskLeg:
-    """A leg's first MiB, by its fields; `image` is what a disk would hold."""
+    """The metadata fields in the first MiB of an md leg. `image()` serializes them in md's on-disk format."""
 
     array: UUID = ARRAY
     device: UUID = DEVICES[1]
@@ -42,21 +42,22 @@ class DiskLeg:
     dirty: Iterable[int] = ()
 
     def superblock(self) -> bytearray:
-        """The superblock's 4 KiB, with its checksum."""
+        """Return the 4 KiB md superblock, including its checksum."""
         block = bytearray(4096)
         struct.pack_into("<III4x16s32s", block, 0, 0xA92B4EFC, 1, self.features, self.array.bytes, self.name)
         struct.pack_into("<Q", block, 64, self.created)
         struct.pack_into("<IIQIIi", block, 72, self.level, 0, self.size_sectors, 0, self.raid_disks, 8)
         struct.pack_into("<QQQQ", block, 128, 2048, self.size_sectors + 8, 8, self.recovery_offset)
         struct.pack_into("<I4x16sB", block, 160, self.number, self.device.bytes, self.device_flags)
-        struct.pack_into("<Hi", block, 186, 8, 8 + self.bitmap_space // 512)  # the bad block log
+        # These fields locate the bad block log.
+        struct.pack_into("<Hi", block, 186, 8, 8 + self.bitmap_space // 512)
         struct.pack_into("<QQQII", block, 192, 1_800_000_000, self.events, 0, 0, len(self.roles))
         struct.pack_into(f"<{len(self.roles)}H", block, 256, *self.roles)
         struct.pack_into("<I", block, 216, superblock_checksum(bytes(block), len(self.roles)))
         return block
 
     def bitmap(self) -> bytearray:
-        """The bitmap's header and bits."""
+        """Return the write-intent bitmap: its header, followed by one bit per chunk."""
         size = self.bitmap_size_sectors if self.bitmap_size_sectors is not None else self.size_sectors
         uuid = self.bitmap_uuid or self.array
         head = struct.pack("<II16s", 0x6D746962, 4, uuid.bytes)
@@ -68,7 +69,7 @@ class DiskLeg:
         return bytearray(head.ljust(256, b"\0")) + bits
 
     def image(self) -> bytes:
-        """What a disk has up to where the data begins."""
+        """Return the disk's content from offset 0 to the start of the data area."""
         image = bytearray(MIB)
         image[4096:8192] = self.superblock()
         bitmap = self.bitmap()
@@ -77,14 +78,18 @@ class DiskLeg:
 
 
 class Image:
-    """A `Read` of bytes, which keeps count of what was asked for."""
+    """An in-memory implementation of the `Read` callable for block devices. It counts the bytes that were
+    read.
+    """
 
     def __init__(self, content: bytes) -> None:
         self._content = content
         self.bytes_read = 0
 
     async def __call__(self, offset: int, length: int) -> bytes:
-        """As a device would: short at the end."""
+        """Read a range that is aligned to 4 KiB. As on a real device, a read past the end returns fewer
+        bytes.
+        """
         assert offset % 4096 == 0, offset
         assert length % 4096 == 0, length
         piece = self._content[offset : offset + length]

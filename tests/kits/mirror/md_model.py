@@ -1,7 +1,8 @@
-"""A slow twin of md: what disks hold after writes, splits, crashes, torn updates, and disks that change.
+"""An executable model of md RAID 1, covering writes, splits, crashes, torn updates and disk replacements.
 
-It follows drivers/md/md.c and md-bitmap.c in what matters to `union`: when bits are set and cleared, when
-event counters move, what is on a disk at a crash. A chunk's content is the number of its last write.
+The model follows Linux's drivers/md/md.c and md-bitmap.c in the aspects that `chunks_to_resync` depends on:
+when dirty bits are set and cleared, when event counters change, and which state is on disk at a crash. The
+content of a chunk is represented by the sequence number of its last write.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ LEGS = 2
 
 @dataclass(eq=False)
 class Disk:
-    """What one disk holds."""
+    """The data and md metadata on one modelled disk."""
 
     device: int
     data: list[int] = field(default_factory=lambda: [0] * CHUNKS)
@@ -33,14 +34,14 @@ class Disk:
     roles: dict[int, int] = field(default_factory=dict)
     events: int = 0
     recovering: bool = False
-    guided: bool = False  # by the bitmap
-    checkpoint: int = 0  # the first chunk that the unfinished copy has not passed
+    guided: bool = False  # Whether the resync is bitmap-based instead of full.
+    checkpoint: int = 0  # The first chunk that the unfinished resync has not reached.
     bits: set[int] = field(default_factory=set)
     bitmap_events: int = 0
     cleared: int = 0
 
     def leg(self) -> Leg:
-        """As `read_leg` would tell it; the disk has been in an array."""
+        """Return the metadata as `read_leg` would parse it. The disk must have been a member of an array."""
         features = Feature.BITMAP
         features |= Feature.RECOVERY_OFFSET if self.recovering else Feature(0)
         features |= Feature.RECOVERY_BITMAP if self.recovering and self.guided else Feature(0)
@@ -78,18 +79,18 @@ class Disk:
 
 
 class Array:
-    """md running on one node: in memory, and on the disks that it reaches."""
+    """A modelled md array that runs on one node: its in-memory state and the disks that it can reach."""
 
     def __init__(self, disk: Disk, writes: Iterator[int]) -> None:
         self.members, self.copied_to, self._writes = [disk], list[Disk](), writes
         self.events, self.cleared, self.bits = disk.events, disk.cleared, set(disk.bits)
         self._clean, self._can_step_back = True, False
-        if disk.bitmap_events < disk.events:  # md: "forcing full recovery"
+        if disk.bitmap_events < disk.events:  # md logs "forcing full recovery" in this case.
             self.cleared, self.bits = self.events, set(range(CHUNKS))
 
     @property
     def degraded(self) -> bool:
-        """A leg is missing or being copied to."""
+        """Return whether a leg is missing or is being resynced."""
         return len(self.members) < LEGS
 
     @property
@@ -97,7 +98,10 @@ class Array:
         return self.members + self.copied_to
 
     def write(self, chunk: int, *, reaches: int | None = None) -> None:
-        """Bits, then data, which may reach only some disks before all stops."""
+        """Set the chunk's dirty bit on every disk, then write the data.
+
+        If `reaches` is given, the write is torn: the data reaches only that many disks.
+        """
         self._become(clean=False)
         self.bits.add(chunk)
         version = next(self._writes)
@@ -109,7 +113,7 @@ class Array:
             self.cleared = max(self.cleared, self.events)
 
     def idle(self, *, reaches: int | None = None) -> None:
-        """Nothing has been written for a while."""
+        """Mark the array as clean, as md does after a period without writes."""
         self._become(clean=True, reaches=reaches)
 
     def _become(self, *, clean: bool, reaches: int | None = None) -> None:
@@ -123,7 +127,9 @@ class Array:
         self._flush(reaches)
 
     def changed(self, reaches: int | None = None) -> None:
-        """A member came or went."""
+        """Advance the event counter and write the superblocks, as md does when a member is added or
+        removed.
+        """
         self.events, self._can_step_back = self.events + 1, False
         self._flush(reaches)
 
@@ -137,7 +143,9 @@ class Array:
             disk.recovering = disk in self.copied_to
 
     def tidy(self, *, bits: bool) -> None:
-        """The daemon writes `events_cleared`, and after it clears bits that all legs have."""
+        """Run md's bitmap daemon: write `events_cleared`, then clear the dirty bits if `bits` and not
+        degraded.
+        """
         for disk in self._disks:
             disk.cleared = self.cleared
         if bits and not self.degraded:
@@ -146,18 +154,20 @@ class Array:
                 disk.bits.clear()
 
     def lose(self, disk: Disk) -> None:
-        """A disk is failed; it isn't told."""
+        """Fail `disk` and remove it from the array, without updating its own metadata."""
         self.members = [member for member in self.members if member is not disk]
         self.copied_to = [target for target in self.copied_to if target is not disk]
         self.changed()
 
     def would_refuse(self, disk: Disk) -> bool:
-        """Md's own check of a re-add."""
+        """Return whether md's own check would reject a re-add of `disk`."""
         return disk.events < self.cleared
 
     def renew_bitmap(self) -> None:
-        """A new bitmap, all of it dirty: what older legs noted counts no more."""
-        self.changed()  # without one
+        """Replace the bitmap with a new one that is entirely dirty, which invalidates the bitmaps of absent
+        legs.
+        """
+        self.changed()  # Removing the old bitmap is an event of its own.
         self.changed()
         self.cleared, self.bits = self.events, set(range(CHUNKS))
         for disk in self._disks:
@@ -170,17 +180,20 @@ class Array:
             disk.bits.clear()
 
     def begin_copy(self, disk: Disk, *, guided: bool) -> None:
-        """Set up `disk` as a leg that is being copied to; guided: its bits are set already."""
+        """Add `disk` as the target of a resync. For a bitmap-based resync, the dirty bits must already be
+        set.
+        """
         [taken] = self.members
-        if not guided:  # mdadm takes the lowest that is free: see rejoin.py about four disks
+        # mdadm would use the lowest free number; rejoin.py describes the undetected case with four disks.
+        if not guided:
             disk.number = disk.device
         disk.slot, disk.guided = LEGS - 1 - (taken.slot or 0), guided
         disk.checkpoint, self.copied_to = 0, [disk]
         self.changed()
-        disk.bits = set(self.bits)  # md writes all of its bitmap to it
+        disk.bits = set(self.bits)  # md writes its entire bitmap to the new leg.
 
     def copy(self, chunks: set[int]) -> None:
-        """Copy these, and forget their bits as md does on the way."""
+        """Copy `chunks` to the target and clear their dirty bits, as md does during a resync."""
         [source], [target] = self.members, self.copied_to
         for chunk in chunks:
             target.data[chunk] = source.data[chunk]
@@ -189,11 +202,11 @@ class Array:
             disk.bits -= chunks
 
     def end_copy(self) -> None:
-        """The target is in sync."""
+        """Complete the resync, which makes the target an in-sync member."""
         self.members, self.copied_to = self.members + self.copied_to, []
         self.changed()
 
 
 def fresh_disks() -> Iterator[Disk]:
-    """Disks that nobody has used."""
+    """Return an endless sequence of blank disks, each with a new device id."""
     return (Disk(device) for device in itertools.count(1))

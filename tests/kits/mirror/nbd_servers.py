@@ -1,4 +1,4 @@
-"""NBD servers for tests: the real one on loopback, and one that says what it was told to say."""
+"""NBD servers for tests: the real disk server on loopback, and a scripted server that sends fixed bytes."""
 
 from __future__ import annotations
 
@@ -25,22 +25,25 @@ ACK, INFO, REFUSED_UNKNOWN = 1, 3, (1 << 31) + 6
 
 
 def answer(kind: int, data: bytes = b"", *, length: int | None = None) -> bytes:
-    """An answer to NBD_OPT_GO."""
+    """Build a reply to the NBD_OPT_GO option. `length` overrides the length field."""
     return struct.pack(">QIII", 0x3E889045565A9, 7, kind, len(data) if length is None else length) + data
 
 
 def export(size_bytes: int, flags: int = 0b1101) -> bytes:
-    """What describes the export among the answers."""
+    """Build the NBD_REP_INFO reply that states the size and flags of an export."""
     return answer(INFO, struct.pack(">HQH", 0, size_bytes, flags))
 
 
 @contextmanager
 def saying(script: bytes, *, then: Literal["close", "silence", "repeat"] = "close") -> Iterator[int]:
-    """The port of a server that says this to its one client, whatever it hears."""
+    """Run a server that sends `script` to a single client regardless of its requests, and yield the port.
+
+    Afterwards the server closes the connection, stays silent or repeats the script, as `then` specifies.
+    """
 
     def serve() -> None:
         client, _ = listener.accept()
-        with client, contextlib.suppress(OSError):  # the client may have enough of it, and be gone
+        with client, contextlib.suppress(OSError):  # The client may disconnect early.
             client.sendall(script)
             while then == "repeat":
                 time.sleep(0.1)
@@ -60,7 +63,10 @@ def saying(script: bytes, *, then: Literal["close", "silence", "repeat"] = "clos
 
 
 class Place:
-    """A directory with an image, and servers of it that end with the test."""
+    """A directory with a disk image, and a factory for real disk servers and relays that use it.
+
+    The `place` fixture stops the servers when the test ends.
+    """
 
     def __init__(self, directory: Path, run: Run) -> None:
         self.runtime, self.image, self._run = directory / "nbd", directory / "image", run
@@ -79,7 +85,7 @@ class Place:
         tls: bool = False,
         mode: str = "sync",
     ) -> Export:
-        """An export of the image to loopback."""
+        """Return the settings for exporting the image on the loopback interface."""
         return Export(
             name=name,
             device=str(device or self.image),
@@ -93,7 +99,7 @@ class Place:
     def server(
         self, export: Export, credentials: RelayCredentials | None = None, *, or_clear: bool = False
     ) -> Server:
-        """What an agent that has just started makes of the export."""
+        """Return a new `Server` object for `export`, as a newly started agent would create it."""
         self._servers.append(Server(export, self.runtime, self._run, credentials, or_clear=or_clear))
         return self._servers[-1]
 
@@ -103,10 +109,12 @@ class Place:
         bound: tuple[int, int] = (1 << 20, 5_000),
         only_tls: Callable[[], bool] = lambda: True,
     ) -> Relays:
-        """What starts relays with these."""
+        """Return a relay launcher that uses these credentials and this backlog bound (bytes,
+        milliseconds).
+        """
         return Relays(self.runtime, self._run, lambda: credentials, bound, only_tls=only_tls)
 
     async def end(self) -> None:
-        """Stop them all."""
+        """Stop all disk servers that this object has created."""
         for server in self._servers:
             await server.stop()

@@ -1,4 +1,4 @@
-"""The preconditions and results of `rebuild-bitmap`."""
+"""Tests for the preconditions and results of `kage mirror rebuild-bitmap`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.kits.mirror.kit_world import RUNNING
 
 
 class FakeMirror:
-    """The array and the source of a mirror that has chunks of 64 KiB."""
+    """A fake that acts as both the md array and the source role of a mirror with 64 KiB bitmap chunks."""
 
     def __init__(
         self, *, wanted_bytes: int = 4 * MIB, in_sync: bool = True, action: str = "idle", current: bool = True
@@ -44,13 +44,13 @@ class FakeMirror:
         self.renewals.append(chunk_bytes)
 
 
-def test_rebuild_replaces_the_bitmap_with_the_preferred_one() -> None:
+def test_rebuild_replaces_bitmap_using_preferred_chunk_size() -> None:
     mirror = FakeMirror()
     assert mirror.rebuild() == "the bitmap's chunks changed from 64 KiB to 4096 KiB"
     assert mirror.renewals == [4 * MIB]
 
 
-def test_rebuild_keeps_a_bitmap_that_has_the_preferred_size() -> None:
+def test_rebuild_keeps_bitmap_that_has_preferred_chunk_size() -> None:
     mirror = FakeMirror(wanted_bytes=64 * KIB)
     assert "nothing was changed" in mirror.rebuild()
     assert mirror.renewals == []

@@ -1,4 +1,4 @@
-"""Nodes come to a hierarchy and leave it while a target's real server has a client."""
+"""Tests for adding and removing a hierarchy's nodes while a target's real disk server has a client."""
 
 from __future__ import annotations
 
@@ -33,16 +33,19 @@ SOURCE, THIRD = "127.0.0.1", "127.0.0.3"
 
 
 class Standby:
-    """A node whose disk holds a copy; `tls` is the configuration's."""
+    """A standby node whose disk holds a replica. `tls` is the value of the kit's `tls` parameter."""
 
     def __init__(self, place: Place, run: Runner, tls: bool | None) -> None:
         self.place, self.leg, self._tls = place, place.export(), tls
         self._tools = tools(run, lambda _line: None)
-        place.server(self.leg)  # so that what the target starts ends with the test
+        # Register the export, so that the fixture stops the server that the target starts.
+        place.server(self.leg)
 
     def target(self, *peers: str) -> Target:
-        """Among nodes with these addresses: each configuration has a kit of its own."""
-        here = replace(
+        """Return a new `Target` whose peers have these addresses, as the agent creates one for each
+        configuration.
+        """
+        spec = replace(
             PLACE,
             tag=self.leg.name,
             disk=self.leg.device,
@@ -53,7 +56,7 @@ class Standby:
         )
         stopped: Any = SimpleNamespace(state=lambda: asyncio.sleep(0))
         return Target(
-            here,
+            spec,
             stopped,
             self._tools,
             look=lambda: asyncio.sleep(0, FoundDisk(DiskContent.LEG)),
@@ -63,19 +66,19 @@ class Standby:
 
     @asynccontextmanager
     async def among(self, *peers: str) -> AsyncIterator[None]:
-        """While it stands by for them."""
+        """Run the target role with these peer addresses for the duration of the block."""
         target = self.target(*peers)
-        duty = asyncio.create_task(target.stand_by())
+        task = asyncio.create_task(target.stand_by())
         try:
             await until(lambda: target.serving if peers else bool(target.why))
             yield
         finally:
-            duty.cancel()
+            task.cancel()
             with suppress(asyncio.CancelledError):
-                await duty
+                await task
 
     async def client(self, address: str) -> Session:
-        """One that comes from there."""
+        """Open an NBD session to the standby from the local `address`."""
         where = ("127.0.0.1", self.leg.port, self.leg.name)
         if not self._tls:
             return await negotiate(*where, limit_s=LIMIT_S, local=address)
@@ -92,7 +95,7 @@ async def is_served(session: Session) -> bool:
 
 
 @on_loop
-async def test_the_source_keeps_its_connection_while_another_node_comes_and_leaves(standby: Standby) -> None:
+async def test_source_connection_survives_adding_and_removing_another_peer(standby: Standby) -> None:
     async with standby.among(SOURCE):
         session = await standby.client(SOURCE)
     async with session:
@@ -105,7 +108,7 @@ async def test_the_source_keeps_its_connection_while_another_node_comes_and_leav
 
 
 @on_loop
-async def test_a_node_that_has_come_is_let_in_and_one_that_has_left_is_not(standby: Standby) -> None:
+async def test_server_accepts_added_peer_and_rejects_removed_peer(standby: Standby) -> None:
     async with standby.among(SOURCE):
         with pytest.raises(NbdError):
             await standby.client(THIRD)
@@ -116,7 +119,7 @@ async def test_a_node_that_has_come_is_let_in_and_one_that_has_left_is_not(stand
 
 
 @on_loop
-async def test_a_node_that_leaves_loses_the_connection_that_it_has(standby: Standby) -> None:
+async def test_removed_peer_is_disconnected(standby: Standby) -> None:
     async with standby.among(SOURCE, THIRD):
         session = await standby.client(THIRD)
     async with session, standby.among(SOURCE):
@@ -127,16 +130,16 @@ async def test_a_node_that_leaves_loses_the_connection_that_it_has(standby: Stan
 
 
 @on_loop
-async def test_the_last_other_node_loses_its_connection_too(standby: Standby) -> None:
+async def test_removing_last_peer_stops_all_server_processes(standby: Standby) -> None:
     async with standby.among(SOURCE):
         session = await standby.client(SOURCE)
     async with session, standby.among():
         assert await known(standby.place, standby.leg) == []
-        await standby.target().end()  # as a restore does first
+        await standby.target().end()  # This is the first step of a restore.
 
 
 @on_loop
-async def test_a_node_without_a_copy_any_more_serves_its_source_to_the_end_and_then_nobody(
+async def test_withdraw_serves_source_until_disconnect_then_stops_server(
     standby: Standby, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recovery_kits.mirror.target._LOOK_S", 0.02)
@@ -151,8 +154,10 @@ async def test_a_node_without_a_copy_any_more_serves_its_source_to_the_end_and_t
 
 
 @on_loop
-async def test_the_kernel_watches_whether_a_silent_source_still_lives(standby: Standby) -> None:
-    """Else the server of a node without a copy any more would wait for a dead one for ever."""
+async def test_server_enables_tcp_keepalive_on_client_connection(standby: Standby) -> None:
+    """Without TCP keepalive, the server of a node that was removed from the mirror would wait forever for a
+    dead source.
+    """
     show = ("ss", "--tcp", "--numeric", "--options", "state", "established", f"sport = :{standby.leg.port}")
     async with standby.among(SOURCE), await standby.client(SOURCE) as session:
         assert await is_served(session)
@@ -160,9 +165,7 @@ async def test_the_kernel_watches_whether_a_silent_source_still_lives(standby: S
 
 
 @on_loop
-async def test_a_node_that_leaves_before_it_has_proven_itself_takes_nobodys_place(
-    place: Place, real_run: Runner
-) -> None:
+async def test_peer_removed_during_handshake_does_not_displace_client(place: Place, real_run: Runner) -> None:
     standby = Standby(place, real_run, tls=True)
     late = dialling("127.0.0.1", standby.leg.port, standby.leg.name, LIMIT_S)
     async with standby.among(SOURCE, THIRD):
@@ -179,11 +182,12 @@ async def test_a_node_that_leaves_before_it_has_proven_itself_takes_nobodys_plac
 
 
 @on_loop
-async def test_a_server_that_can_not_be_told_who_has_left_gives_way_to_another(place: Place) -> None:
+async def test_server_is_replaced_if_peer_list_cannot_be_updated(place: Place) -> None:
     leg = place.export(peers=(SOURCE, THIRD))
     await place.server(leg).start()
     (old,) = await processes(place, leg)
-    (place.runtime / leg.name / "peers.new").mkdir()  # no such file can be written
+    # A directory in its place makes writing the peer list fail.
+    (place.runtime / leg.name / "peers.new").mkdir()
     await place.server(replace(leg, peers=(SOURCE,))).start()
     (new,) = await processes(place, leg)
     assert new.pid != old.pid

@@ -1,4 +1,4 @@
-"""The kit's other actions and commands during a conversion, and after an interrupted one."""
+"""Tests for the mirror kit's other actions and subcommands during or after an interrupted disk conversion."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> World:
 
 
 def stage(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the array run on the staging mapping."""
+    """Simulate an array that is running on the temporary device-mapper mapping of a conversion."""
 
     async def apply(_layout: None) -> None:
         if mapping.is_staged:
@@ -72,7 +72,7 @@ async def test_details_report_a_filesystem_and_then_its_conversion(
 
 
 @on_loop
-async def test_staging_array_is_not_taken_for_the_mirror(
+async def test_staging_array_is_not_mistaken_for_running_mirror(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stage(world, monkeypatch)

@@ -1,4 +1,4 @@
-"""Classification of a disk's content, and the guard of `wipe` that relies on it."""
+"""Tests for the classification of a disk's content, and for the guard of `kage mirror wipe` that uses it."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def test_disk_without_signature_is_classified_by_its_first_mib(
 
 @pytest.mark.parametrize("content", [bytes(MIB), RANDOM], ids=["zeros", "random"])
 @on_loop
-async def test_disk_with_signature_is_foreign_and_named(content: bytes) -> None:
+async def test_disk_with_signature_is_foreign_and_reason_names_signature(content: bytes) -> None:
     found = await inspect(content, XFS_AND_DOS)
     assert (found.holds, found.why) == (DiskContent.FOREIGN, "/dev/sdx holds dos, xfs")
 
@@ -65,7 +65,7 @@ async def test_unrecognised_disk_is_foreign_to_the_core_and_named_in_details(
 
 
 @on_loop
-async def test_quick_check_of_a_stopped_mirror_reports_the_disk_without_standing_by(
+async def test_quick_check_of_stopped_mirror_inspects_disk_without_target_role(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     world = World(monkeypatch, tmp_path)

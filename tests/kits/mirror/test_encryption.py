@@ -1,4 +1,4 @@
-"""Who may read and write a copy over the network: nodes that prove it, and whoever came before they could."""
+"""Tests for network access to a replica: mutual TLS, and plaintext compatibility with the first release."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SOURCE, THIRD, NOBODY = "127.0.0.1", "127.0.0.3", 65_534
 START_TLS = struct.pack(">I8sII", 1, b"IHAVEOPT", 5, 0)
 GARBAGE = (
     b"GET / HTTP/1.1\r\nHost: db-02.example.com\r\n\r\n",
-    struct.pack(">I8sII", 1, b"IHAVEOPT", 7, 1 << 31),  # the longest option there is
+    struct.pack(">I8sII", 1, b"IHAVEOPT", 7, 1 << 31),  # An option with an oversized length.
     START_TLS,
     START_TLS + bytes(range(256)),
     struct.pack(">I", 1) + struct.pack(">8sII", b"IHAVEOPT", 3, 0) * 99,
@@ -40,12 +40,12 @@ GARBAGE = (
 
 
 def note(place: Place) -> Path:
-    """The target's."""
+    """Return the path of the marker file that records that the target requires TLS."""
     return place.image.with_name("dir1.tls")
 
 
 def served(place: Place) -> Export:
-    """A leg as its node serves it where the configuration says nothing of `tls`."""
+    """Return the export that a target uses when `tls` is not set in the configuration."""
     return replace(place.export(peers=(SOURCE, THIRD)), note=str(note(place)))
 
 
@@ -54,19 +54,21 @@ async def in_the_clear(leg: Export, source: str = SOURCE) -> Session:
 
 
 async def link(place: Place, leg: Export, *, noted: bool = False) -> Link:
-    """The source's, to a leg on loopback."""
+    """Return the source's `Link` to an export on loopback. With `require_tls`, the source never uses
+    plaintext.
+    """
     encryption = Encryption(place.image.with_name("source.tls"), lambda: (OURS,), None)
     if noted:
         await encryption.demand()
     relays = place.relays(encryption.credentials(), only_tls=lambda: encryption.only)
-    here = replace(
+    spec = replace(
         PLACE, tag=leg.name, port=leg.port, own_addresses=(SOURCE,), peers={"db-02": ("127.0.0.1",)}
     )
-    return Link(here, "db-02", relays)
+    return Link(spec, "db-02", relays)
 
 
 @on_loop
-async def test_whoever_proves_nothing_takes_nobodys_place(place: Place) -> None:
+async def test_unauthenticated_connections_neither_displace_nor_block_client(place: Place) -> None:
     leg = place.export(tls=True)
     await place.server(leg, NODE).start()
     async with await opened(place, leg, NODE) as session:
@@ -78,14 +80,15 @@ async def test_whoever_proves_nothing_takes_nobodys_place(place: Place) -> None:
             await in_the_clear(leg)
         assert len(await session.read(0, 512)) == 512
         assert await processes(place, leg, children=1) == before
-        async with await opened(place, leg, NODE) as second:  # they don't keep it out either
+        # The unauthenticated connections do not block a new session either.
+        async with await opened(place, leg, NODE) as second:
             assert len(await second.read(0, 512)) == 512
         for each in strangers:
             each.close()
 
 
 @on_loop
-async def test_a_client_that_proves_itself_late_takes_no_later_one_s_place(place: Place) -> None:
+async def test_older_connection_authenticating_late_does_not_displace_newer_client(place: Place) -> None:
     leg = place.export(tls=True)
     await place.server(leg, NODE).start()
     late = dialling("127.0.0.1", leg.port, leg.name, LIMIT_S)
@@ -136,7 +139,7 @@ async def test_listener_exits_after_an_unexpected_error_so_that_the_agent_restar
 
 
 @on_loop
-async def test_whoever_came_before_the_first_tls_and_spoke_after_it_is_refused_in_the_clear(
+async def test_pending_plaintext_connection_is_rejected_after_first_tls_session(
     place: Place,
 ) -> None:
     leg = served(place)
@@ -155,7 +158,7 @@ async def test_whoever_came_before_the_first_tls_and_spoke_after_it_is_refused_i
 
 
 @on_loop
-async def test_a_source_of_the_first_release_is_served_until_any_node_has_spoken_tls(place: Place) -> None:
+async def test_plaintext_source_is_served_until_first_tls_session(place: Place) -> None:
     leg = served(place)
     await place.server(leg, NODE).start()
     async with await in_the_clear(leg) as session:
@@ -165,14 +168,14 @@ async def test_a_source_of_the_first_release_is_served_until_any_node_has_spoken
     async with await opened(place, leg, NODE) as session:
         assert len(await session.read(0, 512)) == 512
     await place.server(leg, NODE).stop()
-    await place.server(leg, NODE).start()  # as after a power cut
+    await place.server(leg, NODE).start()  # Restart the server, as after a power cut.
     for source in (SOURCE, THIRD):
         with pytest.raises(NbdError, match="wants TLS"):
             await in_the_clear(leg, source)
 
 
 @on_loop
-async def test_a_server_of_the_first_release_goes_on_until_the_mirror_is_encrypted(place: Place) -> None:
+async def test_plaintext_server_keeps_running_until_mirror_is_encrypted(place: Place) -> None:
     leg = served(place)
     assert '"note"' not in leg.clear.text(), "that release would take it for a stranger's"
     await place.server(leg.clear).start()
@@ -186,7 +189,7 @@ async def test_a_server_of_the_first_release_goes_on_until_the_mirror_is_encrypt
 
 
 @on_loop
-async def test_who_comes_to_a_server_without_tls_and_does_not_stay_is_noticed(place: Place) -> None:
+async def test_short_lived_connections_to_plaintext_server_are_detected(place: Place) -> None:
     leg = served(place)
     server, source = place.server(leg, NODE, or_clear=True), await link(place, leg, noted=True)
     await place.server(leg.clear).start()
@@ -194,8 +197,8 @@ async def test_who_comes_to_a_server_without_tls_and_does_not_stay_is_noticed(pl
     for _ in range(3):
         with pytest.raises(NbdError, match="has no TLS"):
             await source.open(limit_s=LIMIT_S)
-        await processes(place, leg)  # its server has ended
-        while (came := await server.in_vain()) is None:  # another test's server may be ending
+        await processes(place, leg)  # Wait for the connection process to exit.
+        while (came := await server.in_vain()) is None:  # The server of another test may still be exiting.
             pass
         seen.add(came)
     assert len(seen) == 3
@@ -210,14 +213,14 @@ async def test_who_comes_to_a_server_without_tls_and_does_not_stay_is_noticed(pl
 
 
 @on_loop
-async def test_a_source_goes_on_in_the_clear_until_the_target_wants_tls(place: Place) -> None:
+async def test_source_uses_plaintext_until_target_requires_tls(place: Place) -> None:
     leg = served(place)
     await place.server(leg, NODE).start()
     source = await link(place, leg)
     async with await source.open(limit_s=LIMIT_S) as session:
         assert len(await session.read(0, 512)) == 512
     assert not note(place).exists()
-    note(place).touch()  # an operator has said `encrypt`
+    note(place).touch()  # This is the effect of `kage mirror encrypt`.
     await place.server(leg, NODE).stop()
     await place.server(leg, NODE).start()
     async with await source.open(limit_s=LIMIT_S) as session:
@@ -225,8 +228,11 @@ async def test_a_source_goes_on_in_the_clear_until_the_target_wants_tls(place: P
 
 
 @on_loop
-async def test_a_target_that_has_spoken_tls_is_not_believed_without_it_again(place: Place) -> None:
-    """Nor is whoever has its port while its server doesn't run, though the source has no note yet."""
+async def test_source_rejects_downgrade_after_target_has_used_tls(place: Place) -> None:
+    """Another process could listen on the port while the disk server is down.
+
+    The source must reject a plaintext server even before it has written its own TLS marker file.
+    """
     leg = served(place)
     note(place).touch()
     await place.server(leg, NODE).start()
@@ -240,8 +246,8 @@ async def test_a_target_that_has_spoken_tls_is_not_believed_without_it_again(pla
 
 
 @on_loop
-async def test_a_source_that_copies_by_tls_tells_nothing_to_a_server_without(place: Place) -> None:
-    """Any user of the target's node can listen on that port while the mirror's server doesn't."""
+async def test_source_requiring_tls_rejects_server_without_tls(place: Place) -> None:
+    """Any user on the target's host can listen on the port while the disk server is not running."""
     no_tls = struct.pack(">QIII", 0x3E889045565A9, 5, (1 << 31) + 1, 0)
     with saying(GREETING + no_tls, then="silence") as port:
         source = await link(place, replace(served(place), port=port), noted=True)
@@ -249,9 +255,9 @@ async def test_a_source_that_copies_by_tls_tells_nothing_to_a_server_without(pla
             await source.open(limit_s=LIMIT_S)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch to another user")
 @on_loop
-async def test_an_ordinary_user_of_another_node_gets_nothing_of_a_copy(place: Place) -> None:
+async def test_unprivileged_user_on_peer_cannot_read_encrypted_replica(place: Place) -> None:
     place.image.write_bytes(SECRET + bytes(IMAGE_BYTES - len(SECRET)))
     leg, clear = served(place), place.export("dir2")
     await place.server(leg, NODE).start()
@@ -263,15 +269,16 @@ async def test_an_ordinary_user_of_another_node_gets_nothing_of_a_copy(place: Pl
 
 
 async def read_by_hand(leg: Export, within_s: float = 2.0) -> bytes:
-    """What a user without rights gets who asks for the export, and then for its first 512 bytes.
+    """Request the export and its first 512 bytes in plaintext as an unprivileged user, and return the
+    response.
 
-    It waits so long for the secret.
+    Stop reading when `SECRET` appears or after `timeout_s`.
     """
     name = leg.name.encode()
     go = struct.pack(">I8sIII", 1, b"IHAVEOPT", 7, len(name) + 6, len(name)) + name + bytes(2)
     read = struct.pack(">IHHQQI", 0x25609513, 0, 0, 1, 0, 512)
-    words = "".join(f"\\x{byte:02x}" for byte in go + read)
-    script = f"exec 3<>/dev/tcp/127.0.0.1/{leg.port}; printf '{words}' >&3; exec timeout {within_s} cat <&3"
+    escaped = "".join(f"\\x{byte:02x}" for byte in go + read)
+    script = f"exec 3<>/dev/tcp/127.0.0.1/{leg.port}; printf '{escaped}' >&3; exec timeout {within_s} cat <&3"
     process = await asyncio.create_subprocess_exec(
         *("bash", "-c", script),
         stdout=asyncio.subprocess.PIPE,
@@ -281,12 +288,12 @@ async def read_by_hand(leg: Export, within_s: float = 2.0) -> bytes:
         process_group=0,
     )
     assert process.stdout is not None
-    heard = b""
-    while SECRET[:28] not in heard and (piece := await process.stdout.read(65_536)):
-        heard += piece
+    received = b""
+    while SECRET[:28] not in received and (piece := await process.stdout.read(65_536)):
+        received += piece
     with contextlib.suppress(ProcessLookupError):
-        # timeout(1) passes on no signal that comes right after its fork.
+        # Kill the group, because timeout(1) does not forward a signal that arrives right after its fork.
         os.killpg(process.pid, signal.SIGKILL)
     await process.wait()
-    assert heard.startswith(GREETING), "it did reach the server"
-    return heard
+    assert received.startswith(GREETING), "it did reach the server"
+    return received

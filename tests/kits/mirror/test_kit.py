@@ -1,4 +1,4 @@
-"""The kit's actions against an array that only remembers what was done to it, and in which order."""
+"""Tests for the mirror kit's actions, against a fake md array that records the order of operations."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> World:
 
 
 @on_loop
-async def test_nothing_is_written_before_it_is_agreed_that_this_copy_alone_counts(world: World) -> None:
+async def test_restore_makes_array_writable_only_after_in_sync_set_is_agreed(world: World) -> None:
     await world.kit.restore()
     assert world.done == PROMOTED
 
 
 @on_loop
-async def test_what_runs_already_is_left_as_it_is(world: World) -> None:
+async def test_restore_leaves_running_array_unchanged(world: World) -> None:
     world.running = RUNNING
     await world.kit.restore()
     assert world.done == []
@@ -46,7 +46,7 @@ async def test_what_runs_already_is_left_as_it_is(world: World) -> None:
 
 @pytest.mark.parametrize("last", range(1, len(PROMOTED)))
 @on_loop
-async def test_a_promotion_that_failed_is_finished_by_the_next(world: World, last: int) -> None:
+async def test_restore_completes_promotion_that_failed_at_any_step(world: World, last: int) -> None:
     fault = NotAgreed("no majority") if PROMOTED[last].startswith("agreed") else OSError(5, "it broke")
     world.fails = {PROMOTED[last]: fault}
     with pytest.raises(KitError):
@@ -66,7 +66,7 @@ async def test_a_promotion_that_failed_is_finished_by_the_next(world: World, las
     ],
 )
 @on_loop
-async def test_what_is_no_copy_is_not_promoted(world: World, found: FoundDisk, why: str) -> None:
+async def test_restore_rejects_disk_without_replica(world: World, found: FoundDisk, why: str) -> None:
     world.found = found
     with pytest.raises(KitError, match=why):
         await world.kit.restore()
@@ -75,7 +75,7 @@ async def test_what_is_no_copy_is_not_promoted(world: World, found: FoundDisk, w
 
 @pytest.mark.parametrize("action", ["restore", "recover"])
 @on_loop
-async def test_a_copy_that_was_dropped_is_not_promoted(world: World, action: str) -> None:
+async def test_stale_replica_is_not_promoted(world: World, action: str) -> None:
     world.in_sync = ("db-02",)
     with pytest.raises(KitError, match="lacks writes that db-02 may have"):
         await getattr(world.kit, action)()
@@ -83,7 +83,7 @@ async def test_a_copy_that_was_dropped_is_not_promoted(world: World, action: str
 
 
 @on_loop
-async def test_a_mirror_in_use_is_not_stopped(world: World) -> None:
+async def test_remove_rejects_mirror_in_use(world: World) -> None:
     world.running, world.users = RUNNING, ["mounted on /mnt/DIR1"]
     for action in (world.kit.remove, world.kit.force_remove):
         with pytest.raises(KitError, match="mounted on /mnt/DIR1"):
@@ -92,9 +92,9 @@ async def test_a_mirror_in_use_is_not_stopped(world: World) -> None:
 
 
 @on_loop
-async def test_removing_needs_no_other_node(world: World) -> None:
+async def test_remove_succeeds_without_reachable_peers(world: World) -> None:
     world.running = RUNNING
-    world.hangs_until.clear()  # until the links are cut
+    world.hangs_until.clear()  # Stopping the array blocks until the links are disconnected.
     await world.kit.remove()
     assert world.done == ["disconnected", "stopped", "disconnected"]
     await world.kit.remove()
@@ -102,7 +102,7 @@ async def test_removing_needs_no_other_node(world: World) -> None:
 
 
 @on_loop
-async def test_a_copy_that_did_not_get_everything_counts_no_more_when_the_mirror_is_removed(
+async def test_remove_drops_undrained_replica_from_in_sync_set(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def drained(_node: str) -> bool:
@@ -113,7 +113,7 @@ async def test_a_copy_that_did_not_get_everything_counts_no_more_when_the_mirror
     world.fails = {"agreed on db-01": NotAgreed("no majority")}
     with pytest.raises(KitError, match="no majority"):
         await world.kit.remove()
-    assert "db-02" not in unsent  # another try comes to the same
+    assert "db-02" not in unsent  # A retry must reach the same result.
     world.fails = {}
     await world.kit.remove()
     assert world.done[-1] == "agreed on db-01"
@@ -132,7 +132,7 @@ async def test_a_copy_that_did_not_get_everything_counts_no_more_when_the_mirror
     ],
 )
 @on_loop
-async def test_a_mirror_without_this_nodes_disk_has_failed(
+async def test_quick_check_fails_without_writable_array_on_healthy_local_disk(
     world: World, state: ArrayState | None, why: str
 ) -> None:
     world.running = state
@@ -142,7 +142,7 @@ async def test_a_mirror_without_this_nodes_disk_has_failed(
 
 
 @on_loop
-async def test_a_disk_that_hangs_has_failed_and_is_not_repaired_here(
+async def test_hung_disk_fails_quick_check_and_local_recovery(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Hanging:
@@ -158,7 +158,7 @@ async def test_a_disk_that_hangs_has_failed_and_is_not_repaired_here(
 
 
 @on_loop
-async def test_a_disk_that_is_slow_is_told_and_moves_nothing(
+async def test_slow_disk_is_reported_without_failing_quick_check(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Slow:
@@ -186,10 +186,11 @@ async def test_a_disk_that_is_slow_is_told_and_moves_nothing(
 
 
 @on_loop
-async def test_who_keeps_a_mirror_from_being_stopped_is_told_until_that_has_ended(
+async def test_details_name_holder_that_blocks_remove_until_it_succeeds(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(world.kit._controls, "source", object())  # attended before anybody knew better
+    # The source role started before the agent knew that the mirror had to stop.
+    monkeypatch.setattr(world.kit._controls, "source", object())
     world.running, world.users = RUNNING, ["mounted on /run/by-hand"]
     with pytest.raises(KitError, match="in use"):
         await world.kit.remove()
@@ -201,8 +202,11 @@ async def test_who_keeps_a_mirror_from_being_stopped_is_told_until_that_has_ende
 
 
 @on_loop
-async def test_a_disk_that_hangs_never_hides_the_arrays_state(tmp_path: Path) -> None:
-    """Whatever waits for the disk: were it told by the same threads, a hung disk would be "unknown"."""
+async def test_array_state_is_readable_while_disk_hangs(tmp_path: Path) -> None:
+    """The array's state must be read by other threads than those that wait for the disk.
+
+    Otherwise a hung disk would make the health "unknown" instead of "failed".
+    """
     let_go = threading.Event()
     blocking = Blocking("disk", limit_s=0.01, most=2)
     array = Array("/dev/md/m", UUID(int=1), "/dev/sdx", run=Table(), blocking=blocking, sys_block=tmp_path)
@@ -217,7 +221,7 @@ async def test_a_disk_that_hangs_never_hides_the_arrays_state(tmp_path: Path) ->
 
 @pytest.mark.parametrize("refusals", [3, 1_000])
 @on_loop
-async def test_a_stop_waits_for_udev_to_close_the_array_and_not_for_ever(
+async def test_stop_retries_busy_array_limited_number_of_times(
     monkeypatch: pytest.MonkeyPatch, refusals: int
 ) -> None:
     calls = list[tuple[str, ...]]()
@@ -242,7 +246,7 @@ async def test_a_stop_waits_for_udev_to_close_the_array_and_not_for_ever(
             await array.stop()
 
 
-def test_mode_async_tells_what_a_lost_source_may_cost_and_mode_sync_costs_nothing() -> None:
+def test_may_lose_describes_data_loss_only_in_async_mode() -> None:
     disk = Path("/dev/sdx")
     behind = MirrorParameters(disk=disk, mode="async", lag_most_bytes=1 << 20, lag_within_ms=1_500)
     assert MirrorKit.may_lose(MirrorParameters(disk=disk)) == ""

@@ -1,4 +1,4 @@
-"""What a node's own disk holds is told as it is, and until when it got every write outlives the machine."""
+"""Tests that `LocalReplica` reports the state of the local disk and persists when it was last in sync."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tests.kits.mirror.legs import MIB, SPARE, DiskLeg, Image
 from tests.kits.mirror.voters import Voters
 from tests.support.waiting import on_loop
 
-UPDATED_S = 1_800_000_000  # of the legs' superblocks
+UPDATED_S = 1_800_000_000  # The update time in the test legs' superblocks.
 SITE = Site(nodes={"db-01": ("10.0.3.4",), "db-02": ("10.0.6.4",)})
-RECOVERING = 1 | 2  # a bitmap, and an offset up to which it was copied to
+RECOVERING = 1 | 2  # The md feature bits for a bitmap and for a recovery offset.
 
 
 class World:
-    """A disk, voters, a clock, and what is said."""
+    """A `LocalReplica` under test, with a fake disk, fake voters, a manual clock and a captured log."""
 
     def __init__(self, folder: Path) -> None:
         self.voters, self.now_s, self.said = Voters(), UPDATED_S + 1_000.0, list[str]()
@@ -32,7 +32,7 @@ class World:
         self.own = self.agent()
 
     def agent(self) -> OwnCopy:
-        """One that has just started."""
+        """Return a new `LocalReplica` on the same disk and state file, as after a restart of the agent."""
         given = replace(tools(Table(), self.said.append), node="db-02", replicas=self.voters, site=SITE)
         return OwnCopy(self.folder / "copy.json", self._read, given, lambda: self.now_s)
 
@@ -40,7 +40,7 @@ class World:
         self.voters.agreed.append(frozenset(nodes))
 
     async def look(self) -> tuple[Holds, int]:
-        """What is told after one round of a duty."""
+        """Run one iteration of the background task, and return the replica state that was last reported."""
         await self.own.load()
         await self.own.glance()
         await self.own.keep()
@@ -56,7 +56,7 @@ def world(tmp_path: Path) -> World:
 
 
 @on_loop
-async def test_a_copy_that_stopped_counting_is_of_the_time_when_it_last_did(world: World) -> None:
+async def test_stale_replica_reports_last_in_sync_time_across_restart(world: World) -> None:
     world.counts("db-01", "db-02")
     assert await world.look() == (Holds.WHOLE, 0)
     world.now_s += 30
@@ -70,7 +70,7 @@ async def test_a_copy_that_stopped_counting_is_of_the_time_when_it_last_did(worl
 
 
 @on_loop
-async def test_a_power_cut_costs_a_minute_of_that_at_most(world: World) -> None:
+async def test_last_in_sync_time_is_within_one_minute_after_power_cut(world: World) -> None:
     world.counts("db-01", "db-02")
     for _ in range(100):
         await world.look()
@@ -82,7 +82,7 @@ async def test_a_power_cut_costs_a_minute_of_that_at_most(world: World) -> None:
 
 
 @on_loop
-async def test_a_note_about_another_leg_is_void(world: World) -> None:
+async def test_record_for_different_leg_is_ignored(world: World) -> None:
     world.counts("db-02")
     await world.look()
     world.image = DiskLeg(device=DiskLeg().array).image()
@@ -92,7 +92,7 @@ async def test_a_note_about_another_leg_is_void(world: World) -> None:
 
 
 @on_loop
-async def test_since_when_another_copy_lacks_writes_outlives_the_machine(world: World) -> None:
+async def test_out_of_sync_duration_of_peer_persists_across_restart(world: World) -> None:
     world.counts("db-01", "db-02")
     await world.look()
     assert world.own.lacking_s("db-01") is None
@@ -102,7 +102,7 @@ async def test_since_when_another_copy_lacks_writes_outlives_the_machine(world: 
     world.own = world.agent()
     await world.look()
     assert world.own.lacking_s("db-01") == 7_200
-    world.counts("db-01")  # it was forced: what this one knows is worth nothing any more
+    world.counts("db-01")  # db-01 was forced into service, which invalidates this node's record.
     await world.look()
     world.counts("db-02")
     await world.look()
@@ -117,17 +117,15 @@ async def test_since_when_another_copy_lacks_writes_outlives_the_machine(world: 
     ],
 )
 @on_loop
-async def test_a_copy_that_was_never_finished_is_told_as_such(
-    world: World, leg: DiskLeg, percent: float
-) -> None:
-    world.counts("db-01", "db-02")  # whatever voters believe
+async def test_unfinished_resync_is_reported_as_partial(world: World, leg: DiskLeg, percent: float) -> None:
+    world.counts("db-01", "db-02")  # The disk's state takes precedence over the in-sync set.
     world.image = leg.image()
     assert await world.look() == (Holds.PARTIAL, 0)
     assert world.own.percent == percent
 
 
 @on_loop
-async def test_what_is_said_twice_is_told_once(world: World) -> None:
+async def test_unchanged_state_is_reported_only_once(world: World) -> None:
     world.image = bytes(MIB)
     for _ in range(3):
         await world.look()

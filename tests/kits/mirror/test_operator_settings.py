@@ -1,4 +1,4 @@
-"""What an operator asked for is remembered, and what takes long is told as a job."""
+"""Tests for the `kage mirror` subcommands, their background jobs and the persisted operator settings."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> World:
 
 
 @on_loop
-async def test_settings_are_found_again(tmp_path: Path) -> None:
+async def test_saved_settings_are_loaded_by_another_instance(tmp_path: Path) -> None:
     said = list[str]()
     first = OperatorSettings(tmp_path / "mirror" / "m.json")
     await first.load(said.append)
@@ -53,7 +53,7 @@ async def test_settings_are_found_again(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"paused": 3, "resync_limit": null}'])
 @on_loop
-async def test_settings_that_cannot_be_read_are_none_and_that_is_said(tmp_path: Path, text: str) -> None:
+async def test_malformed_settings_file_gives_defaults_and_is_logged(tmp_path: Path, text: str) -> None:
     path = tmp_path / "m.json"
     path.write_text(text)
     said = list[str]()
@@ -70,7 +70,7 @@ JSON = PLAIN | st.lists(PLAIN, max_size=3) | st.dictionaries(WORD, PLAIN, max_si
 
 @settings(max_examples=100)
 @given(said=st.dictionaries(st.sampled_from(["paused", "resync_limit", "format", "more"]), JSON) | JSON)
-def test_whatever_a_file_says_is_understood_or_refused(said: object) -> None:
+def test_arbitrary_json_is_parsed_or_raises_expected_error(said: object) -> None:
     with suppress(ValueError, msgspec.ValidationError):
         assert isinstance(said, dict) == isinstance(
             msgspec.convert(understood(json.dumps(said)), Settings), Settings
@@ -86,9 +86,7 @@ def test_whatever_a_file_says_is_understood_or_refused(said: object) -> None:
     ],
 )
 @on_loop
-async def test_what_another_version_left_out_costs_nothing_else(
-    tmp_path: Path, text: str, settings: Settings
-) -> None:
+async def test_missing_settings_fields_use_defaults(tmp_path: Path, text: str, settings: Settings) -> None:
     path, said = tmp_path / "m.json", list[str]()
     path.write_text(text)
     memory = OperatorSettings(path)
@@ -97,7 +95,7 @@ async def test_what_another_version_left_out_costs_nothing_else(
 
 
 @on_loop
-async def test_what_a_later_version_remembers_besides_is_kept(tmp_path: Path) -> None:
+async def test_unknown_settings_fields_are_preserved_on_save(tmp_path: Path) -> None:
     path = tmp_path / "m.json"
     path.write_text('{"paused": [], "resync_limit": null, "window": "night"}')
     memory = OperatorSettings(path)
@@ -107,7 +105,7 @@ async def test_what_a_later_version_remembers_besides_is_kept(tmp_path: Path) ->
 
 
 @on_loop
-async def test_a_later_format_is_left_as_it_is_and_said_with_what_to_do(tmp_path: Path) -> None:
+async def test_newer_settings_format_is_reported_and_never_overwritten(tmp_path: Path) -> None:
     path, said = tmp_path / "m.json", list[str]()
     path.write_text(text := '{"format": 2, "paused": {"db-02": "forever"}}')
     memory = OperatorSettings(path)
@@ -120,7 +118,7 @@ async def test_a_later_format_is_left_as_it_is_and_said_with_what_to_do(tmp_path
 
 
 @on_loop
-async def test_a_job_tells_how_far_it_is_and_how_it_ended() -> None:
+async def test_job_reports_progress_and_result() -> None:
     go = asyncio.Event()
 
     async def works(tell: Tell) -> str:
@@ -156,7 +154,7 @@ async def test_a_job_tells_how_far_it_is_and_how_it_ended() -> None:
 
 @pytest.mark.parametrize("verb", ["pause", "resume", "resync", "full-resync", "verify", "grow", "throttle"])
 @on_loop
-async def test_the_source_is_asked_about_its_targets(world: World, verb: str) -> None:
+async def test_source_subcommands_are_rejected_on_other_nodes(world: World, verb: str) -> None:
     with pytest.raises(KitError, match="isn't in service here"):
         await world.kit.control(verb, {"node": "db-02", "bytes_per_s": "1"})
 
@@ -166,7 +164,7 @@ async def test_the_source_is_asked_about_its_targets(world: World, verb: str) ->
     [("verify", "db-02 is being copied to: ask again"), ("grow", "the copy of db-02 isn't complete")],
 )
 @on_loop
-async def test_what_needs_whole_copies_waits_for_them(world: World, verb: str, why: str) -> None:
+async def test_verify_and_grow_are_rejected_during_resync(world: World, verb: str, why: str) -> None:
     copying = SimpleNamespace(node="db-02", member=Member.COPYING, whole=False)
     world.kit._controls.source = SimpleNamespace(keepers={"db-02": copying})  # type: ignore[assignment]
     with pytest.raises(KitError, match=why):
@@ -181,7 +179,9 @@ async def test_what_needs_whole_copies_waits_for_them(world: World, verb: str, w
     ],
 )
 @on_loop
-async def test_a_refusal_says_what_is_wrong_with_a_node(world: World, verb: str, node: str, why: str) -> None:
+async def test_rejection_explains_why_node_is_unsuitable(
+    world: World, verb: str, node: str, why: str
+) -> None:
     paused = SimpleNamespace(node="db-02", member=None, whole=False)
     world.kit._controls.source = SimpleNamespace(keepers={"db-02": paused})  # type: ignore[assignment]
     with pytest.raises(KitError, match=why):
@@ -192,16 +192,18 @@ async def test_a_refusal_says_what_is_wrong_with_a_node(world: World, verb: str,
     ("degraded", "told"), [(0, "about 65536 bytes differ"), (1, "a copy didn't answer meanwhile")]
 )
 @on_loop
-async def test_a_copy_that_went_away_while_it_was_compared_is_not_called_different(
+async def test_verify_reports_no_mismatch_if_replica_disconnected_during_check(
     world: World, monkeypatch: pytest.MonkeyPatch, degraded: int, told: str
 ) -> None:
-    """Md counts whatever it can't read."""
+    """md counts every block that it cannot read as a mismatch."""
     said = await compared(world, monkeypatch, degraded=degraded, mismatch_bytes=65_536)
     assert told in said
 
 
 async def compared(world: World, monkeypatch: pytest.MonkeyPatch, **found: int | str) -> str:
-    """What `verify` says, if md finds this."""
+    """Run `kage mirror verify` and return the job's text. `state` sets fields of the array's state after md's
+    check.
+    """
 
     async def verify() -> None:
         world.running = replace(RUNNING, degraded=0, last_sync_action="check")
@@ -224,15 +226,15 @@ async def compared(world: World, monkeypatch: pytest.MonkeyPatch, **found: int |
 
 
 @on_loop
-async def test_a_comparison_that_a_returning_copy_has_stopped_proves_nothing(
+async def test_verify_stopped_by_returning_replica_reports_interruption(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Md names the last action when it begins, whether it ends or not."""
+    """md sets `last_sync_action` when a check starts, so it does not prove that the check finished."""
     assert "it was interrupted" in await compared(world, monkeypatch, sync_action="frozen")
 
 
 @on_loop
-async def test_copies_that_differ_are_an_alarm_until_one_is_made_anew(
+async def test_mismatch_warning_persists_until_full_resync_or_clean_verify(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said = await compared(world, monkeypatch, mismatch_bytes=65_536)
@@ -252,10 +254,12 @@ async def test_copies_that_differ_are_an_alarm_until_one_is_made_anew(
 
 @pytest.mark.parametrize(("verb", "arguments"), [("wipe", {}), ("create", {"overwrite": "yes"})])
 @on_loop
-async def test_a_copy_that_the_agent_has_not_seen_yet_is_not_destroyed(
+async def test_destructive_subcommand_rejects_replica_not_yet_reported(
     world: World, monkeypatch: pytest.MonkeyPatch, verb: str, arguments: dict[str, str]
 ) -> None:
-    """It has just started: nobody could judge the command."""
+    """A newly started agent has not reported the disk's content, so the command could not be validated
+    against it.
+    """
     monkeypatch.setattr(world.kit._controls, "_look", world._look)
     with pytest.raises(KitError, match="the agent has only just read /dev/sdx: run the command again"):
         await world.kit.control(verb, arguments)
@@ -270,7 +274,7 @@ async def test_a_copy_that_the_agent_has_not_seen_yet_is_not_destroyed(
     ],
 )
 @on_loop
-async def test_a_disk_that_is_slow_to_tell_what_it_holds_is_waited_for(
+async def test_create_waits_for_slow_disk_inspection_in_background_job(
     world: World, monkeypatch: pytest.MonkeyPatch, found: FoundDisk, ended: tuple[str, str]
 ) -> None:
     answers, kit = asyncio.Event(), world.kit
@@ -302,11 +306,11 @@ async def test_a_disk_that_is_slow_to_tell_what_it_holds_is_waited_for(
         ("", "", ["create", "mkfs.xfs", "stop"]),
         (failed("mkfs.xfs"), "", ["create", "mkfs.xfs", "stop", "wipefs", "dd"]),
         (FileNotFoundError("mkfs.xfs"), "", ["create", "mkfs.xfs", "stop", "wipefs", "dd"]),
-        (failed("mkfs.xfs"), failed("mdadm"), ["create", "mkfs.xfs", "stop"]),  # somebody uses the array
+        (failed("mkfs.xfs"), failed("mdadm"), ["create", "mkfs.xfs", "stop"]),  # The array is in use.
     ],
 )
 @on_loop
-async def test_a_failed_mkfs_leaves_nothing_that_passes_for_a_copy(
+async def test_create_erases_new_leg_when_mkfs_fails(
     mkfs: str | Exception, stop: str | Exception, ran: list[str]
 ) -> None:
     run = Table()
@@ -324,13 +328,13 @@ async def test_a_failed_mkfs_leaves_nothing_that_passes_for_a_copy(
 
 @pytest.mark.parametrize("filesystem", ["btrfs", "xfs; reboot", "../../bin/sh"])
 @on_loop
-async def test_no_argument_names_a_program(world: World, filesystem: str) -> None:
+async def test_create_rejects_unsupported_mkfs_argument(world: World, filesystem: str) -> None:
     with pytest.raises(KitError, match="mkfs makes xfs or ext4, not "):
         await world.kit.control("create", {"mkfs": filesystem})
 
 
 @on_loop
-async def test_what_nobody_knows_is_refused_with_what_is_known(world: World) -> None:
+async def test_unknown_subcommand_error_lists_valid_subcommands(world: World) -> None:
     with pytest.raises(KitError, match="a mirror knows create, wipe, pause"):
         await world.kit.control("explode", {})
 
@@ -346,7 +350,7 @@ async def test_what_nobody_knows_is_refused_with_what_is_known(world: World) -> 
         (FoundDisk(DiskContent.UNREADABLE, "it can't be read"), True, False),
     ],
 )
-def test_a_disk_that_is_not_blank_needs_a_word(disk: FoundDisk, overwrite: bool, allowed: bool) -> None:
+def test_non_blank_disk_requires_overwrite_option(disk: FoundDisk, overwrite: bool, allowed: bool) -> None:
     if allowed:
         require_blank(PLACE, disk, overwrite=overwrite)
         return
@@ -356,7 +360,7 @@ def test_a_disk_that_is_not_blank_needs_a_word(disk: FoundDisk, overwrite: bool,
 
 @pytest.mark.parametrize("verb", ["create", "wipe"])
 @on_loop
-async def test_a_disk_that_has_taken_the_right_ones_name_is_not_written_to(
+async def test_destructive_subcommand_rejects_different_disk_under_same_name(
     world: World, monkeypatch: pytest.MonkeyPatch, verb: str
 ) -> None:
     async def why_not(_disk: Remembered, device: str, *, tags: bool) -> str:

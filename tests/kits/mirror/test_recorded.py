@@ -1,4 +1,4 @@
-"""Legs as md itself left them on disks (data/README.md)."""
+"""Tests that parse leg metadata recorded from real md arrays (see data/README.md)."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ DATA = Path(__file__).parent / "data"
 
 
 def image(name: str) -> bytes:
-    """A leg's first 12 KiB."""
+    """Return the first 12 KiB of the recorded leg `name`."""
     return gzip.decompress((DATA / f"{name}.gz").read_bytes())
 
 
 def recorded(name: str) -> Leg:
-    """As a leg."""
+    """Parse the recorded leg `name`."""
     leg = asyncio.run(read_leg(Image(image(name))))
     assert isinstance(leg, Leg)
     return leg
 
 
-def test_a_leg_of_md_is_read() -> None:
+def test_read_leg_parses_metadata_written_by_md() -> None:
     leg = recorded("old-source")
     assert leg.superblock.array_uuid == array_uuid("lab", "mirror-r0")
     assert (leg.superblock.name, leg.superblock.slot, leg.superblock.number) == ("r0", 0, 0)
@@ -41,13 +41,13 @@ def test_a_leg_of_md_is_read() -> None:
     assert leg.bitmap.dirty == Chunks(((10, 29),))
 
 
-def test_legs_that_md_let_run_apart_need_both_bitmaps() -> None:
+def test_diverged_legs_resync_union_of_both_bitmaps() -> None:
     old, new = recorded("old-source"), recorded("new-source")
     assert new.superblock.holder_of(old.superblock.slot) is None
     assert union(new, old) == union(old, new) == Chunks(((10, 34), (200, 204)))
 
 
-def test_a_leg_in_mid_copy_has_a_checkpoint_from_which_it_resumes() -> None:
+def test_interrupted_full_resync_resumes_from_recorded_checkpoint() -> None:
     leg = recorded("mid-copy")
     assert leg.superblock.is_recovering
     assert Feature.RECOVERY_BITMAP not in leg.superblock.features
@@ -55,7 +55,7 @@ def test_a_leg_in_mid_copy_has_a_checkpoint_from_which_it_resumes() -> None:
 
 
 @pytest.mark.parametrize("at", [4096 + 8, 4096 + 100, 4096 + 200, 4096 + 256])
-def test_a_flipped_bit_is_found_by_mds_checksum(at: int) -> None:
+def test_superblock_checksum_detects_flipped_bit(at: int) -> None:
     damaged = bytearray(image("old-source"))
     damaged[at] ^= 1
     found = asyncio.run(read_leg(Image(bytes(damaged))))

@@ -1,4 +1,4 @@
-"""A mirror grows with its disks, the filesystem after it, and neither while a copy is missing."""
+"""Tests for `kage mirror grow`, which grows the array and then its filesystem if all replicas are in sync."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ Block size:               4096
 
 
 class FakeKeeper:
-    """A leg that is taken back at once, unless its node is gone by then."""
+    """A fake `LegController` whose leg reconnects immediately, or never if `returns` is false."""
 
     def __init__(self, node: str, *, whole: bool = True, returns: bool = True, current: bool = True) -> None:
         self.link = SimpleNamespace(has_current_server=current)
@@ -54,12 +54,14 @@ class FakeKeeper:
 
 
 class World:
-    """An array that has grown to `to_bytes` when asked, and copies that for one look."""
+    """A fake array and source for `Growth`. The array grows to `to_bytes` and reports a resync for one
+    poll.
+    """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *keepers: FakeKeeper, kind: str = "xfs") -> None:
-        self.keepers = {each.node: each for each in keepers}
+        self.keepers = {keeper.node: keeper for keeper in keepers}
         self.to_bytes = 2 * RUNNING.size_bytes
-        self.local_bytes: int | None = None  # if this node's disk is larger than the smallest
+        self.local_bytes: int | None = None  # Set if the local disk is larger than the smallest disk.
         self.states = [replace(RUNNING, chunk_bytes=CHUNK_BYTES)]
         self.filesystem_bytes, self.smallest_chunk_bytes = RUNNING.size_bytes, CHUNK_BYTES
         self.done: list[tuple[str | int, ...]] = []
@@ -129,7 +131,7 @@ PAIR = FakeKeeper("db-02"), FakeKeeper("db-03")
     ],
 )
 @on_loop
-async def test_the_filesystem_grows_after_the_mirror(
+async def test_grow_enlarges_array_and_then_filesystem(
     monkeypatch: pytest.MonkeyPatch, kind: str, call: tuple[str, ...] | None
 ) -> None:
     world = World(monkeypatch, *PAIR, kind=kind)
@@ -143,13 +145,14 @@ async def test_the_filesystem_grows_after_the_mirror(
 async def test_grow_changes_nothing_if_only_the_source_is_larger(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(monkeypatch, *PAIR)
     world.to_bytes, world.local_bytes = RUNNING.size_bytes, 2 * RUNNING.size_bytes
-    world.filesystem_bytes -= 15 * MIB  # a last block group that was left out
+    # Simulate a partial last block group that the filesystem does not use.
+    world.filesystem_bytes -= 15 * MIB
     assert "as before: enlarge every node's disk first" in await world.run_growth()
     assert world.done == []
 
 
 @on_loop
-async def test_nothing_grows_while_a_copy_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_grow_changes_nothing_while_replica_is_out_of_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World(monkeypatch, FakeKeeper("db-02"), FakeKeeper("db-03", whole=False))
     with pytest.raises(KitError, match="the copy of db-03 isn't complete"):
         world.growth.require_whole()
@@ -162,7 +165,7 @@ async def test_nothing_grows_while_a_copy_is_missing(monkeypatch: pytest.MonkeyP
 @pytest.mark.parametrize(("kind", "program"), [("xfs", "xfs_growfs"), ("ext4", "resize2fs")])
 @pytest.mark.parametrize("factor", [1, 2])
 @on_loop
-async def test_rerun_copies_what_lies_behind_the_filesystem_before_it_grows(
+async def test_repeated_grow_resyncs_space_past_filesystem_before_growing_it(
     monkeypatch: pytest.MonkeyPatch, kind: str, program: str, factor: int
 ) -> None:
     world = World(monkeypatch, *PAIR, kind=kind)
@@ -180,7 +183,7 @@ async def test_grow_thaws_an_array_that_was_left_frozen(monkeypatch: pytest.Monk
 
 
 @on_loop
-async def test_grow_fails_if_the_copy_does_not_advance(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_grow_fails_if_resync_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resize, "_STALL_TIMEOUT_S", 0.01)
     world = World(monkeypatch, *PAIR)
     world.to_bytes, world.states = RUNNING.size_bytes, [replace(RUNNING, sync_action="resync")]
@@ -189,7 +192,7 @@ async def test_grow_fails_if_the_copy_does_not_advance(monkeypatch: pytest.Monke
 
 
 @on_loop
-async def test_grow_beside_an_earlier_release_never_replaces_the_bitmap(
+async def test_grow_never_replaces_bitmap_while_target_runs_older_release(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = World(monkeypatch, FakeKeeper("db-02"), FakeKeeper("db-03", current=False))
@@ -230,7 +233,7 @@ def controls_of(world: World, monkeypatch: pytest.MonkeyPatch, folder: Path) -> 
 
 @pytest.mark.parametrize("kind", ["xfs", "ext4", ""])
 @on_loop
-async def test_grow_without_unused_space_answers_at_once_and_detaches_no_leg(
+async def test_grow_without_unused_space_returns_immediately_and_detaches_no_leg(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, kind: str
 ) -> None:
     world = World(monkeypatch, keeper := FakeKeeper("db-02"), kind=kind)

@@ -1,4 +1,6 @@
-"""What a source does when the kernel doesn't answer, and about a leg that is no peer's."""
+"""Tests for the mirror's source role when sysfs does not respond, and when a leg belongs to a removed
+node.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ HUNG = "/dev/md/dir1 in sysfs didn't answer within 10 s"
 
 
 class FakeArray:
-    """One that doesn't run, or of which the kernel tells nothing."""
+    """A fake md array that is not running. While `hangs` is set, reading its state times out."""
 
     def __init__(self) -> None:
         self.hangs, self.looks = True, 0
@@ -39,13 +41,13 @@ class FakeArray:
             raise OSError(errno.ETIMEDOUT, HUNG)
 
     async def looked_at(self, times: int) -> None:
-        """Return when it was, so often."""
+        """Wait until the array's state has been polled `times` more times."""
         enough = self.looks + times
         await until(lambda: self.looks >= enough)
 
 
 @on_loop
-async def test_that_the_kernel_does_not_tell_is_said_once_however_often_it_is_asked(
+async def test_sysfs_timeout_is_logged_once_per_outage(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(source, "POLL_S", 0.001)
@@ -75,7 +77,9 @@ async def test_that_the_kernel_does_not_tell_is_said_once_however_often_it_is_as
 
 
 class Kernel:
-    """An array with the leg of db-02 on nbd0, and a device of another mirror's; `done` is what is done."""
+    """A fake md array with db-02's leg on nbd0, next to another mirror's nbd1. `actions` lists the
+    operations.
+    """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, block: Path) -> None:
         self.done, self.looks = list[str](), 0
@@ -115,7 +119,7 @@ class Kernel:
 
 
 @on_loop
-async def test_the_leg_of_a_node_that_left_the_hierarchy_is_detached_once_the_voters_agree(
+async def test_leg_of_removed_node_is_detached_after_voters_agree(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(source, "POLL_S", 0.001)

@@ -1,4 +1,4 @@
-"""What is served to the other nodes, and what never is."""
+"""Tests for the mirror's target role, which decides whether and how the local disk is served to peers."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.support.waiting import on_loop, until
 
 
 class World:
-    """A target whose server and array only remember."""
+    """A `Target` under test, with a fake disk and a fake disk server. This object acts as its md array."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, folder: Path) -> None:
         self.array: ArrayState | None = None
@@ -39,11 +39,12 @@ class World:
         self.users: Mapping[str, list[str]] = {}
         self.served: Export | None = None
         self.starts = 0
-        self.in_vain: Iterator[int | None] | None = None  # who comes to a server without TLS and doesn't stay
+        # Successive results of the server's check for short-lived connections.
+        self.in_vain: Iterator[int | None] | None = None
         self.stuck = self.outdated = False
         self.said: list[str] = []
         self.looks = 0
-        self.error: OSError | None = None  # of the disk, instead of what is on it
+        self.error: OSError | None = None  # If set, reading the disk raises this error.
         monkeypatch.setattr(target, "Server", self._server)
         monkeypatch.setattr(target, "stop", lambda _directory: self.end_server())
         monkeypatch.setattr(target, "users", lambda name: self.users.get(name, []))
@@ -88,7 +89,7 @@ class World:
 
     @asynccontextmanager
     async def standing_by(self) -> AsyncIterator[None]:
-        """While it does."""
+        """Run the target role for the duration of the block."""
         task = asyncio.create_task(self.target.stand_by())
         try:
             yield
@@ -99,7 +100,7 @@ class World:
 
 
 class FakeServer:
-    """The server of one export."""
+    """A fake disk server for one export, which keeps its state in the `World`."""
 
     def __init__(self, world: World, will_do: set[Export], export: Export) -> None:
         self._world, self._will_do, self.export = world, will_do, export
@@ -136,7 +137,7 @@ def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> World:
 
 @pytest.mark.parametrize("holds", [DiskContent.LEG, DiskContent.BLANK])
 @on_loop
-async def test_a_leg_is_served_durably_to_the_other_nodes_alone(world: World, holds: DiskContent) -> None:
+async def test_leg_or_blank_disk_is_exported_only_to_peers(world: World, holds: DiskContent) -> None:
     world.disk = FoundDisk(holds)
     async with world.standing_by():
         await until(lambda: world.target.serving)
@@ -151,7 +152,7 @@ async def test_a_leg_is_served_durably_to_the_other_nodes_alone(world: World, ho
 
 
 @on_loop
-async def test_the_server_outlives_its_duty_and_is_started_again_when_it_ends(world: World) -> None:
+async def test_server_outlives_background_task_and_is_restarted_after_exit(world: World) -> None:
     async with world.standing_by():
         await until(lambda: world.target.serving)
     assert world.served is not None
@@ -164,7 +165,7 @@ async def test_the_server_outlives_its_duty_and_is_started_again_when_it_ends(wo
 
 @pytest.mark.parametrize("holds", [DiskContent.FOREIGN, DiskContent.UNREADABLE])
 @on_loop
-async def test_a_disk_that_is_not_ours_is_not_served(world: World, holds: DiskContent) -> None:
+async def test_foreign_or_unreadable_disk_is_not_served(world: World, holds: DiskContent) -> None:
     world.disk = FoundDisk(holds, "/dev/sdx holds xfs")
     async with world.standing_by():
         await until(lambda: world.looks > 5)
@@ -177,7 +178,7 @@ async def test_a_disk_that_is_not_ours_is_not_served(world: World, holds: DiskCo
 
 
 @on_loop
-async def test_what_the_disk_holds_is_looked_at_also_without_a_network(
+async def test_disk_is_inspected_even_without_network_address(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(target, "_present", lambda _addresses: ())
@@ -232,7 +233,7 @@ async def test_target_stops_server_when_its_last_peer_is_removed(
 
 
 @on_loop
-async def test_a_disk_in_use_is_not_served(world: World) -> None:
+async def test_disk_in_use_is_not_served(world: World) -> None:
     world.users = {"sdx": ["mounted on /data"]}
     async with world.standing_by():
         await until(lambda: "mounted on /data" in world.target.why)
@@ -240,7 +241,7 @@ async def test_a_disk_in_use_is_not_served(world: World) -> None:
 
 
 @on_loop
-async def test_an_array_that_somebody_assembled_is_stopped_first(world: World) -> None:
+async def test_stray_array_is_stopped_before_serving(world: World) -> None:
     world.array = RUNNING
     async with world.standing_by():
         await until(lambda: world.target.serving)
@@ -248,7 +249,7 @@ async def test_an_array_that_somebody_assembled_is_stopped_first(world: World) -
 
 
 @on_loop
-async def test_while_an_array_is_in_use_here_nobody_else_may_write(world: World) -> None:
+async def test_server_stops_while_local_array_is_in_use(world: World) -> None:
     async with world.standing_by():
         await until(lambda: world.target.serving)
         world.users, world.array = {"md127": ["mounted on /mnt/DIR1"]}, RUNNING
@@ -258,7 +259,7 @@ async def test_while_an_array_is_in_use_here_nobody_else_may_write(world: World)
 
 
 @on_loop
-async def test_a_disk_that_was_taken_out_is_let_go_of_and_one_that_fails_is_not(world: World) -> None:
+async def test_server_stops_for_removed_disk_but_not_for_io_error(world: World) -> None:
     async with world.standing_by():
         await until(lambda: world.target.serving)
         world.error = OSError(5, "Input/output error")
@@ -273,7 +274,7 @@ async def test_a_disk_that_was_taken_out_is_let_go_of_and_one_that_fails_is_not(
 
 
 @on_loop
-async def test_the_end_is_not_told_before_the_server_is_gone(world: World) -> None:
+async def test_stop_server_raises_while_server_has_not_exited(world: World) -> None:
     async with world.standing_by():
         await until(lambda: world.target.serving)
     world.stuck = True
@@ -285,7 +286,7 @@ async def test_the_end_is_not_told_before_the_server_is_gone(world: World) -> No
 
 
 @on_loop
-async def test_a_copy_of_the_first_release_is_served_as_it_was_until_it_shall_be_encrypted(
+async def test_replica_from_first_release_is_served_in_plaintext_until_encrypt(
     world: World,
 ) -> None:
     async with world.standing_by():
@@ -299,10 +300,10 @@ async def test_a_copy_of_the_first_release_is_served_as_it_was_until_it_shall_be
 
 
 @on_loop
-async def test_with_tls_false_even_a_blank_disk_is_served_in_the_clear(world: World) -> None:
+async def test_blank_disk_is_served_in_plaintext_when_tls_is_false(world: World) -> None:
     world.encryption.configured = False
     world.disk = FoundDisk(DiskContent.BLANK)
-    await world.encryption.demand()  # a mirror that was encrypted before
+    await world.encryption.demand()  # The mirror was encrypted earlier.
     async with world.standing_by():
         await until(lambda: world.target.serving)
     assert world.served is not None
@@ -310,7 +311,7 @@ async def test_with_tls_false_even_a_blank_disk_is_served_in_the_clear(world: Wo
 
 
 @on_loop
-async def test_a_blank_disk_is_served_by_tls_and_so_is_what_becomes_of_it(world: World) -> None:
+async def test_blank_disk_is_served_with_tls_also_after_becoming_leg(world: World) -> None:
     world.disk = FoundDisk(DiskContent.BLANK)
     async with world.standing_by():
         await until(lambda: world.target.serving)
@@ -322,15 +323,18 @@ async def test_a_blank_disk_is_served_by_tls_and_so_is_what_becomes_of_it(world:
 
 
 @on_loop
-async def test_a_node_that_has_lost_its_state_is_found_by_a_source_that_speaks_tls_alone(
+async def test_target_without_marker_offers_tls_after_repeated_short_connections(
     world: World,
 ) -> None:
-    """Its disk holds a copy, as after the instance was replaced, and no note says that it is encrypted."""
+    """After its instance is replaced, a node has a replica on its disk but no marker file that requires
+    TLS.
+    """
     async with world.standing_by():
         await until(lambda: world.target.serving)
         assert world.served is not None
         assert not world.served.note
-        world.in_vain = repeat(7)  # it is paused, or the mirror out of service
+        # No new connections arrive: the target is paused or the mirror is out of service.
+        world.in_vain = repeat(7)
         await asyncio.sleep(0.1)
         assert world.starts == 1
         world.in_vain = count()
@@ -340,7 +344,7 @@ async def test_a_node_that_has_lost_its_state_is_found_by_a_source_that_speaks_t
 
 
 @on_loop
-async def test_a_source_of_the_first_release_whose_connection_breaks_now_and_then_disturbs_no_server(
+async def test_occasional_reconnects_of_plaintext_source_do_not_restart_server(
     world: World,
 ) -> None:
     stays = (None,) * 6
@@ -352,7 +356,7 @@ async def test_a_source_of_the_first_release_whose_connection_breaks_now_and_the
 
 
 @on_loop
-async def test_a_mirror_stays_encrypted_when_the_line_that_said_so_is_taken_away(world: World) -> None:
+async def test_mirror_stays_encrypted_after_tls_setting_is_removed(world: World) -> None:
     world.encryption.configured = True
     async with world.standing_by():
         await until(lambda: world.target.serving)
@@ -362,7 +366,7 @@ async def test_a_mirror_stays_encrypted_when_the_line_that_said_so_is_taken_away
 
 
 @on_loop
-async def test_a_state_disk_that_does_not_tell_makes_no_mirror_clear(tmp_path: Path) -> None:
+async def test_unreadable_tls_marker_raises_instead_of_allowing_plaintext(tmp_path: Path) -> None:
     (tmp_path / "loop").symlink_to("loop")
     unknown = Encryption(tmp_path / "loop" / "m.tls", lambda: (bytes(32),), None)
     with pytest.raises(OSError, match="symbolic links"):
@@ -380,7 +384,7 @@ async def test_server_of_an_earlier_release_is_reported_until_it_is_replaced(wor
 
 
 @on_loop
-async def test_inspection_loads_the_note_about_the_age_of_the_copies(world: World, tmp_path: Path) -> None:
+async def test_inspection_loads_persisted_out_of_sync_times(world: World, tmp_path: Path) -> None:
     (tmp_path / "copy.json").write_text(json.dumps({"format": FORMAT, "lacking": {"db-02": 1}}))
     await world.target.inspect()
     assert world.own.lacking_s("db-02") is not None

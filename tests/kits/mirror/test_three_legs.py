@@ -1,4 +1,6 @@
-"""Three copies that come and go: whoever returns gets every chunk in which it differs, or everything."""
+"""Randomized tests of a three-way mirror: a returning leg receives every differing chunk, or a full
+resync.
+"""
 
 from __future__ import annotations
 
@@ -20,24 +22,24 @@ LEGS = 3
 
 
 class Lost(Exception):
-    """Chunks would stay different."""
+    """A resync would leave chunks that differ between the replicas."""
 
 
 @dataclass(eq=False)
 class ThirdDisk(Disk):
-    """One of three."""
+    """A modelled disk of a mirror with three legs."""
 
-    target: bool = False  # write-mostly
+    target: bool = False  # Whether the leg is marked write-mostly, as a target is.
 
     def leg(self) -> Leg:
-        """As `read_leg` would tell it."""
+        """Return the metadata as `read_leg` would parse it."""
         known = super().leg()
         superblock = replace(known.superblock, raid_disks=LEGS, write_mostly=self.target)
         return replace(known, superblock=superblock)
 
 
 class Trio(Array):
-    """md with places for three. What a leg that comes in must note is written to it late."""
+    """A modelled md array with three slots. The bitmap reaches a newly added leg only after a delay."""
 
     def __init__(self, disk: ThirdDisk, writes: Iterator[int]) -> None:
         super().__init__(disk, writes)
@@ -46,11 +48,11 @@ class Trio(Array):
 
     @property
     def degraded(self) -> bool:
-        """A leg is missing or being copied to."""
+        """Return whether a leg is missing or is being resynced."""
         return len(self.members) < LEGS
 
     def begin_copy(self, disk: Disk, *, guided: bool) -> None:
-        """The same, into a place that is free."""
+        """Add `disk` to a free slot as the target of a resync."""
         assert isinstance(disk, ThirdDisk)
         taken = {member.slot for member in self.members}
         if not guided:
@@ -62,7 +64,7 @@ class Trio(Array):
         self.changed()
 
     def copy(self, chunks: set[int]) -> None:
-        """Copy these. Their bits are forgotten only if nobody else lacks them."""
+        """Copy `chunks` to the target, and clear their dirty bits only if no other leg is missing."""
         [target] = self.copied_to
         for chunk in chunks:
             target.data[chunk] = self.members[0].data[chunk]
@@ -72,19 +74,27 @@ class Trio(Array):
                 disk.bits -= chunks
 
     def share_bitmap(self) -> None:
-        """As the kit does before a copy counts; md's own daemon would, some seconds later."""
+        """Write the array's bitmap to the newly added leg.
+
+        The kit does this before the replica joins the in-sync set. md's bitmap daemon would do it a few
+        seconds later.
+        """
         if self._late is not None:
             self._late.bits |= self.bits
         self._late = None
 
     def tidy(self, *, bits: bool) -> None:
-        """The daemon."""
+        """Run md's bitmap daemon, which also writes the bitmap to a newly added leg."""
         self.share_bitmap()
         super().tidy(bits=bits)
 
 
 class Life:
-    """Three nodes; `in_sync` is what a majority knows, and who isn't in it starts only if it is forced."""
+    """A seeded random simulation of writes, failures and rejoins on three nodes.
+
+    `in_sync` is the in-sync set that a majority has agreed on. A node outside it becomes the source only by
+    force.
+    """
 
     def __init__(self, seed: int, decide: Union, *, shares: bool = True) -> None:
         self._random, self._decide, self._shares = Random(seed), decide, shares
@@ -97,7 +107,7 @@ class Life:
         self.full = self.partial = self.forced = 0
 
     def live(self, steps: int) -> None:
-        """Raises Lost."""
+        """Run `steps` random events. Raise `LostChunksError` if a resync would miss a differing chunk."""
         for _ in range(steps):
             self._random.choices(
                 (self._use, self._cut, self._start, self._rejoin, self._lose, self._force),
@@ -114,7 +124,7 @@ class Life:
                 self._array.tidy(bits=self._random.random() < 0.7)
 
     def _cut(self) -> None:
-        """The source loses its power; its last write reached some of the disks."""
+        """Cut the source's power, so that its last write reaches only some of the disks."""
         if self._array is not None:
             self._random.shuffle(self._array.members)
             self._array.write(self._random.randrange(CHUNKS), reaches=self._random.randrange(LEGS))
@@ -163,7 +173,9 @@ class Life:
         self._finish(array, node, chunks)
 
     def _finish(self, array: Trio, node: int, chunks: set[int]) -> None:
-        """Or it is broken off, in mid-copy or before the copy counts."""
+        """Complete the resync, or randomly interrupt it midway or before the replica joins the in-sync
+        set.
+        """
         if self._random.random() < 0.2:
             array.copy({chunk for chunk in chunks if self._random.random() < 0.5})
             self._break_off(array, node)
@@ -181,22 +193,22 @@ class Life:
         if self._random.random() < 0.5:
             array.lose(self._disks[node])
         else:
-            self._array = None  # the source dies
+            self._array = None  # The source dies.
 
 
 @pytest.mark.parametrize("seeds", [range(start, start + 200) for start in range(0, 1_000, 200)])
-def test_no_life_of_three_loses_a_chunk(seeds: range) -> None:
+def test_random_three_leg_histories_lose_no_chunk(seeds: range) -> None:
     lives = live_all(seeds, union)
     assert sum(life.partial for life in lives) > sum(life.full for life in lives)
     assert sum(life.forced for life in lives) > 0
 
 
-def test_a_copy_that_counts_before_its_notes_are_written_loses_chunks() -> None:
+def test_joining_in_sync_set_before_bitmap_is_written_loses_chunks() -> None:
     with pytest.raises(Lost):
         live_all(range(1_000), union, shares=False)
 
 
-def test_a_target_apart_that_is_trusted_loses_chunks() -> None:
+def test_trusting_bitmap_of_diverged_target_loses_chunks() -> None:
     def trusting(running: Leg, returning: Leg | NoLeg) -> Chunks | FullCopy:
         if isinstance(returning, Leg):
             returning = replace(returning, superblock=replace(returning.superblock, write_mostly=False))
@@ -207,12 +219,14 @@ def test_a_target_apart_that_is_trusted_loses_chunks() -> None:
 
 
 def live_all(seeds: range, decide: Union, *, shares: bool = True) -> list[Life]:
-    """Raises Lost."""
-    lives = []
+    """Run one simulation per seed and return them. Raise `LostChunksError` with the seed of the first
+    failure.
+    """
+    simulations = []
     for seed in seeds:
-        lives.append(Life(seed, decide, shares=shares))
+        simulations.append(Life(seed, decide, shares=shares))
         try:
-            lives[-1].live(100)
+            simulations[-1].live(100)
         except Lost as lost:
             raise Lost(f"seed {seed}: {lost}") from lost
-    return lives
+    return simulations

@@ -1,4 +1,4 @@
-"""What `kage check` says of a mirror before it is used: all that would keep it from working, at once."""
+"""Tests for the host checks of a mirror in `kage check`, which report every problem in a single run."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.kits.mirror.nbd_servers import Place
 from tests.support.ports import free_port
 from tests.support.waiting import on_loop
 
-ELSEWHERE = "192.0.2.1"  # RFC 5737: nobody's
+ELSEWHERE = "192.0.2.1"  # A documentation address (RFC 5737) that no host has.
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def place(tmp_path: Path) -> MirrorSpec:
 
 @pytest.fixture
 def run(monkeypatch: pytest.MonkeyPatch) -> Table:
-    """A machine that has everything; its disk is blank and nobody's."""
+    """Simulate a host that has all required programs and kernel modules, and a blank, unused disk."""
     monkeypatch.setattr(validation, "_is_block_device", lambda _path: True)
     monkeypatch.setattr(shutil, "which", lambda program, path: f"/usr/sbin/{program}")
     monkeypatch.setattr(validation, "users", lambda _name: [])
@@ -67,12 +67,12 @@ async def found(
 
 
 @on_loop
-async def test_a_machine_that_has_everything_is_fine(place: MirrorSpec, run: Table) -> None:
+async def test_fully_equipped_host_has_no_findings(place: MirrorSpec, run: Table) -> None:
     assert await found(place, run) == []
 
 
 @on_loop
-async def test_everything_that_is_missing_is_told_at_once(
+async def test_all_missing_prerequisites_are_reported_together(
     place: MirrorSpec, run: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shutil, "which", lambda _program, path: None)
@@ -103,7 +103,7 @@ async def test_unrecognised_content_is_a_note_that_blocks_no_configuration_chang
     ],
 )
 @on_loop
-async def test_a_disk_that_is_no_copy_is_told_with_what_helps(
+async def test_foreign_or_unreadable_disk_is_reported_with_remedy(
     place: MirrorSpec, run: Table, disk: FoundDisk, remedy: str
 ) -> None:
     (told,) = await found(place, run, disk)
@@ -124,7 +124,7 @@ async def test_filesystem_points_to_convert_and_is_only_a_note_once_its_disk_is_
 
 
 @on_loop
-async def test_a_disk_in_use_is_not_even_read(
+async def test_disk_in_use_is_reported_without_being_read(
     place: MirrorSpec, run: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(validation, "users", lambda _name: ["md7", "mounted at /srv"])
@@ -137,16 +137,16 @@ async def test_a_disk_in_use_is_not_even_read(
     [
         ("AUTO -all\n", True),
         ("auto -1.x +all\n", True),
-        ("AUTO +1.x -all\n", False),  # the first that fits counts
+        ("AUTO +1.x -all\n", False),  # The first matching rule applies.
         ("AUTO homehost -all\n", False),
-        ("AUTO +imsm\n  -all\n", True),  # a line may go on
+        ("AUTO +imsm\n  -all\n", True),  # An indented line continues the previous one.
         ("# AUTO -all\n", False),
         ("AUTO +imsm\nARRAY -all\n", False),
         ("", False),
     ],
 )
 @on_loop
-async def test_nothing_but_the_agent_may_assemble_the_mirror(
+async def test_mdadm_conf_that_allows_auto_assembly_is_reported(
     place: MirrorSpec, run: Table, conf: str, left_alone: bool
 ) -> None:
     told = await found(place, run, conf=conf)
@@ -154,8 +154,8 @@ async def test_nothing_but_the_agent_may_assemble_the_mirror(
 
 
 @on_loop
-async def test_each_of_mdadms_files_that_is_there_counts(place: MirrorSpec, run: Table) -> None:
-    """Red Hat's reads /etc/mdadm.conf, and never looks at Debian's beside it."""
+async def test_every_existing_mdadm_conf_is_checked(place: MirrorSpec, run: Table) -> None:
+    """Red Hat's mdadm reads /etc/mdadm.conf and ignores Debian's configuration file, even if both exist."""
     other = place.runtime / "other.conf"
     other.write_text("AUTO +imsm +1.x -all\n")
     (told,) = await found(place, run)
@@ -163,13 +163,13 @@ async def test_each_of_mdadms_files_that_is_there_counts(place: MirrorSpec, run:
 
 
 @on_loop
-async def test_a_name_that_mdadm_would_refuse_is_told(place: MirrorSpec, run: Table) -> None:
+async def test_array_name_too_long_for_mdadm_is_reported(place: MirrorSpec, run: Table) -> None:
     (told,) = await found(replace(place, name="m" * 33), run)
     assert told.remedy == "write a shorter one as `name`"
 
 
 @on_loop
-async def test_a_port_that_another_program_has_is_told(place: MirrorSpec, run: Table) -> None:
+async def test_port_used_by_another_program_is_reported(place: MirrorSpec, run: Table) -> None:
     with socket.create_server(("127.0.0.1", place.port)):
         (told,) = await found(place, run)
     assert told.problem == f"127.0.0.1 port {place.port}: Address already in use"
@@ -177,14 +177,14 @@ async def test_a_port_that_another_program_has_is_told(place: MirrorSpec, run: T
 
 
 @on_loop
-async def test_an_address_that_this_machine_lacks_is_told_as_such(place: MirrorSpec, run: Table) -> None:
+async def test_address_not_assigned_to_host_is_reported(place: MirrorSpec, run: Table) -> None:
     (told,) = await found(replace(place, own_addresses=(ELSEWHERE,)), run)
     assert told.problem == f"{ELSEWHERE} port {place.port}: Cannot assign requested address"
     assert told.remedy == "correct this node's comm path"
 
 
 @on_loop
-async def test_the_port_that_our_own_server_has_is_fine(place: MirrorSpec, run: Table) -> None:
+async def test_port_used_by_own_disk_server_is_not_reported(place: MirrorSpec, run: Table) -> None:
     (place.runtime / place.tag).mkdir()
     with socket.create_server(("127.0.0.1", place.port)):
         assert await found(place, run) == []

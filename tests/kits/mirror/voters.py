@@ -1,4 +1,4 @@
-"""Voters that agree when they are let, and a task that tells them."""
+"""Fake voters for the mirror's in-sync set, and a helper that runs the task that reports the set to them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from recovery_kits.mirror.replication.in_sync_set import AgreedCopies
 
 
 class Voters:
-    """A `Replicas` that agrees when it is let."""
+    """A fake `Replicas` interface that agrees to a new in-sync set only while its `open` event is set."""
 
     def __init__(self) -> None:
         self.asked: list[frozenset[str]] = []
@@ -22,11 +22,13 @@ class Voters:
         self.open = asyncio.Event()
 
     def in_sync(self) -> tuple[str, ...]:
-        """The set that was agreed on last."""
+        """Return the most recently agreed in-sync set."""
         return tuple(sorted(self.agreed[-1])) if self.agreed else ()
 
     async def agree(self, nodes: Collection[str]) -> None:
-        """Wait until `open`."""
+        """Record the request and wait until `open` is set. Then reject it if `refusals` remain, or accept
+        it.
+        """
         self.asked.append(frozenset(nodes))
         await self.open.wait()
         if self.refusals:
@@ -35,13 +37,13 @@ class Voters:
         self.agreed.append(frozenset(nodes))
 
     def found(self, holds: Holds, as_of_s: int = 0) -> None:
-        """Remember it."""
+        """Record the reported state of the local replica."""
         self.found_here.append((holds, as_of_s))
 
 
 @asynccontextmanager
 async def telling(copies: AgreedCopies) -> AsyncIterator[None]:
-    """While its task runs."""
+    """Run the task that reports the in-sync set to the voters for the duration of the block."""
     task = asyncio.create_task(copies.tell())
     try:
         yield

@@ -1,4 +1,4 @@
-"""The checks of a conversion and its reversal, and the disk after a power cut at each of their writes."""
+"""Tests for converting a disk into a leg and back: the preconditions, and a power cut at every write."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ROOMY = Request(peer_disk_bytes={"db-02": 11 * MIB})
 
 
 class World:
-    """A conversion of an image file. The object also stands in for md and the device mapper."""
+    """A `Conversion` of an image file. This object also acts as the md array and the device mapper."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, folder: Path, kind: str, content: bytes) -> None:
         self.kind, self.disk, self.header = kind, folder / "disk", first_leg().image()
@@ -47,19 +47,19 @@ class World:
         tools = SimpleNamespace(run=self.run, replicas=SimpleNamespace(in_sync=lambda: self.in_sync))
         place = replace(PLACE, disk=str(self.disk), node="db-01", peers={"db-02": ()})
         self.conversion = Conversion(place, self, self, tools)  # type: ignore[arg-type]
-        monkeypatch.setattr(os, "O_DIRECT", 0)  # tmpfs refuses it
+        monkeypatch.setattr(os, "O_DIRECT", 0)  # tmpfs does not support O_DIRECT.
         monkeypatch.setattr(conversion, "device_size_bytes", lambda path: path.stat().st_size)
         monkeypatch.setattr(conversion, "find_program", lambda program: program)
 
     async def stage(self, _layout: Layout) -> None:
-        """Need no device: `create` writes to the file."""
+        """Do nothing, because `create` writes directly to the image file and needs no mapping."""
 
     async def apply(self, layout: Layout | None) -> None:
         if layout is not None:
             disk_writes.write_guard(str(self.disk), layout)
 
     async def create(self, **_options: object) -> None:
-        """Write the header without a flush, which is the least that mdadm could do."""
+        """Write the md header without a flush, which is the weakest guarantee that mdadm could give."""
         with self.disk.open("r+b") as file:
             os.pwritev(file.fileno(), [self.header], FILESYSTEM_BYTES)
 
@@ -90,7 +90,8 @@ class PowerCuts:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, disk: Path) -> None:
         self._initial = disk.read_bytes()
         self.writes: list[tuple[int, bytes]] = []
-        self._flushed_before: list[int] = []  # for each write, how many earlier ones were durable
+        # For each write, the number of earlier writes that were durable.
+        self._flushed_before: list[int] = []
         self._flushed = 0
         pwritev = os.pwritev
 
@@ -106,21 +107,25 @@ class PowerCuts:
         monkeypatch.setattr(os, "fsync", flush)
 
     def contents(self) -> Iterator[bytes]:
-        """Yield disks cut off at each write, with all, none or some of the unflushed sectors."""
-        chance = random.Random(1)
+        """Yield the disk's content after a power cut at each write, with all, none or some unflushed
+        sectors.
+        """
+        rng = random.Random(1)
         for last, flushed in enumerate(list(self._flushed_before)):
             for earlier_share, last_share in ((0, 0), (1, 1), (0, 1), *[(0.5, 0.5)] * 4):
                 content = bytearray(self._initial)
                 for index, (offset, data) in enumerate(self.writes[: last + 1]):
                     share = 1 if index < flushed else last_share if index == last else earlier_share
                     for at in range(0, len(data), 512):
-                        if chance.random() < share:
+                        if rng.random() < share:
                             content[offset + at : offset + at + 512] = data[at : at + 512]
                 yield bytes(content)
 
 
 async def check_every_cut(world: World, cuts: PowerCuts, files: bytes, *, forward: bool) -> None:
-    """Assert that each cut leaves a plain filesystem or a leg, and that the command can be completed."""
+    """Assert that every power cut leaves a plain filesystem or a leg, and that the command can then be
+    completed.
+    """
     outcomes = set()
     for content in cuts.contents():
         world.disk.write_bytes(content)
@@ -156,7 +161,8 @@ async def test_power_cut_at_any_write_of_a_conversion_loses_nothing(
 async def test_power_cut_at_any_write_of_a_reversal_loses_nothing(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, kind: str
 ) -> None:
-    files = filesystem_image(kind)[:2048] + RANDOM[2048:MIB] + filesystem_image(kind)[MIB:]  # written since
+    # Simulate writes to the filesystem after the conversion.
+    files = filesystem_image(kind)[:2048] + RANDOM[2048:MIB] + filesystem_image(kind)[MIB:]
     world = World(monkeypatch, tmp_path, kind, converted_image(kind)[:-MIB] + files[:MIB])
     cuts = PowerCuts(monkeypatch, world.disk)
     await world.unconvert()

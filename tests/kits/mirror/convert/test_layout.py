@@ -1,4 +1,4 @@
-"""The layout and label of a converted disk, and the superblock parsers that determine them."""
+"""Tests for the layout and label of a converted disk, and for the parsers of filesystem superblocks."""
 
 from __future__ import annotations
 
@@ -37,9 +37,7 @@ HEAD = RANDOM[:BLOCK]
 
 
 @given(LAYOUTS, st.integers(0, 1 << 32))
-def test_segments_cover_the_disk_behind_its_first_mib_exactly_once(
-    layout: Layout, spare_sectors: int
-) -> None:
+def test_segments_cover_disk_after_first_mib_exactly_once(layout: Layout, spare_sectors: int) -> None:
     disk_bytes = layout.min_disk_bytes + 512 * spare_sectors
     segments = layout.segments(disk_bytes)
     assert all(segment.length > 0 for segment in segments)
@@ -136,7 +134,7 @@ def test_filesystem_on_several_devices_is_refused(kind: str, at: int, value: byt
     ],
 )
 @on_loop
-async def test_converted_disk_is_classified_by_the_header_behind_its_filesystem(
+async def test_converted_disk_is_classified_by_header_after_filesystem(
     kind: str, header: bytes, expected: DiskContent, mapped: bool
 ) -> None:
     found = await inspect(converted_image(kind, header))

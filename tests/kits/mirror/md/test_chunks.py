@@ -1,4 +1,4 @@
-"""Sets of chunks behave as sets, whatever their ranges."""
+"""Tests that `Chunks`, which stores ranges of bitmap chunks, behaves like a set of integers."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ SETS = st.sets(st.integers(0, 200))
 
 
 def members(chunks: Chunks) -> set[int]:
-    """One by one."""
+    """Expand `chunks` into a set of chunk numbers."""
     return {chunk for first, last in chunks.ranges for chunk in range(first, last + 1)}
 
 
 def chunks_of(numbers: set[int]) -> Chunks:
-    """A `Chunks` of those."""
+    """Build a `Chunks` object from individual chunk numbers."""
     return Chunks.of((number, number) for number in numbers)
 
 
 @given(SETS, SETS)
-def test_they_are_sets(one: set[int], other: set[int]) -> None:
+def test_chunks_operations_match_builtin_set(one: set[int], other: set[int]) -> None:
     a, b = chunks_of(one), chunks_of(other)
     assert members(a | b) == one | other
     assert members(a - b) == one - other
@@ -32,20 +32,20 @@ def test_they_are_sets(one: set[int], other: set[int]) -> None:
 
 
 @given(SETS)
-def test_ranges_ascend_and_do_not_touch(numbers: set[int]) -> None:
+def test_ranges_are_sorted_and_not_adjacent(numbers: set[int]) -> None:
     ranges = chunks_of(numbers).ranges
     assert all(first <= last for first, last in ranges)
     assert all(before[1] + 1 < after[0] for before, after in pairwise(ranges))
 
 
 @given(st.binary(max_size=80), st.integers(0, 700))
-def test_bits_are_read_from_the_lowest_of_each_byte(bits: bytes, count: int) -> None:
+def test_from_bits_reads_least_significant_bit_first(bits: bytes, count: int) -> None:
     expected = {bit for bit in range(min(count, len(bits) * 8)) if bits[bit // 8] >> bit % 8 & 1}
     assert members(Chunks.from_bits(bits, count)) == expected
 
 
 @given(SETS, st.integers(16, 80))
-def test_words_say_the_same_in_pieces_of_the_length_asked_for(numbers: set[int], limit: int) -> None:
+def test_format_ranges_lists_all_chunks_in_pieces_within_length_limit(numbers: set[int], limit: int) -> None:
     pieces = list(chunks_of(numbers).words(limit))
     assert all(0 < len(piece) <= limit for piece in pieces)
     said = set[int]()

@@ -1,4 +1,4 @@
-"""The bitmap's chunk size: the defaults, mdadm's limits, and the finding for a value that cannot work."""
+"""Tests for the bitmap chunk size: its defaults, mdadm's limits, and the finding for an unusable value."""
 
 from __future__ import annotations
 
@@ -35,7 +35,9 @@ TIB = 1 << 40
         (16 * TIB, GIB, 20),
     ],
 )
-def test_defaults_follow_the_size(size_bytes: int, chunk_bytes: int, delay_s: int) -> None:
+def test_default_chunk_size_and_clear_delay_scale_with_disk_size(
+    size_bytes: int, chunk_bytes: int, delay_s: int
+) -> None:
     assert default_chunk_bytes(size_bytes) == chunk_bytes
     assert clear_delay_s(size_bytes, chunk_bytes) == delay_s
 

@@ -1,4 +1,4 @@
-"""Whatever bytes are on a device, reading it as a leg ends in a leg or in what is there instead."""
+"""Tests that `read_leg` returns a `Leg` or a `NoLeg` for any content of a device, and never raises."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from tests.kits.mirror.legs import ARRAY, FAULTY, MIB, SPARE, DiskLeg, Image
 
 
 def read(content: bytes) -> Leg | NoLeg:
-    """As a leg."""
+    """Parse `content` with `read_leg`."""
     return asyncio.run(read_leg(Image(content)))
 
 
 def leg_of(disk: DiskLeg) -> Leg:
-    """Its leg, which it has."""
+    """Parse the image of `disk`, and assert that the result is a leg."""
     leg = read(disk.image())
     assert isinstance(leg, Leg)
     return leg
 
 
-def test_a_leg_tells_what_it_knows() -> None:
+def test_read_leg_parses_superblock_and_bitmap() -> None:
     leg = leg_of(DiskLeg(device_flags=1, dirty=[0, 3, 4, 1023]))
     assert leg.bitmap is not None
     assert leg.bitmap.dirty == Chunks(((0, 0), (3, 4), (1023, 1023)))
@@ -41,19 +41,19 @@ def test_a_leg_tells_what_it_knows() -> None:
     assert not leg.superblock.is_recovering
 
 
-def test_a_copy_that_was_begun_is_seen() -> None:
+def test_superblock_reports_unfinished_resync_and_offset() -> None:
     superblock = leg_of(DiskLeg(features=1 | 2, recovery_offset=2048)).superblock
     assert superblock.is_recovering
     assert superblock.recovered_bytes == MIB
 
 
 @pytest.mark.parametrize(("role", "faulty"), [(FAULTY, True), (SPARE, False)])
-def test_a_leg_without_a_place_says_so(role: int, faulty: bool) -> None:
+def test_faulty_or_spare_leg_has_no_slot(role: int, faulty: bool) -> None:
     superblock = leg_of(DiskLeg(roles=[0, role])).superblock
     assert (superblock.slot, superblock.faulty) == (None, faulty)
 
 
-def test_a_number_beyond_the_table_is_no_place() -> None:
+def test_device_number_beyond_role_table_has_no_slot() -> None:
     assert leg_of(DiskLeg(number=2)).superblock.slot is None
 
 
@@ -69,12 +69,12 @@ def test_a_number_beyond_the_table_is_no_place() -> None:
         (DiskLeg(chunk=65536 * 3), "the bitmap's chunks would have 196608 bytes"),
     ],
 )
-def test_a_bitmap_that_md_would_not_trust_is_none(disk: DiskLeg, why: str) -> None:
+def test_bitmap_that_md_would_reject_is_none(disk: DiskLeg, why: str) -> None:
     leg = leg_of(disk)
     assert (leg.bitmap, leg.why) == (None, why)
 
 
-def test_a_bitmap_is_never_read_beyond_the_room_before_the_data() -> None:
+def test_bitmap_extending_into_data_area_is_not_read() -> None:
     image = bytearray(MIB)
     image[4096:8192] = DiskLeg(size_sectors=1 << 40).superblock()
     image[8192:8448] = DiskLeg(bitmap_size_sectors=1 << 40, chunk=4096).bitmap()[:256]
@@ -85,7 +85,7 @@ def test_a_bitmap_is_never_read_beyond_the_room_before_the_data() -> None:
     assert disk.bytes_read <= 8192
 
 
-def test_a_bitmap_cut_off_by_the_end_is_none() -> None:
+def test_bitmap_truncated_by_end_of_device_is_none() -> None:
     big = DiskLeg(size_sectors=4 << 30 >> 9, chunk=4096)
     leg = read(big.image()[: 8192 + 8192])
     assert isinstance(leg, Leg)
@@ -93,27 +93,29 @@ def test_a_bitmap_cut_off_by_the_end_is_none() -> None:
 
 
 class Written:
-    """A running array's leg, whose bitmap is written anew between two reads of it."""
+    """A leg of a running array whose bitmap is rewritten between two reads."""
 
     def __init__(self, *disks: DiskLeg) -> None:
         self._disks = [Image(disk.image()) for disk in disks]
 
     async def __call__(self, offset: int, length: int) -> bytes:
-        """The superblock and the first look at the bitmap from one, the rest from the next."""
+        """Read from the current image, and switch to the next image after each read of the bitmap's
+        header.
+        """
         disk = self._disks[0]
         if offset == 8192 and len(self._disks) > 1:
             self._disks.pop(0)
         return await disk(offset, length)
 
 
-def test_a_bitmap_that_is_written_while_it_is_read_is_told_as_it_is_now() -> None:
+def test_bitmap_updated_during_read_returns_latest_content() -> None:
     leg = asyncio.run(read_leg(Written(DiskLeg(), DiskLeg(cleared=40, dirty=[7]))))
     assert isinstance(leg, Leg)
     assert leg.bitmap is not None
     assert (leg.bitmap.header.events_cleared, leg.bitmap.dirty) == (40, Chunks(((7, 7),)))
 
 
-def test_a_bitmap_that_is_made_anew_while_it_is_read_is_none() -> None:
+def test_bitmap_recreated_during_read_is_none() -> None:
     leg = asyncio.run(read_leg(Written(DiskLeg(), DiskLeg(chunk=131072))))
     assert isinstance(leg, Leg)
     assert (leg.bitmap, leg.why) == (None, "the bitmap was recreated while it was read")
@@ -124,11 +126,11 @@ def test_a_bitmap_that_is_made_anew_while_it_is_read_is_none() -> None:
     [
         (0, b"XFSB", Instead.FOREIGN),
         (4, struct.pack("<I", 0), Instead.FOREIGN),
-        (200, b"\xff", Instead.DAMAGED),  # the events, and so the checksum
+        (200, b"\xff", Instead.DAMAGED),  # Changing the event counter invalidates the checksum.
         (220, struct.pack("<I", 1 << 31), Instead.DAMAGED),
     ],
 )
-def test_what_is_no_leg_is_told(at: int, value: bytes, what: Instead) -> None:
+def test_invalid_superblock_is_classified_as_foreign_or_damaged(at: int, value: bytes, what: Instead) -> None:
     image = bytearray(DiskLeg().image())
     image[4096 + at : 4096 + at + len(value)] = value
     found = read(bytes(image))
@@ -137,7 +139,7 @@ def test_what_is_no_leg_is_told(at: int, value: bytes, what: Instead) -> None:
 
 
 @pytest.mark.parametrize("level", [0, 5, 10])
-def test_an_array_of_another_kind_is_foreign(level: int) -> None:
+def test_other_raid_level_is_foreign(level: int) -> None:
     found = read(DiskLeg(level=level).image())
     assert isinstance(found, NoLeg)
     assert found.what is Instead.FOREIGN
@@ -151,7 +153,7 @@ def test_zeroes_are_blank_and_a_short_device_is_damaged() -> None:
 
 
 @given(st.binary(max_size=4096), st.integers(4096, 12000))
-def test_no_bytes_whatever_are_an_exception(junk: bytes, at: int) -> None:
+def test_read_leg_never_raises_on_arbitrary_bytes(junk: bytes, at: int) -> None:
     image = bytearray(DiskLeg(dirty=range(7)).image())
     image[at : at + len(junk)] = junk
     found = read(bytes(image))
@@ -160,7 +162,7 @@ def test_no_bytes_whatever_are_an_exception(junk: bytes, at: int) -> None:
 
 
 @given(st.binary(min_size=200, max_size=256))
-def test_no_fields_whatever_are_an_exception_though_the_checksum_is_right(junk: bytes) -> None:
+def test_read_leg_never_raises_on_arbitrary_fields_with_valid_checksum(junk: bytes) -> None:
     image = bytearray(DiskLeg().image())
     image[4104 : 4104 + len(junk)] = junk
     count = min(struct.unpack_from("<I", image, 4096 + 220)[0], 1920)

@@ -1,4 +1,4 @@
-"""Which disks are written to, and which connections are given to the kernel."""
+"""Tests for the source's checks of a target's disk before a resync and before a reconnect."""
 
 from __future__ import annotations
 
@@ -27,36 +27,38 @@ def running() -> Leg:
     return leg
 
 
-def test_a_leg_of_ours_gets_what_either_side_noted() -> None:
+def test_own_leg_resyncs_dirty_chunks_of_both_bitmaps() -> None:
     assert what_to_copy(running(), found(DiskLeg(dirty=(9,))), "sync ") == Chunks.of([(3, 3), (9, 9)])
 
 
-def test_a_blank_disk_gets_everything() -> None:
+def test_blank_disk_gets_full_resync() -> None:
     blank = asyncio.run(read_leg(Image(bytes(1 << 20))))
     assert isinstance(what_to_copy(running(), blank, "sync "), FullCopy)
 
 
-def test_a_leg_that_was_a_source_and_had_not_sent_everything_gets_everything() -> None:
+def test_former_source_with_unsent_writes_gets_full_resync() -> None:
     leg = found(DiskLeg())
     assert isinstance(leg, Leg)
     what = what_to_copy(running(), leg, f"async {leg.superblock.device_uuid}")
     assert isinstance(what, FullCopy)
     assert "the unsent writes are lost" in what.reason
-    assert what_to_copy(running(), leg, f"async {OTHER}") == Chunks.of([(3, 3)])  # it was another leg
+    # The unsent writes were on a different leg.
+    assert what_to_copy(running(), leg, f"async {OTHER}") == Chunks.of([(3, 3)])
 
 
 @pytest.mark.parametrize(
     "image", [b"XFSB" * (1 << 18), DiskLeg(array=OTHER).image(), DiskLeg(level=5).image()]
 )
-def test_a_disk_with_anything_else_is_refused(image: bytes) -> None:
+def test_disk_with_foreign_content_is_refused(image: bytes) -> None:
     strange = asyncio.run(read_leg(Image(image)))
     with pytest.raises(Refused):
         what_to_copy(running(), strange, "sync ")
 
 
-def test_a_new_connection_to_the_leg_as_it_was_is_taken() -> None:
+def test_reconnect_accepts_unchanged_leg() -> None:
     assert same_leg(running(), found(DiskLeg()), slot=1) == ""
-    assert same_leg(running(), found(DiskLeg(events=39)), slot=1) == ""  # an update is outstanding
+    # A superblock update is still in flight.
+    assert same_leg(running(), found(DiskLeg(events=39)), slot=1) == ""
 
 
 @pytest.mark.parametrize(
@@ -69,6 +71,6 @@ def test_a_new_connection_to_the_leg_as_it_was_is_taken() -> None:
         (DiskLeg(events=50), "its copy differs"),
     ],
 )
-def test_a_leg_that_changed_meanwhile_is_not_taken_back_unasked(disk: DiskLeg, why: str) -> None:
+def test_reconnect_rejects_leg_that_changed_while_disconnected(disk: DiskLeg, why: str) -> None:
     assert why in same_leg(running(), found(disk), slot=1)
     assert "gone" in same_leg(running(), asyncio.run(read_leg(Image(bytes(1 << 20)))), slot=1)

@@ -1,4 +1,4 @@
-"""A returning leg gets every chunk in which it differs, or everything, in whatever way it came to differ."""
+"""Tests that a returning leg receives every differing chunk or a full resync, however the legs diverged."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ APART = replace(LEFT, roles=[FAULTY, 1], events=57, bitmap_events=57)
 
 
 def leg(disk: DiskLeg) -> Leg | NoLeg:
-    """As it is read."""
+    """Parse the image of `disk` with `read_leg`."""
     return asyncio.run(read_leg(Image(disk.image())))
 
 
@@ -35,18 +35,18 @@ THIRD = replace(APART, roles=[FAULTY, 1, 0])
 
 
 def answer(returning: DiskLeg, here: DiskLeg = HERE) -> Chunks | FullCopy:
-    """Of `union`."""
+    """Return the result of `chunks_to_resync` for the `returning` leg and the source's leg."""
     running = leg(here)
     assert isinstance(running, Leg)
     return union(running, leg(returning))
 
 
 @pytest.mark.parametrize("returning", [LEFT, APART, replace(APART, cleared=39), replace(APART, cleared=37)])
-def test_what_either_side_noted_is_copied(returning: DiskLeg) -> None:
+def test_resync_covers_dirty_chunks_of_both_bitmaps(returning: DiskLeg) -> None:
     assert answer(returning) == Chunks(((1, 2), (9, 9)))
 
 
-def test_a_leg_that_only_left_needs_no_look_at_its_own_clearing() -> None:
+def test_events_cleared_is_ignored_for_leg_that_never_ran_alone() -> None:
     assert answer(replace(LEFT, cleared=20)) == Chunks(((1, 2), (9, 9)))
 
 
@@ -74,13 +74,13 @@ def test_a_leg_that_only_left_needs_no_look_at_its_own_clearing() -> None:
         ),
     ],
 )
-def test_a_leg_whose_difference_nobody_knows_is_copied_in_full(returning: DiskLeg, reason: str) -> None:
+def test_leg_with_unknown_differences_gets_full_resync(returning: DiskLeg, reason: str) -> None:
     full = answer(returning)
     assert isinstance(full, FullCopy)
     assert full.reason.startswith(reason)
 
 
-def test_of_three_legs_one_that_was_a_target_apart_is_copied_in_full() -> None:
+def test_diverged_target_of_three_way_mirror_gets_full_resync() -> None:
     here = replace(HERE, raid_disks=3, roles=[0, FAULTY, FAULTY])
     source = replace(APART, raid_disks=3, roles=[FAULTY, 1, 2])
     assert answer(source, here) == Chunks(((1, 2), (9, 9)))
@@ -90,42 +90,45 @@ def test_of_three_legs_one_that_was_a_target_apart_is_copied_in_full() -> None:
     assert answer(followed, here) == Chunks(((1, 2), (9, 9)))
 
 
-def test_a_running_array_without_a_bitmap_copies_in_full() -> None:
+def test_source_without_bitmap_requires_full_resync() -> None:
     full = answer(LEFT, here=replace(HERE, features=0))
     assert full == FullCopy("the running array: the leg has no bitmap")
 
 
-def test_a_blank_disk_is_copied_in_full() -> None:
+def test_blank_disk_gets_full_resync() -> None:
     running = leg(HERE)
     assert isinstance(running, Leg)
     blank = asyncio.run(read_leg(Image(bytes(1 << 20))))
     assert union(running, blank) == FullCopy("there is no superblock")
 
 
-def test_a_guided_copy_that_was_cut_short_goes_on() -> None:
+def test_interrupted_bitmap_resync_continues_from_bitmaps() -> None:
     assert answer(replace(LEFT, features=1 | 2 | 128)) == Chunks(((1, 2), (9, 9)))
 
 
-def test_interrupted_full_copy_needs_both_bitmaps_and_everything_after_its_checkpoint() -> None:
+def test_interrupted_full_resync_needs_both_bitmaps_and_chunks_after_checkpoint() -> None:
     partial = replace(LEFT, features=1 | 2, recovery_offset=600 * 128 + 5)
     assert answer(partial) == Chunks(((1, 2), (9, 9), (600, 1023)))
 
 
-def test_interrupted_full_copy_restarts_if_the_source_has_bad_blocks() -> None:
+def test_interrupted_full_resync_restarts_if_source_has_bad_blocks() -> None:
     partial = replace(LEFT, features=1 | 2, recovery_offset=600 * 128)
     assert isinstance(answer(partial, replace(HERE, features=1 | 8)), FullCopy)
 
 
 class Lost(Exception):
-    """A chunk would stay different."""
+    """A resync would leave a chunk that differs between the replicas."""
 
 
 class Life:
-    """Two nodes with a disk each, which come and go; every rejoin is looked at."""
+    """A seeded random simulation of two nodes with one disk each, which verifies the resync at every
+    rejoin.
+    """
 
     def __init__(self, seed: int, decide: Union) -> None:
         self._random, self._decide = Random(seed), decide
-        self._swaps = self._random.choice((0, 0.02, 0.2))  # in how many of its steps a disk is changed
+        # The probability that a disk is replaced after a step.
+        self._swaps = self._random.choice((0, 0.02, 0.2))
         self._writes, self._fresh = itertools.count(1), fresh_disks()
         self._disks = [next(self._fresh), next(self._fresh)]
         self._retired = list[Disk]()
@@ -137,9 +140,9 @@ class Life:
         self._arrays[0].changed()
 
     def live(self, steps: int) -> None:
-        """Anything, in any order. Raises Lost."""
-        deeds = [self._write] * 5 + [self._rejoin] * 3
-        deeds += [
+        """Run `steps` random events. Raise `LostChunksError` if a resync would miss a differing chunk."""
+        events = [self._write] * 5 + [self._rejoin] * 3
+        events += [
             self._idle,
             self._tidy,
             self._tidy,
@@ -150,7 +153,7 @@ class Life:
             self._start,
         ]
         for _ in range(steps):
-            self._random.choice(deeds)(self._random.randrange(2))
+            self._random.choice(events)(self._random.randrange(2))
             if self._random.random() < self._swaps:
                 self._swap(self._random.randrange(2))
 
@@ -170,7 +173,7 @@ class Life:
             array.tidy(bits=self._random.random() < 0.7)
 
     def _tear(self, array: Array) -> None:
-        """Something that reached only one of the disks."""
+        """Randomly apply a torn write or superblock update, which reaches at most one of the disks."""
         match self._random.randrange(4):
             case 0:
                 array.write(self._random.randrange(CHUNKS), reaches=self._random.randrange(2))
@@ -190,7 +193,7 @@ class Life:
     def _cut(self, node: int) -> None:
         if array := self._arrays.pop(node, None):
             if self._random.random() < 0.5:
-                array.members.reverse()  # which disk a torn update reaches
+                array.members.reverse()  # Vary the disk that a torn update reaches.
             self._tear(array)
 
     def _stop(self, node: int) -> None:
@@ -226,7 +229,8 @@ class Life:
             array.renew_bitmap()
             array.begin_copy(disk, guided=False)
             chunks = set(range(CHUNKS))
-            if self._random.random() < 0.5:  # as the release at 7f8967e2, which sets no bits for the copy
+            # Behave like the release at 7f8967e2, which sets no dirty bits for a full resync.
+            if self._random.random() < 0.5:
                 array.forget_bits()
         else:
             self.partial += 1
@@ -249,7 +253,7 @@ class Life:
 
 
 @pytest.mark.parametrize("seeds", [range(start, start + 200) for start in range(0, 1_000, 200)])
-def test_no_life_loses_a_chunk(seeds: range) -> None:
+def test_random_two_leg_histories_lose_no_chunk(seeds: range) -> None:
     lives = [Life(seed, union) for seed in seeds]
     for seed, life in zip(seeds, lives, strict=True):
         try:
@@ -259,7 +263,7 @@ def test_no_life_loses_a_chunk(seeds: range) -> None:
     assert sum(life.partial for life in lives) > sum(life.full for life in lives)
 
 
-def test_a_rule_left_out_loses_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_fails_without_bitmap_gap_check(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rejoin, "_lost_notes", lambda *_: "")
     with pytest.raises((Lost, AssertionError)):
         live_all(range(1_000), union)
@@ -271,7 +275,7 @@ def test_resuming_without_the_checkpoint_loses_chunks(monkeypatch: pytest.Monkey
         live_all(range(200), union)
 
 
-def test_md_alone_would_lose_chunks() -> None:
+def test_using_only_source_bitmap_like_md_loses_chunks() -> None:
     def running_side_only(running: Leg, returning: Leg | NoLeg) -> Chunks | FullCopy:
         whole = union(running, returning)
         return whole if isinstance(whole, FullCopy) or running.bitmap is None else running.bitmap.dirty
@@ -281,14 +285,17 @@ def test_md_alone_would_lose_chunks() -> None:
 
 
 def live_all(seeds: range, decide: Union) -> None:
-    """Raises Lost, or AssertionError when md would refuse."""
+    """Run one simulation per seed.
+
+    Raise `LostChunksError` if a resync would miss a chunk, or AssertionError if md would reject a re-add.
+    """
     for seed in seeds:
         Life(seed, decide).live(120)
 
 
 @pytest.fixture
 def pair() -> tuple[Array, Disk]:
-    """A running array and the second leg, which it has just lost."""
+    """Return a running array and its second leg, which has just failed."""
     fresh = fresh_disks()
     array, second = Array(next(fresh), itertools.count(1)), next(fresh)
     array.members[0].slot = 0
@@ -301,7 +308,9 @@ def pair() -> tuple[Array, Disk]:
 
 
 def copy_to_another(array: Array, chunks: set[int]) -> Disk:
-    """Begin a full copy to a disk that was never seen before, by the house's procedure."""
+    """Start a full resync to a new disk as the kit does, with a new bitmap. Copy `chunks` and return the
+    disk.
+    """
     another = Disk(device=9)
     array.renew_bitmap()
     array.begin_copy(another, guided=False)
@@ -309,14 +318,14 @@ def copy_to_another(array: Array, chunks: set[int]) -> Disk:
     return another
 
 
-def test_a_leg_that_another_disk_had_begun_to_replace_is_copied_in_full(pair: tuple[Array, Disk]) -> None:
+def test_leg_partly_replaced_by_another_disk_gets_full_resync(pair: tuple[Array, Disk]) -> None:
     array, second = pair
     array.write(5)
     array.lose(copy_to_another(array, {5}))
     assert isinstance(union(array.members[0].leg(), second.leg()), FullCopy)
 
 
-def test_a_leg_that_ran_alone_for_long_is_no_proof_that_it_saw_the_clearing(pair: tuple[Array, Disk]) -> None:
+def test_diverged_leg_with_high_event_count_still_gets_full_resync(pair: tuple[Array, Disk]) -> None:
     array, second = pair
     array.write(5)
     array.lose(copy_to_another(array, set(range(CHUNKS))))
@@ -324,7 +333,7 @@ def test_a_leg_that_ran_alone_for_long_is_no_proof_that_it_saw_the_clearing(pair
     for _ in range(30):
         apart.write(2)
         apart.idle()
-    assert second.events > array.cleared  # which is all that md asks
+    assert second.events > array.cleared  # This is the only condition that md checks.
     full = union(array.members[0].leg(), second.leg())
     assert isinstance(full, FullCopy)
     assert full.reason.startswith("both were written apart")

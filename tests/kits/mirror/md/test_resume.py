@@ -1,4 +1,4 @@
-"""Marking an interrupted full copy as resumable."""
+"""Tests for marking an interrupted full resync as resumable."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def parse(image: bytes) -> Leg:
 
 @pytest.fixture
 def images(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """Return the disk's content at first, and after each write."""
+    """Return a list that holds the disk's initial content and receives its content after each write."""
     images = [PARTIAL.image()]
 
     def write(_device: Path, offset: int, data: bytes) -> None:
@@ -34,7 +34,7 @@ def images(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     return images
 
 
-def test_leg_names_its_uncopied_chunks_after_every_write(images: list[bytes]) -> None:
+def test_mark_resumable_preserves_uncopied_chunks_after_every_write(images: list[bytes]) -> None:
     resume.mark_resumable(Path("nbd0"), parse(images[0]))
     legs = [parse(image) for image in images]
     assert [leg.superblock.is_in_full_copy for leg in legs] == [True, True, False]

@@ -1,4 +1,4 @@
-"""An array's state as sysfs tells it, also of one that isn't started or goes away."""
+"""Tests for reading and controlling an md array through sysfs, including inactive and changing arrays."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ STARTED = {
 
 
 def add_array(sys_block: Path, name: str, uuid: UUID, attributes: dict[str, str]) -> Path:
-    """A running array; where it is."""
+    """Create the sysfs directory of an md array, and return its path."""
     block = sys_block / name
     write(block, {"size": "8192", "inflight": "       1        2"})
     write(block / "md", {"uuid": str(uuid), **attributes})
@@ -35,7 +35,7 @@ def add_array(sys_block: Path, name: str, uuid: UUID, attributes: dict[str, str]
 
 
 def add_member(block: Path, name: str, state: str, slot: str) -> None:
-    """A leg of it."""
+    """Add the sysfs directory of a leg to the array at `block`."""
     leg = block / f"md/dev-{name}"
     write(leg, {"state": state, "slot": slot, "errors": "0", "bad_blocks": ""})
     write(leg / "block", {"inflight": "       0        3"})
@@ -48,13 +48,13 @@ def write(folder: Path, attributes: dict[str, str]) -> None:
 
 
 def array_in(sys_block: Path, run: Table) -> Array:
-    """Ours."""
+    """Return the `Array` of the mirror under test, using `sys_block` in place of /sys/block."""
     return Array(
         "/dev/md/r0", OURS, "/dev/vda", run=run, blocking=Blocking("r0", limit_s=10), sys_block=sys_block
     )
 
 
-def test_a_running_array_tells_its_legs_and_its_progress(tmp_path: Path) -> None:
+def test_read_state_reports_members_and_resync_progress(tmp_path: Path) -> None:
     block = add_array(tmp_path, "md127", OURS, STARTED)
     add_member(block, "vda", "in_sync", "0")
     add_member(block, "nbd0", "write_mostly", "1")
@@ -73,7 +73,9 @@ def test_a_running_array_tells_its_legs_and_its_progress(tmp_path: Path) -> None
 
 
 class Changing(io.RawIOBase):
-    """An attribute as md serves it: each read is of the next value, from where the read before has ended."""
+    """A sysfs attribute that changes between reads. As in md, each read continues at the previous read's
+    offset.
+    """
 
     def __init__(self, *values: bytes) -> None:
         self._values, self._at = list(values), 0
@@ -89,7 +91,7 @@ class Changing(io.RawIOBase):
         return len(part)
 
 
-def test_values_that_change_while_they_are_read_are_not_mixed(
+def test_attribute_that_changes_during_read_is_not_torn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     block = add_array(tmp_path, "md127", OURS, STARTED)
@@ -112,14 +114,14 @@ def test_values_that_change_while_they_are_read_are_not_mixed(
     assert (state.part, state.sync_action, state.members[0].in_sync) == (0.125, "idle", True)
 
 
-def test_what_can_not_be_understood_is_an_error_that_every_caller_expects(tmp_path: Path) -> None:
+def test_unparsable_attribute_raises_os_error(tmp_path: Path) -> None:
     block = add_array(tmp_path, "md127", OURS, STARTED | {"degraded": ""})
     with pytest.raises(OSError, match="md127 tells something unexpected"):
         read_state(block)
 
 
-def test_an_array_that_was_only_begun_is_known_by_our_disk_and_stopped(tmp_path: Path) -> None:
-    """As Linux 6.1 tells of it: without a uuid, and without a number of legs."""
+def test_partly_assembled_array_is_found_by_local_disk_and_stopped(tmp_path: Path) -> None:
+    """Linux 6.1 reports neither a UUID nor a number of legs for a partly assembled array."""
     for name, disk in (("md126", "vdb"), ("md127", "vda")):
         block = add_array(tmp_path, name, UUID(int=0), {"array_state": "inactive", "raid_disks": ""})
         add_member(block, disk, "spare", "none")
@@ -133,7 +135,7 @@ def test_an_array_that_was_only_begun_is_known_by_our_disk_and_stopped(tmp_path:
     assert run.calls == [("mdadm", "--stop", "/dev/md127")]
 
 
-def test_a_running_array_is_found_by_its_uuid_alone(tmp_path: Path) -> None:
+def test_running_array_is_found_only_by_uuid(tmp_path: Path) -> None:
     add_member(add_array(tmp_path, "md126", UUID(int=1), STARTED), "vda", "in_sync", "0")
     write(tmp_path / "md125/md", {"uuid": "", "array_state": "clear"})
     assert find(OURS, "vda", tmp_path) is None
@@ -142,7 +144,7 @@ def test_a_running_array_is_found_by_its_uuid_alone(tmp_path: Path) -> None:
     assert find(OURS, "vda", tmp_path) == block
 
 
-def test_bits_that_could_not_be_read_back_keep_a_leg_out_and_md_goes_on(
+def test_re_add_aborts_and_thaws_array_if_dirty_bits_are_not_persisted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     idle = {"sync_action": "idle", "bitmap_set_bits": "", "resync_start": "0"}
@@ -160,12 +162,12 @@ def test_bits_that_could_not_be_read_back_keep_a_leg_out_and_md_goes_on(
     assert run.calls == []
 
 
-def test_the_uuid_follows_from_cluster_and_tag() -> None:
+def test_array_uuid_is_derived_from_cluster_and_tag() -> None:
     assert array_uuid("garoon", "mirror-r0") == OURS
     assert len({array_uuid("garoon", "a"), array_uuid("garoon", "b"), array_uuid("other", "a")}) == 3
 
 
-def test_a_mirror_gets_as_many_places_as_it_has_nodes(tmp_path: Path) -> None:
+def test_set_raid_disks_writes_only_changed_value(tmp_path: Path) -> None:
     block = add_array(tmp_path, "md127", OURS, STARTED)
     array, places = array_in(tmp_path, Table()), block / "md/raid_disks"
     asyncio.run(array.make_room(3))
@@ -179,7 +181,7 @@ def test_a_mirror_gets_as_many_places_as_it_has_nodes(tmp_path: Path) -> None:
     ("limit_bytes_per_s", "least", "most"),
     [(200 * 1024, "1", "200"), (500, "1", "1"), (1 << 50, "1", "2147483647"), (None, "system", "2147483647")],
 )
-def test_a_limit_holds_below_the_speed_from_which_md_heeds_one(
+def test_speed_limit_also_lowers_minimum_sync_speed(
     tmp_path: Path, limit_bytes_per_s: int | None, least: str, most: str
 ) -> None:
     block = add_array(tmp_path, "md127", OURS, {**STARTED, "sync_speed_min": "", "sync_speed_max": ""})

@@ -1,4 +1,4 @@
-"""The netlink half that any kernel can show; tests/lab/test_nbd.py has the rest."""
+"""Tests for the NBD netlink code that run on any kernel. tests/lab/test_nbd.py tests real NBD devices."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ LINK_DEAD, STATUS = 4, 5
 
 
 def event(command: int, payload: bytes, *, kind: int = 30) -> bytes:
-    """A message of generic netlink as the kernel sends it."""
+    """Build a generic netlink message in the format that the kernel sends."""
     body = struct.pack("=BBH", command, 1, 0) + payload
     return struct.pack("=IHHII", 16 + len(body), kind, 0, 0, 0) + body
 
 
-def test_the_kernel_tells_a_family_and_its_groups() -> None:
-    control = genetlink.family("nlctrl")  # the one that every kernel has
+def test_family_lookup_returns_number_and_multicast_groups() -> None:
+    control = genetlink.family("nlctrl")  # Every kernel has this family.
     assert control.number == 16
     assert control.groups["notify"] > 0
     with genetlink.listener(control, "notify") as sock:
         assert not sock.getblocking()
 
 
-def test_what_the_kernel_does_not_have_is_an_error_with_its_number() -> None:
+def test_unknown_family_group_or_command_raises_os_error() -> None:
     with pytest.raises(FileNotFoundError):
         genetlink.family("kage-none")
     with pytest.raises(FileNotFoundError):
@@ -41,7 +41,7 @@ def test_what_the_kernel_does_not_have_is_an_error_with_its_number() -> None:
         genetlink.ask(genetlink.family("nlctrl"), 200, b"")
 
 
-def test_attributes_are_padded_and_found_again() -> None:
+def test_attributes_are_padded_and_round_trip() -> None:
     packed = attribute(1, b"abc\0\0") + u32(2, 7) + u64(3, 1 << 40) + nested(4, u32(1, 9))
     assert len(packed) % 4 == 0
     found = dict(attributes(packed))
@@ -52,25 +52,25 @@ def test_attributes_are_padded_and_found_again() -> None:
 
 
 @pytest.mark.parametrize("length", [0, 3, 9, 0xFFFF])
-def test_an_attribute_of_an_impossible_length_is_an_error(length: int) -> None:
+def test_attribute_with_invalid_length_raises(length: int) -> None:
     with pytest.raises(OSError, match=f"an attribute of {length} bytes"):
         list(attributes(struct.pack("=HH", length, 1) + bytes(4)))
 
 
 @pytest.mark.parametrize("length", [0, 15, 1_000])
-def test_a_message_of_an_impossible_length_is_an_error(length: int) -> None:
+def test_message_with_invalid_length_raises(length: int) -> None:
     with pytest.raises(OSError, match=f"a message of {length} bytes"):
         genetlink.events(struct.pack("=IHHII", length, 30, 0, 0, 0) + bytes(4))
 
 
-def test_messages_that_come_together_are_told_apart() -> None:
+def test_multiple_messages_in_one_datagram_are_split() -> None:
     data = event(LINK_DEAD, u32(1, 3)) + event(STATUS, b"")
     first, second = genetlink.events(data)
     assert first == Message(LINK_DEAD, {1: struct.pack("=I", 3)})
     assert second == Message(STATUS, {})
 
 
-def test_dead_links_are_told_in_their_order_and_nothing_else_is() -> None:
+def test_dead_links_yields_only_link_dead_events_in_order() -> None:
     async def scenario() -> None:
         kernel, ours = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         ours.setblocking(False)
@@ -86,7 +86,7 @@ def test_dead_links_are_told_in_their_order_and_nothing_else_is() -> None:
     asyncio.run(scenario())
 
 
-def test_a_device_is_found_by_its_identifier_and_two_of_one_are_an_error(
+def test_find_matches_device_identifier_and_rejects_duplicates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(devices, "_BLOCK_DEVICES", tmp_path)
@@ -94,7 +94,7 @@ def test_a_device_is_found_by_its_identifier_and_two_of_one_are_an_error(
     for index, identifier in ((0, "mine"), (7, "theirs"), (12, "mine-too")):
         (tmp_path / f"nbd{index}").mkdir()
         (tmp_path / f"nbd{index}/backend").write_text(f"{identifier}\n")
-    (tmp_path / "nbd3").mkdir()  # not connected: it has no such file
+    (tmp_path / "nbd3").mkdir()  # A disconnected device has no `backend` file.
     assert find("mine") == 0
     assert find("mine-too") == 12
     assert find("") is None
@@ -103,7 +103,7 @@ def test_a_device_is_found_by_its_identifier_and_two_of_one_are_an_error(
         find("mine")
 
 
-def test_a_request_that_hangs_in_the_kernel_is_an_error_after_its_limit(
+def test_request_that_hangs_in_kernel_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     done = threading.Event()
@@ -125,7 +125,7 @@ def test_a_request_that_hangs_in_the_kernel_is_an_error_after_its_limit(
     asyncio.run(scenario())
 
 
-def test_an_error_of_the_kernel_s_says_what_was_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kernel_error_names_device_and_operation(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(name: str) -> genetlink.Family:
         raise OSError(16, "Device or resource busy")
 

@@ -1,4 +1,4 @@
-"""What an NBD session promises: what is asked for, or one clear error in time."""
+"""Tests that each operation of an NBD client session succeeds or raises a clear error within its timeout."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def negotiation_with(
         (await negotiate("127.0.0.1", port, "dir1", limit_s=limit_s)).close()
 
 
-def test_an_export_is_agreed_on_and_read_before_the_kernel_gets_it(place: Place) -> None:
+def test_session_negotiates_export_and_reads_any_range(place: Place) -> None:
     async def scenario() -> None:
         leg = place.export()
         await place.server(leg).start()
@@ -53,7 +53,7 @@ def test_an_export_is_agreed_on_and_read_before_the_kernel_gets_it(place: Place)
     asyncio.run(scenario())
 
 
-def test_a_disk_that_takes_writes_is_as_it_was_after_it_was_asked(place: Place) -> None:
+def test_rewrite_leaves_disk_content_unchanged(place: Place) -> None:
     async def scenario() -> None:
         leg = place.export()
         await place.server(leg).start()
@@ -66,7 +66,7 @@ def test_a_disk_that_takes_writes_is_as_it_was_after_it_was_asked(place: Place) 
     asyncio.run(scenario())
 
 
-def test_a_detached_socket_stands_at_a_message_s_start_and_sends_nothing_late(place: Place) -> None:
+def test_detached_socket_is_at_message_boundary_with_linger_zero(place: Place) -> None:
     async def scenario() -> socket.socket:
         leg = place.export()
         await place.server(leg).start()
@@ -91,7 +91,7 @@ def test_a_detached_socket_stands_at_a_message_s_start_and_sends_nothing_late(pl
         assert found == struct.pack(">IIQ", 0x67446698, 0, 77) + (1).to_bytes(4, "big") * 128
 
 
-def test_an_unknown_export_is_refused(place: Place) -> None:
+def test_server_refuses_unknown_export(place: Place) -> None:
     async def scenario() -> None:
         leg = place.export()
         await place.server(leg).start()
@@ -101,7 +101,7 @@ def test_an_unknown_export_is_refused(place: Place) -> None:
     asyncio.run(scenario())
 
 
-def test_where_nobody_listens_the_system_s_reason_is_told() -> None:
+def test_refused_connection_reports_os_error() -> None:
     with pytest.raises(NbdError, match="Connection refused") as caught:
         asyncio.run(negotiate("127.0.0.1", free_port(), "dir1", limit_s=PATIENT_S))
     assert caught.value.errno != 0
@@ -130,18 +130,18 @@ def test_where_nobody_listens_the_system_s_reason_is_told() -> None:
         (GREETING + 40 * export(4_096), "32 answers"),
     ],
 )
-def test_a_broken_server_gives_one_clear_error(script: bytes, reason: str) -> None:
+def test_malformed_server_handshake_raises_descriptive_error(script: bytes, reason: str) -> None:
     with pytest.raises(NbdError, match=rf"^127\.0\.0\.1:\d+/dir1: .*{reason}"):
         asyncio.run(negotiation_with(script))
 
 
 @pytest.mark.parametrize("script", [b"", GREETING, GREETING + export(4_096), GREETING + export(4_096)[:9]])
-def test_a_silent_server_is_waited_for_no_longer_than_the_limit(script: bytes) -> None:
+def test_negotiation_with_silent_server_times_out(script: bytes) -> None:
     with pytest.raises(NbdError, match=r"no answer within 0\.3 s"):
         asyncio.run(negotiation_with(script, limit_s=HASTY_S, then="silence"))
 
 
-def test_a_server_that_talks_without_an_end_is_left_within_the_limit() -> None:
+def test_negotiation_with_trickling_server_times_out() -> None:
     with pytest.raises(NbdError, match=r"no answer within 0\.3 s"):
         asyncio.run(negotiation_with(b"N", limit_s=HASTY_S, then="repeat"))
 
@@ -156,7 +156,7 @@ def test_a_server_that_talks_without_an_end_is_left_within_the_limit() -> None:
         (struct.pack(">IIQ", 0x67446698, 0, 1) + bytes(511), "closed the connection"),
     ],
 )
-def test_a_read_that_goes_wrong_ends_the_session(reply: bytes, reason: str) -> None:
+def test_failed_read_closes_session(reply: bytes, reason: str) -> None:
     async def scenario() -> None:
         with saying(GREETING + export(4_096) + answer(ACK) + reply) as port:
             session = await negotiate("127.0.0.1", port, "dir1", limit_s=PATIENT_S)
@@ -168,7 +168,7 @@ def test_a_read_that_goes_wrong_ends_the_session(reply: bytes, reason: str) -> N
     asyncio.run(scenario())
 
 
-def test_a_read_that_was_cut_short_ends_the_session() -> None:
+def test_cancelled_read_closes_session() -> None:
     async def scenario() -> None:
         with saying(GREETING + export(4_096) + answer(ACK), then="silence") as port:
             session = await negotiate("127.0.0.1", port, "dir1", limit_s=PATIENT_S)

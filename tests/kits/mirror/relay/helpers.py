@@ -26,13 +26,13 @@ async def opened(
 
 
 def relays_of(place: Place) -> list[int]:
-    """The pids of the relays that this test has started."""
-    found = []
-    for each in Path("/proc").glob("[0-9]*/cmdline"):
+    """Return the pids of the running relays that use the runtime directory of this test."""
+    pids = []
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
-            words = each.read_bytes()
+            cmdline = path.read_bytes()
         except OSError:
             continue
-        if os.fsencode(place.runtime) in words and b"relay\0" in words:
-            found.append(int(each.parent.name))
-    return found
+        if os.fsencode(place.runtime) in cmdline and b"relay\0" in cmdline:
+            pids.append(int(path.parent.name))
+    return pids

@@ -1,4 +1,4 @@
-"""The async relay in virtual time: it pipelines commits, and a slow target never appears to hang."""
+"""Tests of the async relay in virtual time: it pipelines commits, and a slow target never appears to hang."""
 
 from __future__ import annotations
 
@@ -17,20 +17,22 @@ from recovery_kits.mirror.relay.backlog import Bound, WriteRecord
 from tests.support.virtual_time import VirtualTime
 
 MB = 1 << 20
-DROP_AFTER_S = 1.0  # the balanced preset drops a leg that stalls a copy for this long
+DROP_AFTER_S = 1.0  # With the balanced preset, a leg is dropped if it stalls a resync for this long.
 DEFAULT = Bound(64 * MB, 5_000)
 
 
 @dataclass(frozen=True)
 class Disk:
-    """The target's disk and the network to it."""
+    """The performance model of the target's disk and of the network path to it."""
 
     mb_per_s: float = 125
     iops: float = 3_000
     latency_s: float = 0.001
     round_trip_s: float = 0.001
-    pause_s: tuple[float, float] = (0, 0)  # from when until when the disk completes nothing
-    released: bool = False  # nbdkit serves it: one request at a time, and only FUA makes writes durable
+    # The start and end of an interval in which the disk completes nothing.
+    pause_s: tuple[float, float] = (0, 0)
+    # Model nbdkit, the server of earlier releases: one request at a time, and only FUA makes writes durable.
+    released: bool = False
 
 
 @dataclass(frozen=True)
@@ -48,7 +50,7 @@ def commits(until_s: float, pause_s: float = 0.0005) -> Workload:
 
 
 class Target:
-    """Replies to each request at the time when the modelled disk would."""
+    """A simulated disk server that replies to each request when the modelled disk would complete it."""
 
     def __init__(self, clock: VirtualTime, disk: Disk) -> None:
         self._clock, self._disk = clock, disk
@@ -95,7 +97,7 @@ class Target:
 
 
 class Kernel:
-    """Runs each workload until its time, and then disconnects."""
+    """A simulated kernel NBD client that runs each workload until its `until_s`, and then disconnects."""
 
     def __init__(self, clock: VirtualTime, target: Target, workloads: tuple[Workload, ...]) -> None:
         self._clock, self.target, self._workloads, self._current = clock, target, workloads, workloads[0]
@@ -112,10 +114,8 @@ class Kernel:
         if not (left := [workload for workload in self._workloads if self._sent_s < workload.until_s]):
             return REQUEST.pack(protocol.REQUEST_MAGIC, 0, DISCONNECT, 0, 0, 0)
         self._current = current = left[0]
-        offset, self._after_flush = (
-            int(self._after_flush),
-            current.durable,
-        )  # the offset marks an epoch's start
+        # A nonzero offset marks the first write of an epoch.
+        offset, self._after_flush = int(self._after_flush), current.durable
         return REQUEST.pack(protocol.REQUEST_MAGIC, current.durable, WRITE, 0, offset, current.size_bytes)
 
     async def send(self, _reply: bytes) -> None:
@@ -154,13 +154,13 @@ def test_commit_rate_is_limited_by_the_disk_and_not_by_the_round_trip(run: Run) 
     assert sustained > 700  # a synchronous mirror would commit 90 times a second
 
 
-def test_relay_enforces_barriers_itself_for_a_released_server(run: Run) -> None:
+def test_relay_enforces_barriers_for_server_of_earlier_release(run: Run) -> None:
     kernel = run(Disk(round_trip_s=0.01, released=True), Workload(0.5), commits(3))
     assert kernel.target.early_epochs == 0
     assert max(kernel.longest_wait_s.values()) < DROP_AFTER_S
 
 
-def test_released_server_is_not_flushed_for_every_write(run: Run) -> None:
+def test_server_of_earlier_release_is_not_flushed_after_every_write(run: Run) -> None:
     kernel = run(Disk(latency_s=0.01, released=True), Workload(3, 4_096))
     assert kernel.acknowledged_bytes > 3 * 1_000 * 4_096
 
@@ -168,7 +168,7 @@ def test_released_server_is_not_flushed_for_every_write(run: Run) -> None:
 @pytest.mark.parametrize("released", [False, True])
 @pytest.mark.parametrize("bound", [DEFAULT, Bound(MB, 100), Bound(64 * MB, 100), Bound(256 * MB, 60_000)])
 @pytest.mark.parametrize("mb_per_s", [2, 8, 30])
-def test_slow_target_paces_a_copy_without_stalling_it(
+def test_slow_target_throttles_resync_without_stalling_it(
     run: Run, bound: Bound, mb_per_s: int, released: bool
 ) -> None:
     kernel = run(Disk(mb_per_s, released=released), copy := Workload(8), bound=bound)
@@ -185,7 +185,7 @@ def test_commits_faster_than_the_target_are_paced_without_a_stall(run: Run, disk
     assert max(kernel.longest_wait_s.values()) < DROP_AFTER_S
 
 
-def test_burst_of_small_writes_after_a_copy_is_limited_by_the_targets_iops(run: Run) -> None:
+def test_small_writes_after_resync_do_not_stall_on_low_iops_target(run: Run) -> None:
     kernel = run(Disk(iops=500), Workload(2), Workload(15, 4_096), Workload(20))
     assert max(kernel.longest_wait_s.values()) < DROP_AFTER_S
 

@@ -1,4 +1,4 @@
-"""What a relay promises of the bytes it carries: both ways, all of them, until either connection ends."""
+"""Tests that the relay forwards all bytes in both directions until either connection closes."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ import pytest
 from recovery_kits.mirror.relay.forwarding import carry
 
 LIMIT_S = 20.0
-MUCH = os.urandom(1 << 20)  # more than sockets hold
+MUCH = os.urandom(1 << 20)  # This exceeds the socket buffers.
 
 
 @dataclass
 class Carried:
-    """Two clients, and what `carry` has between them."""
+    """Two client sockets, the relay's ends of their connections, and the future of the forwarding thread."""
 
     near: socket.socket
     far: socket.socket
@@ -29,19 +29,19 @@ class Carried:
 
 @pytest.fixture
 def carried() -> Iterator[Carried]:
-    (near, its_end), (far, other_end) = socket.socketpair(), socket.socketpair()
-    with near, far, its_end, other_end, ThreadPoolExecutor() as pool:
-        for each in (near, far):
-            each.settimeout(LIMIT_S)
+    (near, near_end), (far, far_end) = socket.socketpair(), socket.socketpair()
+    with near, far, near_end, far_end, ThreadPoolExecutor() as pool:
+        for sock in (near, far):
+            sock.settimeout(LIMIT_S)
         try:
-            yield Carried(near, far, (its_end, other_end), pool.submit(carry, its_end, other_end))
+            yield Carried(near, far, (near_end, far_end), pool.submit(carry, near_end, far_end))
         finally:
             near.close()
             far.close()
 
 
 def fill(sock: socket.socket) -> None:
-    """Send until nobody takes more."""
+    """Send data until all buffers are full and sending blocks."""
     sock.settimeout(0.1)
     with suppress(TimeoutError):
         while True:
@@ -49,7 +49,7 @@ def fill(sock: socket.socket) -> None:
     sock.settimeout(LIMIT_S)
 
 
-def test_everything_arrives_before_an_end_does(carried: Carried) -> None:
+def test_all_data_is_forwarded_before_close(carried: Carried) -> None:
     with ThreadPoolExecutor() as pool, carried.far.makefile("rb") as heard:
         sending = pool.submit(carried.near.sendall, MUCH)
         assert heard.read(len(MUCH)) == MUCH
@@ -60,13 +60,13 @@ def test_everything_arrives_before_an_end_does(carried: Carried) -> None:
     assert carried.ended.result(LIMIT_S) is carried.ends[0]
 
 
-def test_answers_come_while_the_other_side_takes_nothing(carried: Carried) -> None:
+def test_replies_are_forwarded_while_opposite_direction_is_blocked(carried: Carried) -> None:
     fill(carried.near)
     carried.far.sendall(b"an answer")
     assert carried.near.recv(100) == b"an answer"
 
 
-def test_a_sender_that_is_gone_is_noticed_while_the_other_side_takes_nothing(carried: Carried) -> None:
+def test_sender_close_is_detected_while_receiver_is_blocked(carried: Carried) -> None:
     fill(carried.near)
     carried.near.close()
     assert carried.ended.result(LIMIT_S) is carried.ends[0]

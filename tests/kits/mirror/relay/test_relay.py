@@ -1,4 +1,6 @@
-"""What the relay promises: a session inside TLS between nodes of one cluster, that ends with either side."""
+"""Tests for the relay process, which carries an NBD session over mutual TLS and exits when either side
+closes.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ from tests.support.waiting import on_loop, until
 
 
 def started(place: Place) -> int:
-    """How many relays there are, while none is just being started."""
+    """Return the number of running relays, or 0 while a relay is still starting."""
     found = len(relays_of(place))
     return 0 if not found or any((place.runtime / ".relay").iterdir()) else found
 
@@ -35,7 +37,7 @@ def words(pid: int) -> str:
 
 @asynccontextmanager
 async def tapped(port: int, heard: bytearray) -> AsyncIterator[int]:
-    """The port of somebody on the way to `port`, who keeps all bytes that pass."""
+    """Run a TCP proxy to `port` that appends all traffic to `captured`, and yield the proxy's port."""
 
     async def one_way(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while piece := await reader.read(65_536):
@@ -43,24 +45,27 @@ async def tapped(port: int, heard: bytearray) -> AsyncIterator[int]:
             writer.write(piece)
 
     async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        further, back = await asyncio.open_connection("127.0.0.1", port)
-        ways = [asyncio.create_task(one_way(reader, back)), asyncio.create_task(one_way(further, writer))]
-        await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
-        for way in ways:
-            way.cancel()
-        await asyncio.gather(*ways, return_exceptions=True)
-        for each in (writer, back):
-            each.transport.abort()
-        over.set()
+        upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", port)
+        tasks = [
+            asyncio.create_task(one_way(reader, upstream_writer)),
+            asyncio.create_task(one_way(upstream_reader, writer)),
+        ]
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        for stream in (writer, upstream_writer):
+            stream.transport.abort()
+        finished.set()
 
-    over = asyncio.Event()
+    finished = asyncio.Event()
     server = await asyncio.start_server(pass_on, "127.0.0.1", 0)
     async with server:
         yield server.sockets[0].getsockname()[1]
-        await asyncio.wait_for(over.wait(), LIMIT_S)
+        await asyncio.wait_for(finished.wait(), LIMIT_S)
 
 
-def test_the_same_secret_makes_the_same_credentials_and_shows_none_of_them() -> None:
+def test_credentials_are_deterministic_and_repr_hides_private_key() -> None:
     assert credentials([OURS]) == NODE
     assert credentials([OTHERS]).certificate != NODE.certificate
     assert NODE.private_key not in repr(NODE)
@@ -70,7 +75,7 @@ def test_the_same_secret_makes_the_same_credentials_and_shows_none_of_them() -> 
 
 
 @on_loop
-async def test_a_leg_is_read_and_written_by_way_of_a_relay_and_nobody_on_the_way_can_read_it(
+async def test_relay_encrypts_reads_and_writes_on_wire(
     place: Place,
 ) -> None:
     leg, heard = place.export(tls=True), bytearray()
@@ -83,20 +88,20 @@ async def test_a_leg_is_read_and_written_by_way_of_a_relay_and_nobody_on_the_way
             await asyncio.to_thread(_write, sock, 4_096, SECRET)
     assert place.image.read_bytes()[4_096:].startswith(SECRET)
     assert len(heard) > 2 << 20
-    assert heard.startswith(GREETING)  # it did hear
+    assert heard.startswith(GREETING)  # This proves that the proxy captured the session.
     assert SECRET[:28] not in heard
     assert b"dir1" not in heard
 
 
 def _write(sock: socket.socket, offset: int, data: bytes) -> None:
-    """As the kernel does with a socket that it was given."""
+    """Send an NBD write on a detached socket and check the reply, as the kernel would."""
     sock.settimeout(LIMIT_S)
     sock.sendall(struct.pack(">IHHQQI", 0x25609513, 0, 1, 7, offset, len(data)) + data)
     assert sock.recv(16, socket.MSG_WAITALL) == struct.pack(">IIQ", 0x67446698, 0, 7)
 
 
 @on_loop
-async def test_without_tls_the_same_bytes_can_be_read_on_the_way(place: Place) -> None:
+async def test_data_is_visible_on_wire_without_tls(place: Place) -> None:
     leg, heard = place.export(), bytearray()
     place.image.write_bytes(SECRET + bytes(IMAGE_BYTES - len(SECRET)))
     await place.server(leg).start()
@@ -106,12 +111,12 @@ async def test_without_tls_the_same_bytes_can_be_read_on_the_way(place: Place) -
 
 
 @on_loop
-async def test_another_cluster_s_key_is_refused_by_either_end(place: Place) -> None:
+async def test_both_ends_reject_key_of_another_cluster(place: Place) -> None:
     leg, strange = place.export(tls=True), credentials([OTHERS])
     await place.server(leg, NODE).start()
     with pytest.raises(NbdError, match=r"TLS: certificate verify failed: do all nodes have the same"):
         await opened(place, leg, strange)
-    # One that would believe anybody: the server doesn't believe it.
+    # This client trusts the server's certificate, but the server must still reject the client's.
     gullible = RelayCredentials(strange.certificate, strange.private_key, NODE.trusted)
     with pytest.raises(NbdError, match=r"TLS|closed the connection|reset"):
         await opened(place, leg, gullible)
@@ -120,13 +125,13 @@ async def test_another_cluster_s_key_is_refused_by_either_end(place: Place) -> N
 
 
 @on_loop
-async def test_a_key_is_rotated_without_a_word_in_the_clear(place: Place) -> None:
+async def test_running_server_accepts_old_and_new_key_after_rotation(place: Place) -> None:
     leg = place.export(tls=True)
     await place.server(leg, NODE).start()
     rotated = place.server(leg, credentials([OTHERS, OURS]))
     assert await rotated.running()
     with pytest.raises(NbdError):
-        await opened(place, leg, credentials([OTHERS, OURS]))  # the server has it not yet
+        await opened(place, leg, credentials([OTHERS, OURS]))  # The server has not loaded the new key yet.
     await rotated.renew()
     for secrets in ([OURS, OTHERS], [OTHERS, OURS], [OTHERS]):
         async with await opened(place, leg, credentials(secrets)) as session:
@@ -134,7 +139,7 @@ async def test_a_key_is_rotated_without_a_word_in_the_clear(place: Place) -> Non
 
 
 @on_loop
-async def test_an_end_without_tls_is_told_what_differs(place: Place) -> None:
+async def test_tls_mismatch_error_explains_which_end_lacks_tls(place: Place) -> None:
     closed, clear = place.export(tls=True), place.export("dir2")
     await place.server(closed, NODE).start()
     await place.server(clear).start()
@@ -156,27 +161,29 @@ async def test_an_end_without_tls_is_told_what_differs(place: Place) -> None:
     ],
 )
 @on_loop
-async def test_a_broken_server_gives_one_clear_error(place: Place, script: bytes, reason: str) -> None:
+async def test_relay_reports_malformed_server_handshake_and_exits(
+    place: Place, script: bytes, reason: str
+) -> None:
     with saying(script) as port, pytest.raises(NbdError, match=rf"^127\.0\.0\.1:\d+/dir1: .*{reason}"):
         await opened(place, place.export(tls=True), NODE, port=port)
     await until(lambda: not relays_of(place))
 
 
 @on_loop
-async def test_a_silent_server_is_waited_for_no_longer_than_the_limit(place: Place) -> None:
+async def test_relay_times_out_on_silent_server(place: Place) -> None:
     with saying(GREETING, then="silence") as port, pytest.raises(NbdError, match=r"no answer within 0\.3 s"):
         await opened(place, place.export(tls=True), NODE, port=port, limit_s=0.3)
 
 
 @on_loop
-async def test_a_relay_that_does_not_start_is_told(place: Place) -> None:
+async def test_open_raises_if_relay_cannot_start(place: Place) -> None:
     place.runtime.write_text("no directory")
     with pytest.raises((NbdError, OSError)):
         await opened(place, place.export(), NODE)
 
 
 @on_loop
-async def test_a_relay_is_nobody_s_child_and_ends_with_its_socket(place: Place) -> None:
+async def test_relay_is_daemonized_and_exits_when_socket_closes(place: Place) -> None:
     leg = place.export(tls=True)
     await place.server(leg, NODE).start()
     session = await opened(place, leg, NODE)
@@ -189,11 +196,11 @@ async def test_a_relay_is_nobody_s_child_and_ends_with_its_socket(place: Place) 
         assert relays_of(place) == [pid]
         assert sock.family == socket.AF_UNIX
     await until(lambda: not relays_of(place))
-    await processes(place, leg)  # and the server of this connection has gone, too
+    await processes(place, leg)  # The server's connection process has exited too.
 
 
 @on_loop
-async def test_one_that_is_kept_ready_serves_the_next_session_and_no_agent_leaves_it_behind(
+async def test_prestarted_relay_serves_next_session_and_is_not_leaked(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recovery_kits.mirror.relay.launcher._PAUSE_S", 0)
@@ -206,7 +213,7 @@ async def test_one_that_is_kept_ready_serves_the_next_session_and_no_agent_leave
     async with await relays.open(*address, limit_s=LIMIT_S, user_timeout_ms=5_000) as session:
         await until(lambda: started(place) == 2)
         os.kill(next(pid for pid in relays_of(place) if pid != ready), signal.SIGKILL)
-        assert len(await session.read(0, 512)) == 512  # by the one that was ready
+        assert len(await session.read(0, 512)) == 512  # The prestarted relay serves this read.
         keeping.cancel()
         await asyncio.wait({keeping})
     await until(lambda: not relays_of(place))
@@ -215,7 +222,7 @@ async def test_one_that_is_kept_ready_serves_the_next_session_and_no_agent_leave
 
 @pytest.mark.parametrize("who", ["relay", "server"])
 @on_loop
-async def test_a_killed_relay_is_a_dead_link_and_so_is_a_killed_server(place: Place, who: str) -> None:
+async def test_killing_relay_or_server_closes_kernel_socket(place: Place, who: str) -> None:
     leg = place.export(tls=True)
     await place.server(leg, NODE).start()
     session = await opened(place, leg, NODE)

@@ -1,4 +1,4 @@
-"""What a relay promises that answers before it sends: order, a bound, a record of what isn't sent."""
+"""Tests for the relay in async mode: write ordering, the backlog bound and the record of unsent writes."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ class Target:
 
     port: int
     open: threading.Event = field(default_factory=threading.Event)
-    said: list[tuple[int, int, bytes]] = field(default_factory=list)  # command, offset, data
+    said: list[tuple[int, int, bytes]] = field(default_factory=list)  # Each entry is (command, offset, data).
     fails: bool = False
 
 
 @contextmanager
 def target(*, released: bool = False) -> Iterator[Target]:
-    """Serve one client. The server of an earlier release does not report INFO_REPLICA."""
+    """Run a fake disk server for one client. With `released`, omit INFO_REPLICA as earlier releases do."""
     replica = b"" if released else answer(INFO, protocol.REPLICA.pack(protocol.INFO_REPLICA, 512))
 
     def exactly(client: socket.socket, length: int) -> bytes:
@@ -68,30 +68,30 @@ def target(*, released: bool = False) -> Iterator[Target]:
                 while True:
                     _, _, command, cookie, offset, length = _HEAD.unpack(exactly(client, _HEAD.size))
                     data = exactly(client, length if command == WRITE else 0)
-                    here.said.append((command, offset, data))
+                    server.said.append((command, offset, data))
                     if command == DISCONNECT:
                         return
-                    here.open.wait()
-                    reply = _REPLY.pack(0x67446698, 5 if here.fails else 0, cookie)
+                    server.open.wait()
+                    reply = _REPLY.pack(0x67446698, 5 if server.fails else 0, cookie)
                     client.sendall(reply + bytes(length if command == READ else 0))
             except OSError:
                 return
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        here = Target(listener.getsockname()[1])
-        here.open.set()
+        server = Target(listener.getsockname()[1])
+        server.open.set()
         thread = threading.Thread(target=serve)
         thread.start()
         try:
-            yield here
+            yield server
         finally:
-            here.open.set()
+            server.open.set()
             listener.shutdown(socket.SHUT_RDWR)
             thread.join()
 
 
 class Kernel:
-    """What the kernel does with its end."""
+    """A minimal NBD client that uses the relay's socket as the kernel would."""
 
     def __init__(self, session: Session) -> None:
         self.sock = session.detach(user_timeout_ms=1_000)
@@ -130,14 +130,16 @@ class Kernel:
             self.sock.settimeout(LIMIT_S)
 
     def let_go(self) -> None:
-        """As a disconnect of the kernel's."""
+        """Send NBD_CMD_DISC and close the socket, as the kernel does when a device is disconnected."""
         self.ask(DISCONNECT)
         self.sock.shutdown(socket.SHUT_RDWR)
         self.sock.close()
 
 
 def started(place: Place, port: int, *, most_bytes: int = 1 << 20, within_ms: int = 60_000) -> Kernel:
-    """A relay to that port, and the kernel at its near end; `place.runtime/behind` tells."""
+    """Start an async relay to `port` and return its client. The relay writes its status to
+    `place.runtime/behind`.
+    """
     directory = place.runtime / "behind"
     directory.mkdir(parents=True)
     relays: Relays = place.relays(None, (most_bytes, within_ms))
@@ -156,11 +158,11 @@ def outstanding(place: Place) -> list[tuple[int, int]]:
 
 
 def drained(place: Place) -> bool:
-    told = report(place)
-    return told is not None and told.drained
+    lag_report = report(place)
+    return lag_report is not None and lag_report.drained
 
 
-def test_writes_are_answered_at_once_and_all_sent_before_it_ends(place: Place) -> None:
+def test_relay_acknowledges_writes_immediately_and_drains_before_exit(place: Place) -> None:
     with target() as far, started(place, far.port) as kernel:
         far.open.clear()
         for number in range(10):
@@ -174,7 +176,8 @@ def test_writes_are_answered_at_once_and_all_sent_before_it_ends(place: Place) -
         wait_until(lambda: drained(place))
     assert far.said[::2] == [(WRITE, number * 4_096, bytes([number]) * 4_096) for number in range(10)]
     assert far.said[1::2] == [(FLUSH, 0, b"")] * 9
-    wait_until(lambda: not is_kept(place.runtime / "behind/record"))  # it ends with its relay
+    # The relay holds the record's lock until it exits.
+    wait_until(lambda: not is_kept(place.runtime / "behind/record"))
     assert outstanding(place) == []
 
 
@@ -192,7 +195,7 @@ def test_barrier_follows_a_flush_and_a_fua_write_and_no_other_write(place: Place
     assert [command for command, _, _ in far.said] == [WRITE, WRITE, FLUSH, WRITE, FLUSH, WRITE]
 
 
-def test_at_the_bound_in_bytes_writes_wait_and_go_on_with_the_target(place: Place) -> None:
+def test_writes_block_at_byte_bound_until_target_catches_up(place: Place) -> None:
     with target() as far, started(place, far.port, most_bytes=1 << 20) as kernel:
         far.open.clear()
         for number in range(16):
@@ -206,7 +209,7 @@ def test_at_the_bound_in_bytes_writes_wait_and_go_on_with_the_target(place: Plac
         wait_until(lambda: drained(place))
 
 
-def test_when_the_oldest_write_is_too_old_writes_wait_and_never_a_flush(place: Place) -> None:
+def test_lag_time_bound_blocks_writes_but_not_flushes(place: Place) -> None:
     with target() as far, started(place, far.port, within_ms=100) as kernel:
         far.open.clear()
         kernel.do(WRITE, 0, bytes(512))
@@ -220,7 +223,7 @@ def test_when_the_oldest_write_is_too_old_writes_wait_and_never_a_flush(place: P
 
 
 @pytest.mark.parametrize("released", [False, True])
-def test_a_read_sees_what_was_written_before_it(place: Place, released: bool) -> None:
+def test_read_is_ordered_after_preceding_write(place: Place, released: bool) -> None:
     with target(released=released) as far, started(place, far.port) as kernel:
         far.open.clear()
         kernel.do(WRITE, 0, b"x" * 512)
@@ -234,7 +237,7 @@ def test_a_read_sees_what_was_written_before_it(place: Place, released: bool) ->
 
 
 @pytest.mark.parametrize("how", ["relay killed", "disk fails"])
-def test_what_was_not_sent_is_on_record_and_never_called_drained(place: Place, how: str) -> None:
+def test_unsent_writes_stay_recorded_and_undrained_after_failure(place: Place, how: str) -> None:
     with target() as far, started(place, far.port) as kernel:
         kernel.do(WRITE, 0, bytes(512))
         wait_until(lambda: outstanding(place) == [])
@@ -247,7 +250,8 @@ def test_what_was_not_sent_is_on_record_and_never_called_drained(place: Place, h
             far.fails = True
             far.open.set()
         assert kernel.sock.recv(1) == b""
-        wait_until(lambda: not is_kept(place.runtime / "behind/record"))  # it ends with its relay
+        # The relay holds the record's lock until it exits.
+        wait_until(lambda: not is_kept(place.runtime / "behind/record"))
         assert outstanding(place) == [
             (3 << 20, (3 << 20) + 65_535),
             ((3 << 20) + 65_536, (3 << 20) + (1 << 17) - 1),
@@ -256,7 +260,7 @@ def test_what_was_not_sent_is_on_record_and_never_called_drained(place: Place, h
 
 
 @on_loop
-async def test_a_leg_behind_tls_and_the_real_server_gets_everything(place: Place) -> None:
+async def test_async_relay_delivers_all_writes_to_real_server_over_tls(place: Place) -> None:
     leg = place.export(tls=True, mode="async")
     await place.server(leg, NODE).start()
     directory = place.runtime / "behind"
@@ -292,7 +296,7 @@ async def test_a_leg_behind_tls_and_the_real_server_gets_everything(place: Place
         max_size=60,
     )
 )
-def test_no_order_of_events_goes_beyond_the_bound_or_leaves_the_record_wrong(
+def test_backlog_stays_bounded_and_record_exact_for_any_event_order(
     tmp_path_factory: pytest.TempPathFactory, steps: list[tuple[str, int, int]]
 ) -> None:
     path = tmp_path_factory.mktemp("record") / "record"

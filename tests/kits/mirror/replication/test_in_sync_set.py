@@ -1,4 +1,6 @@
-"""What the voters are told about copies, and what is known meanwhile."""
+"""Tests for reporting the in-sync set to the voters, and for a replica's status while agreement is
+pending.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +15,10 @@ from tests.support.waiting import ends_when_cancelled, on_loop, until
 
 
 def quiet() -> None:
-    """Nobody wants to hear of agreements."""
+    """Ignore the notification that a new in-sync set was agreed."""
 
 
-def test_nothing_is_known_of_a_copy_before_the_voters_were_told() -> None:
+def test_replica_status_is_unknown_before_first_agreement() -> None:
     copies = AgreedCopies(Voters(), print, quiet)
     assert copies.counted("b") is Usable.UNKNOWN
     copies.whole({"a"})
@@ -24,7 +26,7 @@ def test_nothing_is_known_of_a_copy_before_the_voters_were_told() -> None:
 
 
 @on_loop
-async def test_a_copy_stops_counting_only_when_that_is_agreed() -> None:
+async def test_replica_leaves_in_sync_set_only_after_agreement() -> None:
     voters = Voters()
     copies = AgreedCopies(voters, print, quiet)
     async with telling(copies):
@@ -34,7 +36,7 @@ async def test_a_copy_stops_counting_only_when_that_is_agreed() -> None:
         voters.open.clear()
         copies.whole({"a"})
         await until(lambda: voters.asked[-1] == {"a"})
-        assert copies.counted("b") is Usable.UNKNOWN  # not before the voters say so
+        assert copies.counted("b") is Usable.UNKNOWN  # The voters have not agreed yet.
         voters.open.set()
         await until(lambda: copies.counted("b") is Usable.NO)
         voters.open.clear()
@@ -43,7 +45,7 @@ async def test_a_copy_stops_counting_only_when_that_is_agreed() -> None:
 
 
 @on_loop
-async def test_a_newer_set_replaces_one_that_is_not_agreed_yet() -> None:
+async def test_newer_set_supersedes_pending_request() -> None:
     voters = Voters()
     copies = AgreedCopies(voters, print, quiet)
     async with telling(copies):
@@ -53,7 +55,7 @@ async def test_a_newer_set_replaces_one_that_is_not_agreed_yet() -> None:
         voters.open.clear()
         copies.whole({"a", "b"})
         await until(lambda: voters.asked[-1] == {"a", "b"})
-        copies.whole({"a"})  # while the set with it is under way: the voters may count it
+        copies.whole({"a"})  # The request that includes b is in flight, so the voters may have accepted it.
         assert copies.counted("b") is Usable.UNKNOWN
         await until(lambda: voters.asked[-1] == {"a"})
         assert copies.counted("b") is Usable.UNKNOWN
@@ -63,7 +65,7 @@ async def test_a_newer_set_replaces_one_that_is_not_agreed_yet() -> None:
 
 
 @on_loop
-async def test_a_refusal_is_said_once_and_asked_again() -> None:
+async def test_rejected_request_is_logged_once_and_retried() -> None:
     voters, said = Voters(), list[str]()
     copies = AgreedCopies(voters, said.append, quiet)
     voters.refusals = 1_000_000
@@ -80,7 +82,7 @@ async def test_a_refusal_is_said_once_and_asked_again() -> None:
 
 
 @on_loop
-async def test_that_no_copy_is_whole_is_never_said() -> None:
+async def test_empty_in_sync_set_is_never_reported() -> None:
     voters = Voters()
     copies = AgreedCopies(voters, print, quiet)
     voters.open.set()
@@ -94,8 +96,10 @@ async def test_that_no_copy_is_whole_is_never_said() -> None:
 
 @pytest.mark.parametrize("turns", range(12))
 @on_loop
-async def test_it_ends_whenever_it_is_cancelled(turns: int) -> None:
-    """A mirror's stop waits for that. The turns of the loop cover an agreement from begin to end."""
+async def test_reporting_task_exits_when_cancelled_at_any_point(turns: int) -> None:
+    """Stopping a mirror waits for this task. The values of `turns` cover every event loop iteration of an
+    agreement.
+    """
     voters = Voters()
     voters.open.set()
     copies = AgreedCopies(voters, print, quiet)

@@ -1,4 +1,4 @@
-"""What becomes of a leg in mode async, whose copy may be behind."""
+"""Tests for `LegController` in async mode, in which a replica may lag behind the source."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ ON_RECORD = Chunks(((3, 4),))
 
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> World:
-    """The leg is connected, by a relay that has something on record."""
+    """Return a harness whose leg is connected through an async relay that has recorded unsent chunks."""
     monkeypatch.setattr(FakeSession, "description", "async ")
     return World(monkeypatch, replace(PLACE, mode="async"), FakeUnsent({"db-02": ON_RECORD}))
 
 
 @on_loop
-async def test_a_leg_whose_relay_died_gets_what_was_on_its_way(world: World) -> None:
+async def test_resync_includes_unsent_chunks_after_relay_dies(world: World) -> None:
     world.image = DiskLeg(dirty=(9,)).image()
     async with healthy(world):
         world.dead = True
@@ -39,7 +39,7 @@ async def test_a_leg_whose_relay_died_gets_what_was_on_its_way(world: World) -> 
 
 
 @on_loop
-async def test_a_copy_of_which_nothing_is_known_is_made_anew(world: World) -> None:
+async def test_replica_with_unknown_unsent_writes_gets_full_resync(world: World) -> None:
     world.image = DiskLeg().image()
     world.unsent.nodes["db-02"] = None
     async with healthy(world):
@@ -49,7 +49,7 @@ async def test_a_copy_of_which_nothing_is_known_is_made_anew(world: World) -> No
 
 
 @on_loop
-async def test_a_completed_copy_counts_when_its_relay_has_sent_what_it_had(world: World) -> None:
+async def test_resynced_replica_joins_in_sync_set_after_resync_writes_are_sent(world: World) -> None:
     world.leg = {"slot": 1, "in_sync": False}
     async with telling(world.copies):
         await world.live(4)
@@ -64,7 +64,7 @@ async def test_a_completed_copy_counts_when_its_relay_has_sent_what_it_had(world
 
 
 @on_loop
-async def test_a_copy_completed_while_no_agent_ran_counts_no_earlier(world: World) -> None:
+async def test_replica_resynced_while_agent_was_down_also_waits_for_relay(world: World) -> None:
     world.unsent.told = LagReport(at_ms=world.now, lag_bytes=4_096, lag_ms=STEP_MS)
     async with telling(world.copies):
         await world.live(5)
@@ -75,7 +75,7 @@ async def test_a_copy_completed_while_no_agent_ran_counts_no_earlier(world: Worl
 
 
 @on_loop
-async def test_a_copy_that_counts_may_be_behind_when_the_agent_starts(world: World) -> None:
+async def test_lagging_replica_stays_in_sync_set_when_agent_starts(world: World) -> None:
     world.unsent.told = LagReport(at_ms=world.now, lag_bytes=4_096, lag_ms=STEP_MS)
     async with telling(world.copies):
         await world.voters.agree({"db-01", "db-02"})
@@ -84,7 +84,7 @@ async def test_a_copy_that_counts_may_be_behind_when_the_agent_starts(world: Wor
 
 
 @on_loop
-async def test_a_relay_that_may_be_behind_is_replaced_once_the_mode_is_sync(
+async def test_async_relay_is_replaced_after_mode_changes_to_sync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = World(monkeypatch, unsent=FakeUnsent({"db-02": ON_RECORD}))

@@ -1,4 +1,4 @@
-"""What a keeper does to its leg, and when."""
+"""Tests for when `LegController` attaches, reconnects, resyncs and detaches a target's leg."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
 
 
 @on_loop
-async def test_a_leg_that_answers_nothing_is_detached_once_the_voters_agree(world: World) -> None:
+async def test_unresponsive_leg_is_detached_only_after_voters_agree(world: World) -> None:
     async with healthy(world):
         world.voters.open.clear()
         world.waiting = 3
         await world.live(40)
         assert world.voters.asked[-1] == {"db-01"}
-        assert world.done == []  # however long it takes them
+        assert world.done == []  # The leg stays attached for as long as the voters have not agreed.
         world.voters.open.set()
         await until(lambda: world.copies.counted("db-02") is Usable.NO)
         await world.live(1)
@@ -39,7 +39,7 @@ async def test_a_leg_that_answers_nothing_is_detached_once_the_voters_agree(worl
 
 
 @on_loop
-async def test_a_leg_is_released_even_if_failing_it_waits_for_what_waits(world: World) -> None:
+async def test_leg_is_disconnected_even_if_md_fail_blocks_on_pending_io(world: World) -> None:
     world.fail_hangs = True
     async with healthy(world):
         world.waiting = 3
@@ -48,7 +48,7 @@ async def test_a_leg_is_released_even_if_failing_it_waits_for_what_waits(world: 
 
 
 @on_loop
-async def test_a_dead_link_gets_another_connection_and_the_copy_goes_on_counting(world: World) -> None:
+async def test_dead_link_is_reconnected_and_replica_stays_in_sync(world: World) -> None:
     world.image = DiskLeg().image()
     async with healthy(world):
         world.dead = True
@@ -60,16 +60,16 @@ async def test_a_dead_link_gets_another_connection_and_the_copy_goes_on_counting
 
 
 @on_loop
-async def test_a_leg_that_takes_connections_and_answers_nothing_is_detached(world: World) -> None:
+async def test_leg_that_accepts_connections_but_never_responds_is_detached(world: World) -> None:
     world.image, world.deaf = DiskLeg().image(), True
     async with healthy(world):
         world.dead = True
-        await world.live(30)  # nothing of what waits is in the device's counters
+        await world.live(30)  # The waiting requests do not appear in the device's counters.
         assert world.done[:4] == ["reconnect", "fail nbd0", "disconnect", "remove nbd0"]
 
 
 @on_loop
-async def test_a_link_that_may_have_died_unheard_is_taken_for_dead_once(world: World) -> None:
+async def test_link_with_possibly_missed_dead_event_is_reconnected_once(world: World) -> None:
     world.image = DiskLeg().image()
     async with healthy(world):
         world.heard_all, world.waiting = False, 3
@@ -79,7 +79,7 @@ async def test_a_link_that_may_have_died_unheard_is_taken_for_dead_once(world: W
 
 
 @on_loop
-async def test_a_leg_that_was_used_meanwhile_is_detached_and_attached_anew(world: World) -> None:
+async def test_leg_that_diverged_while_disconnected_is_detached_and_re_added(world: World) -> None:
     world.image = DiskLeg(roles=[FAULTY, 1], dirty=(7,)).image()
     async with healthy(world):
         world.dead = True
@@ -87,11 +87,11 @@ async def test_a_leg_that_was_used_meanwhile_is_detached_and_attached_anew(world
         assert world.done[:3] == ["fail nbd0", "disconnect", "remove nbd0"]
         await world.live(10)
         assert world.done[3:] == ["connect", "re-add nbd0"]
-        assert world.copies.counted("db-02") is Usable.NO  # while it is copied to
+        assert world.copies.counted("db-02") is Usable.NO  # The resync is still running.
 
 
 @on_loop
-async def test_a_copy_counts_again_when_md_says_that_it_is_whole(world: World) -> None:
+async def test_replica_joins_in_sync_set_when_md_finishes_resync(world: World) -> None:
     world.leg, world.index = None, None
     world.image = bytes(1 << 20)
     async with telling(world.copies):
@@ -108,7 +108,7 @@ async def test_a_copy_counts_again_when_md_says_that_it_is_whole(world: World) -
 
 
 @on_loop
-async def test_a_node_that_is_not_there_is_told_once_and_tried_again(world: World) -> None:
+async def test_unreachable_target_is_reported_and_retried(world: World) -> None:
     world.leg, world.index = None, None
     async with telling(world.copies):
         await world.live(100)
@@ -120,7 +120,7 @@ async def test_a_node_that_is_not_there_is_told_once_and_tried_again(world: Worl
 
 
 @on_loop
-async def test_a_disk_with_something_else_on_it_is_never_connected(world: World) -> None:
+async def test_foreign_disk_is_refused_and_never_connected(world: World) -> None:
     world.leg, world.index = None, None
     world.image = b"XFSB" * (1 << 18)
     async with telling(world.copies):
@@ -130,7 +130,7 @@ async def test_a_disk_with_something_else_on_it_is_never_connected(world: World)
 
 
 @on_loop
-async def test_a_disk_that_is_too_small_is_never_connected_and_told(world: World) -> None:
+async def test_undersized_disk_is_refused_and_never_connected(world: World) -> None:
     world.leg, world.index = None, None
     world.image, world.size_bytes = bytes(MIB), 32 * MIB
     async with telling(world.copies):
@@ -163,7 +163,7 @@ async def test_blank_disk_is_refused_if_its_sector_size_differs(
 
 
 @on_loop
-async def test_interrupted_full_copy_is_resumed_at_its_checkpoint(world: World) -> None:
+async def test_interrupted_full_resync_resumes_at_checkpoint(world: World) -> None:
     world.leg, world.index = None, None
     world.image = DiskLeg(features=1 | 2, recovery_offset=48 * MIB // 512).image()
     async with telling(world.copies):
@@ -177,7 +177,7 @@ async def test_interrupted_full_copy_is_resumed_at_its_checkpoint(world: World) 
 
 
 @on_loop
-async def test_another_nodes_disk_is_not_refused_for_what_ails_this_one(world: World) -> None:
+async def test_local_disk_error_does_not_mark_target_as_refused(world: World) -> None:
     async def damaged() -> Leg:
         raise Refused("this node's own disk: the superblock's checksum is wrong")
 
@@ -191,7 +191,7 @@ async def test_another_nodes_disk_is_not_refused_for_what_ails_this_one(world: W
 
 
 @on_loop
-async def test_a_disk_that_takes_no_write_is_not_given_to_md(world: World) -> None:
+async def test_unwritable_target_disk_is_not_added_to_array(world: World) -> None:
     world.leg, world.index = None, None
     world.image, world.full = DiskLeg().image(), True
     async with telling(world.copies):
@@ -205,10 +205,10 @@ async def test_a_disk_that_takes_no_write_is_not_given_to_md(world: World) -> No
 
 
 @on_loop
-async def test_a_leg_that_falls_silent_while_it_is_copied_to_is_copied_to_ever_more_rarely(
+async def test_leg_that_stalls_during_resync_is_retried_with_backoff(
     world: World,
 ) -> None:
-    """Each time, what is written waits for it."""
+    """Each failed attempt blocks the application's writes until the leg is detached again."""
     world.leg, world.index = None, None
     world.image = DiskLeg().image()
     begun = list[Instant]()
@@ -226,7 +226,7 @@ async def test_a_leg_that_falls_silent_while_it_is_copied_to_is_copied_to_ever_m
 
 
 @on_loop
-async def test_a_paused_leg_is_detached_and_stays_so(world: World) -> None:
+async def test_paused_leg_stays_detached_until_resumed(world: World) -> None:
     world.image = DiskLeg().image()
     async with healthy(world):
         world.keeper.paused = True
@@ -239,7 +239,7 @@ async def test_a_paused_leg_is_detached_and_stays_so(world: World) -> None:
 
 
 @on_loop
-async def test_a_leg_with_a_block_that_could_not_be_written_is_no_copy(world: World) -> None:
+async def test_leg_with_bad_blocks_is_removed(world: World) -> None:
     async with healthy(world):
         world.leg = {"slot": 1, "bad_blocks": True}
         await world.live(3)
@@ -248,7 +248,7 @@ async def test_a_leg_with_a_block_that_could_not_be_written_is_no_copy(world: Wo
 
 
 @on_loop
-async def test_a_copy_counts_only_when_its_disk_notes_what_others_lack(world: World) -> None:
+async def test_replica_joins_in_sync_set_only_after_its_bitmap_is_written(world: World) -> None:
     world.leg, world.index, world.image = None, None, DiskLeg().image()
     async with telling(world.copies):
         await world.live(5)
@@ -262,8 +262,10 @@ async def test_a_copy_counts_only_when_its_disk_notes_what_others_lack(world: Wo
 
 
 @on_loop
-async def test_a_copy_that_the_voters_never_counted_is_not_taken_for_whole(world: World) -> None:
-    """An agent before this one may have ended just before its bitmap was."""
+async def test_restarted_agent_excludes_new_replica_until_its_bitmap_is_written(world: World) -> None:
+    """The previous agent may have exited after the resync finished but before the leg's bitmap was
+    written.
+    """
     world.unshared = 1 << 30
     async with telling(world.copies):
         await world.live(5)
@@ -271,7 +273,7 @@ async def test_a_copy_that_the_voters_never_counted_is_not_taken_for_whole(world
 
 
 @on_loop
-async def test_a_full_copy_is_broken_off_for_a_leg_that_lacks_little(world: World) -> None:
+async def test_full_resync_is_preempted_by_bitmap_resync_of_another_leg(world: World) -> None:
     world.leg, world.index, world.image = None, None, bytes(1 << 20)
     async with telling(world.copies):
         await world.live(5)
@@ -291,7 +293,7 @@ async def test_a_full_copy_is_broken_off_for_a_leg_that_lacks_little(world: Worl
 
 
 async def answer(world: World, each_ms: int, for_ms: int) -> None:
-    """One request after the other, each answered after so long."""
+    """Complete requests sequentially, each with a latency of `latency_ms`, for `duration_ms`."""
     for passed_ms in range(0, for_ms, STEP_MS):
         if passed_ms % each_ms < STEP_MS:
             world.answered, world.busy_ms = world.answered + 1, world.busy_ms + each_ms
@@ -299,7 +301,7 @@ async def answer(world: World, each_ms: int, for_ms: int) -> None:
 
 
 @on_loop
-async def test_a_leg_that_answers_too_late_is_told_and_kept(world: World) -> None:
+async def test_slow_leg_is_reported_and_stays_attached_by_default(world: World) -> None:
     async with healthy(world):
         await answer(world, 800, 10_000)
         assert 700 < world.keeper.slow_ms < 900
@@ -312,17 +314,17 @@ async def test_a_leg_that_answers_too_late_is_told_and_kept(world: World) -> Non
 
 @pytest.fixture
 def strict(monkeypatch: pytest.MonkeyPatch) -> World:
-    """Where slow legs are done without."""
+    """Return a harness whose mirror is configured to drop slow legs."""
     return World(monkeypatch, replace(PLACE, drops_slow=True))
 
 
 @on_loop
-async def test_a_leg_that_answers_too_late_is_done_without_for_a_while(strict: World) -> None:
+async def test_slow_leg_is_dropped_if_configured_and_retried_later(strict: World) -> None:
     strict.image = DiskLeg().image()
     async with healthy(strict):
         strict.voters.open.clear()
         await answer(strict, 800, 20_000)
-        assert strict.done == []  # however long it takes the voters
+        assert strict.done == []  # The leg stays attached for as long as the voters have not agreed.
         strict.voters.open.set()
         await until(lambda: strict.copies.counted("db-02") is Usable.NO)
         await strict.live(2)
@@ -334,14 +336,14 @@ async def test_a_leg_that_answers_too_late_is_done_without_for_a_while(strict: W
         await strict.live(300_000 // STEP_MS)
         assert strict.done[3:] == ["connect", "re-add nbd0"]
         strict.leg = {"slot": 1}
-        strict.busy_ms += 1 << 20  # copying kept it busy
+        strict.busy_ms += 1 << 20  # The resync kept the device busy.
         strict.answered += 1_000
         await strict.live(60)
-        assert strict.copies.counted("db-02") is Usable.YES  # judged by what it does as a copy
+        assert strict.copies.counted("db-02") is Usable.YES  # Only the latency after the resync is evaluated.
 
 
 @on_loop
-async def test_an_operators_word_takes_a_slow_leg_back_at_once(strict: World) -> None:
+async def test_operator_command_reattaches_slow_leg_immediately(strict: World) -> None:
     strict.image = DiskLeg().image()
     async with healthy(strict):
         await answer(strict, 800, 10_000)
@@ -352,11 +354,10 @@ async def test_an_operators_word_takes_a_slow_leg_back_at_once(strict: World) ->
         assert strict.done[3:] == ["connect", "re-add nbd0"]
 
 
-@pytest.mark.parametrize("disk_ms", [800, 30_000, None])  # as slow; it hangs; nobody knows
+# The local disk is equally slow, hung, or not measured.
+@pytest.mark.parametrize("disk_ms", [800, 30_000, None])
 @on_loop
-async def test_a_leg_is_not_done_without_where_this_nodes_disk_is_no_quicker(
-    strict: World, disk_ms: int | None
-) -> None:
+async def test_slow_leg_is_kept_unless_local_disk_is_faster(strict: World, disk_ms: int | None) -> None:
     async with healthy(strict):
         strict.disk_ms = disk_ms
         await answer(strict, 800, 30_000)
@@ -366,7 +367,7 @@ async def test_a_leg_is_not_done_without_where_this_nodes_disk_is_no_quicker(
 
 
 @on_loop
-async def test_answers_that_a_dead_link_held_up_are_no_slowness(strict: World) -> None:
+async def test_requests_delayed_by_dead_link_do_not_mark_leg_slow(strict: World) -> None:
     strict.image = DiskLeg().image()
     async with healthy(strict):
         await answer(strict, STEP_MS, 6_000)

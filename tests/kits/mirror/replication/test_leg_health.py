@@ -1,4 +1,4 @@
-"""For how long a leg is said not to have answered."""
+"""Tests for how `LegHealth` measures the time for which a leg has been unresponsive."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ DEAD_AFTER_MS, KERNEL_WAITS_MS, LOOK_MS = 10_000, 4_000, 200
 
 
 class Leg:
-    """One that is looked at, and what the kernel says of it."""
+    """A `LegHealth` under test, with simulated I/O counters and a simulated link state."""
 
     def __init__(self) -> None:
         place = SimpleNamespace(dead_after_ms=DEAD_AFTER_MS, slow_after_ms=100, drops_slow=False)
@@ -23,19 +23,21 @@ class Leg:
         self.now, self.waiting, self.done, self.dead = Instant(1_000_000), 0, 0, False
 
     def pass_ms(self, ms: int, *, answered_each: int = 0) -> int:
-        """Look at it for so long; its trouble by then, in milliseconds."""
+        """Poll the leg for `ms`, and return how many milliseconds it has been unresponsive at the end."""
         for _ in range(0, ms, LOOK_MS):
             self.now, self.done = Instant(self.now + LOOK_MS), self.done + answered_each
             self.look()
         return self._health.ms
 
     def attached(self) -> None:
-        """It has a new device, which has answered nothing yet."""
+        """Simulate attaching a new NBD device, which has not completed any request yet."""
         self._health.attached()
         self.done = 0
 
     def look(self) -> int:
-        """Once, now."""
+        """Poll the leg once at the current time, and return how many milliseconds it has been
+        unresponsive.
+        """
         link = SimpleNamespace(
             answers=lambda: Answers(self.waiting, self.done), dead=self.dead, heard_all=True
         )
@@ -43,30 +45,30 @@ class Leg:
         return self._health.ms
 
 
-def test_a_flush_that_waits_is_seen_when_the_link_dies_of_it_and_counts_from_its_last_answer() -> None:
+def test_outage_from_stuck_flush_is_measured_from_last_completion() -> None:
     leg = Leg()
     leg.pass_ms(5_000, answered_each=3)
-    assert leg.pass_ms(KERNEL_WAITS_MS - LOOK_MS) == 0  # a flush waits, which is in no counter
+    assert leg.pass_ms(KERNEL_WAITS_MS - LOOK_MS) == 0  # A pending flush does not appear in any counter.
     leg.dead = True
     assert leg.pass_ms(LOOK_MS) == KERNEL_WAITS_MS + 1
     assert leg.pass_ms(DEAD_AFTER_MS - KERNEL_WAITS_MS) == DEAD_AFTER_MS + 1
 
 
-def test_a_busy_link_that_dies_at_once_is_silent_since_then() -> None:
+def test_outage_of_busy_link_starts_when_link_dies() -> None:
     leg = Leg()
     leg.pass_ms(5_000, answered_each=3)
     leg.dead = True
     assert leg.look() == 1
 
 
-def test_an_idle_link_that_dies_was_silent_for_no_longer_than_the_kernel_waits() -> None:
+def test_outage_of_idle_link_is_backdated_by_at_most_kernel_timeout() -> None:
     leg = Leg()
     leg.pass_ms(60_000)
     leg.dead = True
     assert leg.look() == KERNEL_WAITS_MS + 1
 
 
-def test_a_new_device_that_dies_at_once_was_not_silent_before() -> None:
+def test_outage_of_newly_attached_device_is_not_backdated() -> None:
     leg = Leg()
     leg.pass_ms(60_000)
     leg.attached()
@@ -74,14 +76,14 @@ def test_a_new_device_that_dies_at_once_was_not_silent_before() -> None:
     assert leg.pass_ms(LOOK_MS) == 1
 
 
-def test_time_in_which_nobody_looked_is_held_against_nobody() -> None:
+def test_gap_between_polls_does_not_count_as_outage() -> None:
     leg = Leg()
     leg.pass_ms(5_000, answered_each=3)
     leg.now, leg.dead = Instant(leg.now + 60_000), True
     assert leg.look() == 1
 
 
-def test_a_new_connection_is_no_answer_but_what_comes_over_it_is() -> None:
+def test_outage_ends_at_first_completion_and_not_at_reconnect() -> None:
     leg = Leg()
     leg.pass_ms(5_000, answered_each=3)
     leg.dead = True

@@ -1,4 +1,4 @@
-"""What is decided for a leg."""
+"""Tests for the pure policy that chooses the next step for a leg, and for its retry backoff."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ DEAD_AFTER_MS = 2_000
 
 
 def facts(**different: Any) -> Facts:
-    """A healthy leg, but for what is `different`."""
+    """Return the `Facts` of a healthy leg, with `overrides` applied."""
     healthy = {
         "member": Member.IN_SYNC,
         "counted": Usable.YES,
@@ -52,11 +52,11 @@ ALL = [
         (facts(), LegStep.REST),
         (facts(counted=Usable.NO), LegStep.INCLUDE),
         (facts(counted=Usable.UNKNOWN), LegStep.INCLUDE),
-        (facts(troubled_ms=500), LegStep.REST),  # slow, but connected
+        (facts(troubled_ms=500), LegStep.REST),  # The leg is slow but connected.
         (facts(troubled_ms=500, link_dead=True), LegStep.RECONNECT),
         (facts(troubled_ms=500, link_dead=True, may_try=False), LegStep.REST),
         (facts(troubled_ms=2_000, link_dead=True), LegStep.EXCLUDE),
-        (facts(troubled_ms=2_000), LegStep.EXCLUDE),  # connected, and answers nothing
+        (facts(troubled_ms=2_000), LegStep.EXCLUDE),  # The leg is connected but unresponsive.
         (facts(troubled_ms=2_000, counted=Usable.UNKNOWN), LegStep.EXCLUDE),
         (facts(troubled_ms=2_000, counted=Usable.NO), LegStep.DETACH),
         (facts(paused=True), LegStep.EXCLUDE),
@@ -72,36 +72,36 @@ ALL = [
         (facts(member=Member.COPYING, counted=Usable.NO, troubled_ms=999), LegStep.REST),
         (facts(member=Member.COPYING, counted=Usable.NO, troubled_ms=1_000), LegStep.DETACH),
         (facts(member=Member.ABSENT, counted=Usable.UNKNOWN), LegStep.EXCLUDE),
-        (facts(member=Member.ABSENT, counted=Usable.NO), LegStep.DETACH),  # a device that was left over
+        (facts(member=Member.ABSENT, counted=Usable.NO), LegStep.DETACH),  # An NBD device was left over.
         (facts(member=Member.ABSENT, counted=Usable.NO, connected=False), LegStep.ATTACH),
         (facts(member=Member.ABSENT, counted=Usable.NO, connected=False, may_try=False), LegStep.REST),
         (facts(member=Member.ABSENT, counted=Usable.NO, connected=False, paused=True), LegStep.REST),
     ],
 )
-def test_each_situation_has_its_step(seen: Facts, step: LegStep) -> None:
+def test_decide_returns_expected_step_for_each_leg_state(seen: Facts, step: LegStep) -> None:
     assert decide(seen, DEAD_AFTER_MS) is step
 
 
 @pytest.mark.parametrize("step", [LegStep.DETACH, LegStep.ATTACH])
-def test_a_leg_is_touched_only_when_it_is_agreed_that_its_copy_does_not_count(step: LegStep) -> None:
+def test_leg_is_attached_or_detached_only_outside_agreed_in_sync_set(step: LegStep) -> None:
     touched = [seen for seen in ALL if decide(seen, DEAD_AFTER_MS) is step]
     assert touched
     assert {seen.counted for seen in touched} == {Usable.NO}
 
 
-def test_a_copy_counts_only_while_md_says_that_it_is_in_sync_and_it_answers() -> None:
+def test_leg_is_included_only_if_in_sync_and_responsive() -> None:
     included = [seen for seen in ALL if decide(seen, DEAD_AFTER_MS) is LegStep.INCLUDE]
     assert {seen.member for seen in included} == {Member.IN_SYNC}
     assert {seen.troubled_ms for seen in included} == {0}
     assert not any(seen.paused or seen.afresh or seen.slow for seen in included)
 
 
-def test_no_leg_holds_writes_up_for_longer_than_dead_after() -> None:
+def test_leg_unresponsive_for_dead_after_is_always_excluded_or_detached() -> None:
     late = [seen for seen in ALL if seen.member is not Member.ABSENT and seen.troubled_ms >= DEAD_AFTER_MS]
     assert {decide(seen, DEAD_AFTER_MS) for seen in late} == {LegStep.EXCLUDE, LegStep.DETACH}
 
 
-def test_tries_become_rarer_and_start_anew_after_one_that_worked() -> None:
+def test_retry_backs_off_and_resets_after_success() -> None:
     retry, now, waits = Retry(500, 1_000, 5_000), Instant(0), list[int]()
     for _ in range(5):
         assert retry.may_try(now)
@@ -116,7 +116,7 @@ def test_tries_become_rarer_and_start_anew_after_one_that_worked() -> None:
     assert retry.may_try(now)
 
 
-def test_a_try_that_is_held_off_waits_unless_there_is_a_reason() -> None:
+def test_retry_hold_lasts_until_deadline_or_reset() -> None:
     retry = Retry(500)
     retry.hold(Instant(300_000))
     assert not retry.may_try(Instant(299_999))

@@ -1,4 +1,4 @@
-"""What is known of a node's connections without having made them."""
+"""Tests for `Link`: choosing a comm path, and recovering a connection's state after an agent restart."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.waiting import on_loop
 
 
 @pytest.mark.parametrize(("address", "other"), [("127.0.0.1", "127.0.0.2"), ("::1", "fd00::1")])
-def test_the_address_of_a_standing_connection_is_found(address: str, other: str) -> None:
+def test_connected_finds_address_of_established_connection(address: str, other: str) -> None:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with socket.create_server((address, 0), family=family) as server:
         port = server.getsockname()[1]
@@ -28,7 +28,7 @@ def test_the_address_of_a_standing_connection_is_found(address: str, other: str)
             assert connected((other,), port) is None
 
 
-def test_an_agent_that_starts_sees_that_a_connection_died_while_none_listened(
+def test_link_detects_connection_that_died_while_agent_was_down(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(devices, "find", lambda _identifier: 0)

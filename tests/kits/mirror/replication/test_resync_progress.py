@@ -1,4 +1,6 @@
-"""How far a copy is, told at any time, though md says so a sixteenth at a time."""
+"""Tests for estimating resync progress between md's updates, which come only after each sixteenth of the
+disk.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ MIB = 1 << 20
 SIZE_BYTES = 160 * MIB
 
 
-def test_a_copy_is_seen_to_go_on_between_two_words_of_md() -> None:
+def test_progress_is_interpolated_between_md_updates() -> None:
     progress = Progress("full", Extents(SIZE_BYTES), Instant(0))
     progress.update(Instant(4_000), 0.0, 2 * MIB)
     assert progress.details() == {
@@ -21,20 +23,21 @@ def test_a_copy_is_seen_to_go_on_between_two_words_of_md() -> None:
         "rate_bytes_per_s": 2 * MIB,
         "seconds_left": 76.0,
     }
-    progress.update(Instant(60_000), 0.0, 2 * MIB)  # md would have said more
+    # The estimate is capped where md would have reported again.
+    progress.update(Instant(60_000), 0.0, 2 * MIB)
     assert progress.details()["percent"] == 6.2
     progress.update(Instant(60_200), 0.5, 0)
     assert (progress.details()["percent"], progress.details()["seconds_left"]) == (50.0, None)
 
 
-def test_a_copy_that_an_agent_finds_half_done_has_the_time_to_go_that_it_needs() -> None:
+def test_remaining_time_is_correct_for_resync_found_half_done() -> None:
     progress = Progress("full", Extents(SIZE_BYTES), Instant(0))
     progress.update(Instant(0), 0.5, 2 * MIB)
     progress.update(Instant(200), 0.5, 2 * MIB)
     assert 39 < progress.details()["seconds_left"] < 40
 
 
-def test_resumed_full_copy_continues_its_percentage_and_reports_only_its_own_bytes() -> None:
+def test_resumed_full_resync_continues_percentage_and_reports_only_own_bytes() -> None:
     extents = Extents(SIZE_BYTES, Chunks(((3, 6), (124, 159))), MIB)
     progress = Progress("full", extents, Instant(0), resumed=True)
     assert (progress.details()["percent"], progress.details()["bytes_left"]) == (75.0, 40 * MIB)

@@ -1,4 +1,4 @@
-"""Several legs are copied to one after the other, and what is quickly done comes first."""
+"""Tests that legs are resynced one at a time, and that a bitmap-based resync preempts a full resync."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ import pytest
 from recovery_kits.mirror.replication.resync_queue import CopyQueue, Queued
 
 
-def test_one_leg_is_copied_to_at_a_time() -> None:
+def test_only_one_leg_is_resynced_at_a_time() -> None:
     queue = CopyQueue()
     queue.take("db-02", full=False)
     queue.take("db-02", full=False)
     with pytest.raises(Queued, match="it waits until db-02 has a complete copy"):
         queue.take("db-03", full=False)
-    assert not queue.gives_way("db-02")  # it is done soon
+    assert not queue.gives_way("db-02")  # A bitmap-based resync is short, so it is never preempted.
     queue.leave("db-02")
     assert queue.free
     queue.take("db-03", full=False)
 
 
-def test_a_full_copy_waits_for_a_full_copy() -> None:
+def test_full_resync_does_not_preempt_another_full_resync() -> None:
     queue = CopyQueue()
     queue.take("db-02", full=True)
     with pytest.raises(Queued):
@@ -27,7 +27,7 @@ def test_a_full_copy_waits_for_a_full_copy() -> None:
     assert not queue.gives_way("db-02")
 
 
-def test_a_full_copy_gives_way_and_comes_after() -> None:
+def test_full_resync_yields_to_bitmap_resync_and_runs_afterwards() -> None:
     queue = CopyQueue()
     queue.take("db-02", full=True)
     with pytest.raises(Queued):
@@ -41,7 +41,7 @@ def test_a_full_copy_gives_way_and_comes_after() -> None:
     queue.take("db-02", full=True)
 
 
-def test_nobody_waits_for_a_leg_that_has_gone() -> None:
+def test_full_resync_does_not_yield_to_leg_that_left_queue() -> None:
     queue = CopyQueue()
     queue.take("db-02", full=True)
     with pytest.raises(Queued):
@@ -50,7 +50,7 @@ def test_nobody_waits_for_a_leg_that_has_gone() -> None:
     assert not queue.gives_way("db-02")
 
 
-def test_a_copy_that_an_earlier_agent_began_has_its_turn() -> None:
+def test_resync_started_by_previous_agent_keeps_its_turn() -> None:
     queue = CopyQueue()
     queue.found("db-02", full=True)
     queue.found("db-03", full=True)

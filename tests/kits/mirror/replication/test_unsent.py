@@ -1,4 +1,6 @@
-"""What a source remembers of copies that may be behind."""
+"""Tests for `UnsentWrites`, the source's persistent record of async writes that a target may not have
+received.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +26,14 @@ def unsent(tmp_path: Path) -> Unsent:
 
 
 def after_a_restart(tmp_path: Path) -> Unsent:
-    """What an agent that has just started makes of what is there."""
+    """Return a new `UnsentWrites` on the existing files, as a restarted agent would create it."""
     return Unsent(tmp_path / "state/m.owed.json", tmp_path / "run", print)
 
 
 async def begun(unsent: Unsent, *outstanding: int) -> Path:
-    """A relay to db-02 whose record has writes at these offsets; it isn't running."""
+    """Register a relay to db-02 that is not running and has unsent writes at these offsets. Return its
+    directory.
+    """
     directory = unsent.room("db-02")
     record = WriteRecord(directory / "record", SIZE_BYTES)
     for offset in outstanding:
@@ -40,7 +44,7 @@ async def begun(unsent: Unsent, *outstanding: int) -> Path:
 
 
 @on_loop
-async def test_nothing_is_owed_to_whom_no_relay_was_started(unsent: Unsent) -> None:
+async def test_node_without_relay_has_no_unsent_chunks(unsent: Unsent) -> None:
     await unsent.load(LEG)
     assert unsent.lacking("db-02", DATA_AT, CHUNK) == Chunks()
     assert unsent.undrained == ""
@@ -48,7 +52,7 @@ async def test_nothing_is_owed_to_whom_no_relay_was_started(unsent: Unsent) -> N
 
 
 @on_loop
-async def test_until_a_leg_is_added_everything_is_owed_and_then_what_the_record_says(
+async def test_unsent_chunks_are_unknown_until_relay_record_is_registered(
     unsent: Unsent, tmp_path: Path
 ) -> None:
     await unsent.load(LEG)
@@ -58,12 +62,13 @@ async def test_until_a_leg_is_added_everything_is_owed_and_then_what_the_record_
     assert again.lacking("db-02", DATA_AT, CHUNK) is None
     await begun(unsent, 0, DATA_AT, DATA_AT + 5 * CHUNK)
     await again.load(LEG)
-    assert again.lacking("db-02", DATA_AT, CHUNK) == Chunks(((0, 0), (5, 5)))  # md's own area is md's
+    # The write to md's metadata area is ignored.
+    assert again.lacking("db-02", DATA_AT, CHUNK) == Chunks(((0, 0), (5, 5)))
     assert again.undrained == str(LEG)
 
 
 @on_loop
-async def test_a_record_that_is_gone_tells_nothing(unsent: Unsent) -> None:
+async def test_missing_relay_record_makes_unsent_chunks_unknown(unsent: Unsent) -> None:
     await unsent.load(LEG)
     directory = await begun(unsent)
     assert unsent.lacking("db-02", DATA_AT, CHUNK) == Chunks()
@@ -72,18 +77,18 @@ async def test_a_record_that_is_gone_tells_nothing(unsent: Unsent) -> None:
 
 
 @on_loop
-async def test_a_note_about_another_leg_is_void(unsent: Unsent, tmp_path: Path) -> None:
+async def test_state_file_for_different_leg_is_ignored(unsent: Unsent, tmp_path: Path) -> None:
     await unsent.load(LEG)
     await begun(unsent)
     again = after_a_restart(tmp_path)
     await again.load(OTHER)
     assert again.lacking("db-02", DATA_AT, CHUNK) == Chunks()
     await again.load()
-    assert again.undrained == str(LEG)  # until there is another to write
+    assert again.undrained == str(LEG)  # The file is unchanged until a record for the other leg is written.
 
 
 @on_loop
-async def test_a_relay_is_waited_for_as_long_as_it_sends(
+async def test_drain_waits_while_relay_makes_progress(
     unsent: Unsent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recovery_kits.mirror.replication.unsent._STUCK_S", 1.0)
@@ -91,27 +96,27 @@ async def test_a_relay_is_waited_for_as_long_as_it_sends(
     directory = await begun(unsent, DATA_AT)
     told = iter([LagReport(at_ms=1, lag_bytes=9_000 - sent, lag_ms=9) for sent in range(15)])
     last = LagReport(at_ms=1, lag_bytes=8_000, lag_ms=9)
-    monkeypatch.setattr(unsent, "report", lambda _node: next(told, last))  # at each look, every 0.1 s
+    monkeypatch.setattr(unsent, "report", lambda _node: next(told, last))  # The report is polled every 0.1 s.
     with (directory / "record").open("rb") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)  # as its relay does while it lives
+        fcntl.flock(file, fcntl.LOCK_EX)  # A running relay holds this lock.
         assert not await unsent.drained("db-02")
     assert next(told, None) is None, "it was given up while it sent"
 
 
 @on_loop
-async def test_what_a_relay_had_to_send_when_it_ended_is_owed(unsent: Unsent) -> None:
+async def test_relay_that_exited_with_backlog_is_not_drained(unsent: Unsent) -> None:
     await unsent.load(LEG)
     directory = await begun(unsent, DATA_AT)
     LagReport(at_ms=1, lag_bytes=4_096, lag_ms=9).write(directory / "report")
     assert not await unsent.drained("db-02")
-    assert not await unsent.drained("db-02")  # until that has been told
+    assert not await unsent.drained("db-02")  # The result stays the same until the loss has been recorded.
     await unsent.everything("db-02")
     assert unsent.lacking("db-02", DATA_AT, CHUNK) is None
     assert await unsent.drained("db-02")
 
 
 @on_loop
-async def test_nothing_is_owed_when_everything_was_sent(unsent: Unsent, tmp_path: Path) -> None:
+async def test_drained_relay_leaves_no_unsent_state(unsent: Unsent, tmp_path: Path) -> None:
     await unsent.load(LEG)
     directory = await begun(unsent)
     LagReport(at_ms=1, lag_bytes=0, lag_ms=0, drained=True).write(directory / "report")
@@ -122,7 +127,9 @@ async def test_nothing_is_owed_when_everything_was_sent(unsent: Unsent, tmp_path
 
 
 @on_loop
-async def test_a_note_that_can_not_be_read_is_no_empty_one(unsent: Unsent, tmp_path: Path) -> None:
+async def test_malformed_state_file_raises_instead_of_loading_as_empty(
+    unsent: Unsent, tmp_path: Path
+) -> None:
     (tmp_path / "state").mkdir()
     (tmp_path / "state/m.owed.json").write_text('{"nodes": 3}')
     with pytest.raises(OSError, match=r"m\.owed\.json can't be understood: .*full-resync"):
@@ -130,9 +137,7 @@ async def test_a_note_that_can_not_be_read_is_no_empty_one(unsent: Unsent, tmp_p
 
 
 @on_loop
-async def test_what_a_later_version_notes_besides_is_kept_as_long_as_the_leg_is_the_same(
-    unsent: Unsent, tmp_path: Path
-) -> None:
+async def test_unknown_fields_are_preserved_while_leg_is_unchanged(unsent: Unsent, tmp_path: Path) -> None:
     note = tmp_path / "state/m.owed.json"
     await unsent.load(LEG)
     await unsent.everything("db-02")
@@ -147,7 +152,7 @@ async def test_what_a_later_version_notes_besides_is_kept_as_long_as_the_leg_is_
 
 
 @on_loop
-async def test_a_later_format_is_left_as_it_is(unsent: Unsent, tmp_path: Path) -> None:
+async def test_newer_state_file_format_is_rejected_and_left_unchanged(unsent: Unsent, tmp_path: Path) -> None:
     note = tmp_path / "state/m.owed.json"
     note.parent.mkdir()
     note.write_text(text := '{"format": 2}')
@@ -158,7 +163,7 @@ async def test_a_later_format_is_left_as_it_is(unsent: Unsent, tmp_path: Path) -
     assert note.read_text() == text
 
 
-def test_a_relay_of_a_later_version_may_tell_more(tmp_path: Path) -> None:
+def test_lag_report_ignores_unknown_fields_and_requires_known_ones(tmp_path: Path) -> None:
     (tmp_path / "report").write_text('{"at_ms": 1, "lag_bytes": 2, "lag_ms": 3, "mood": "good"}')
     assert LagReport.read(tmp_path / "report") == LagReport(1, 2, 3)
     (tmp_path / "report").write_text('{"at_ms": 1, "mood": "good"}')

@@ -1,4 +1,4 @@
-"""Helpers that connect to a leg server and inspect its processes."""
+"""Helpers that connect to a disk server and inspect its processes."""
 
 from __future__ import annotations
 
@@ -17,13 +17,18 @@ async def client(leg: Export, local: str = "127.0.0.1") -> Session:
 
 
 async def known(place: Place, leg: Export) -> list[Serving]:
-    """Its processes, without what is ending and tells nothing any more: that may be another test's."""
-    return [each for each in await serving(place.runtime / leg.name) if each.directory is not None]
+    """Return the processes that are known to serve `leg`.
+
+    An exiting process no longer has a command line and may belong to another test, so it is left out.
+    """
+    return [process for process in await serving(place.runtime / leg.name) if process.directory is not None]
 
 
 async def processes(place: Place, leg: Export, *, children: int = 0) -> list[Serving]:
-    """The listener and this many servers of clients."""
-    end = time.monotonic() + LIMIT_S
+    """Wait until the listener and exactly `children` connection processes run, and return them, listener
+    first.
+    """
+    deadline = time.monotonic() + LIMIT_S
     while len(found := await known(place, leg)) != 1 + children:
-        assert time.monotonic() < end, found
-    return sorted(found, key=lambda each: not each.listens)
+        assert time.monotonic() < deadline, found
+    return sorted(found, key=lambda process: not process.listens)

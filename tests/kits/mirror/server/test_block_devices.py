@@ -1,4 +1,4 @@
-"""The real server on real block devices: loop devices whose backing file can refuse writes."""
+"""Tests of the real disk server on loop devices whose backing file can fail writes."""
 
 from __future__ import annotations
 
@@ -62,7 +62,9 @@ def half_broken_disk(directory: Path, sector_bytes: int = 512) -> Iterator[HalfB
 
 
 def acknowledged(sock: socket.socket, count: int, quiet_s: float) -> list[int]:
-    """Return the cookies of up to `count` replies, none of which may be an error."""
+    """Return the cookies of up to `count` NBD replies, stopping after `quiet_s` of silence. No reply may be
+    an error.
+    """
     sock.settimeout(quiet_s)
     cookies = []
     try:
@@ -79,7 +81,9 @@ def acknowledged(sock: socket.socket, count: int, quiet_s: float) -> list[int]:
 async def test_concurrent_write_that_the_disk_refused_is_acknowledged_only_after_a_successful_retry(
     place: Place, tmp_path: Path
 ) -> None:
-    """A server that writes through the page cache with many threads acknowledges nearly all of them."""
+    """A multithreaded server that writes through the page cache would acknowledge nearly all of the failed
+    writes.
+    """
     writes = {number % 2 * MIB + number * 2 * BLOCK: os.urandom(BLOCK) for number in range(32)}
     with half_broken_disk(tmp_path / "disk") as disk:
         leg = place.export(device=disk.device, tls=True)

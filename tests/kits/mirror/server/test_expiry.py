@@ -1,4 +1,4 @@
-"""A disk server exits when neither an agent nor a client has used it for the timeout."""
+"""Tests that a disk server exits when neither an agent nor a client has used it for the expiry timeout."""
 
 from __future__ import annotations
 

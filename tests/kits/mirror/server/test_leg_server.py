@@ -1,4 +1,6 @@
-"""What the target's server promises: found again, refusing strangers, one client, and certainly gone."""
+"""Tests for the target's disk server: adoption after an agent restart, access control, exclusivity and
+stopping.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ from tests.support.waiting import until
 BIGGER_BYTES = 5 << 20
 
 
-def test_a_started_server_serves_and_a_stopped_one_leaves_nothing(place: Place) -> None:
+def test_server_serves_after_start_and_cleans_up_after_stop(place: Place) -> None:
     async def scenario() -> None:
         leg = place.export()
         server = place.server(leg)
@@ -52,7 +54,7 @@ def test_a_started_server_serves_and_a_stopped_one_leaves_nothing(place: Place) 
     asyncio.run(scenario())
 
 
-def test_an_agent_that_restarted_finds_the_server_and_leaves_it_and_its_client_alone(place: Place) -> None:
+def test_restarted_agent_adopts_server_without_disturbing_client(place: Place) -> None:
     async def scenario() -> None:
         leg = place.export()
         await place.server(leg).start()
@@ -68,7 +70,7 @@ def test_an_agent_that_restarted_finds_the_server_and_leaves_it_and_its_client_a
 
 
 @pytest.mark.parametrize("other", ["device", "port"])
-def test_other_parameters_are_another_server(place: Place, other: str) -> None:
+def test_changed_export_replaces_server(place: Place, other: str) -> None:
     async def scenario() -> None:
         leg = place.export()
         changes: dict[str, Export] = {
@@ -91,7 +93,7 @@ def test_other_parameters_are_another_server(place: Place, other: str) -> None:
     asyncio.run(scenario())
 
 
-def test_client_is_told_why_the_disk_cannot_be_opened(place: Place) -> None:
+def test_client_receives_reason_when_disk_cannot_be_opened(place: Place) -> None:
     async def scenario() -> None:
         leg = place.export()
         await place.server(leg).start()
@@ -102,7 +104,7 @@ def test_client_is_told_why_the_disk_cannot_be_opened(place: Place) -> None:
     asyncio.run(scenario())
 
 
-def test_two_legs_are_served_beside_each_other(place: Place) -> None:
+def test_servers_of_two_legs_are_independent(place: Place) -> None:
     async def scenario() -> None:
         one, two = place.export("dir1"), place.export("dir2")
         first, second = place.server(one), place.server(two)
@@ -116,7 +118,7 @@ def test_two_legs_are_served_beside_each_other(place: Place) -> None:
     asyncio.run(scenario())
 
 
-def test_a_stranger_is_refused_and_disturbs_nobody(place: Place) -> None:
+def test_unknown_address_is_rejected_without_disturbing_client(place: Place) -> None:
     async def scenario() -> None:
         leg = place.export(peers=("127.0.0.5",))
         await place.server(leg).start()
@@ -128,7 +130,7 @@ def test_a_stranger_is_refused_and_disturbs_nobody(place: Place) -> None:
     asyncio.run(scenario())
 
 
-def test_a_new_client_has_the_device_to_itself(place: Place) -> None:
+def test_new_client_kills_previous_connection_process(place: Place) -> None:
     async def scenario() -> None:
         leg, other = place.export(), place.export("dir2")
         for each in (leg, other):
@@ -136,7 +138,7 @@ def test_a_new_client_has_the_device_to_itself(place: Place) -> None:
         async with await client(leg) as first, await client(other) as bystander:
             assert len(await first.read(0, 512)) == 512
             listening, old = await processes(place, leg, children=1)
-            os.kill(old.pid, signal.SIGSTOP)  # it can't even read what it was sent
+            os.kill(old.pid, signal.SIGSTOP)  # The stopped process cannot even read its socket.
             async with await client(leg) as second:
                 assert len(await second.read(0, 512)) == 512
                 assert not _lives(old.pid)
@@ -148,7 +150,7 @@ def test_a_new_client_has_the_device_to_itself(place: Place) -> None:
     asyncio.run(scenario())
 
 
-def test_a_client_whose_server_was_killed_is_served_again(place: Place) -> None:
+def test_client_can_reconnect_after_connection_process_is_killed(place: Place) -> None:
     async def scenario() -> None:
         leg = place.export()
         server = place.server(leg)
@@ -166,14 +168,14 @@ def test_a_client_whose_server_was_killed_is_served_again(place: Place) -> None:
 
 
 @pytest.mark.parametrize("then", ["start", "stop"])
-def test_a_client_s_server_whose_listener_is_gone_is_ended(place: Place, then: str) -> None:
+def test_start_and_stop_kill_orphaned_connection_process(place: Place, then: str) -> None:
     async def scenario() -> None:
         leg = place.export()
         server = place.server(leg)
         await server.start()
         async with await client(leg):
             listening, child = await processes(place, leg, children=1)
-            os.kill(child.pid, signal.SIGSTOP)  # it can't end by itself
+            os.kill(child.pid, signal.SIGSTOP)  # The stopped process cannot exit by itself.
             os.kill(listening.pid, signal.SIGKILL)
             await until(lambda: not _lives(listening.pid))
             assert not await server.running()
@@ -186,7 +188,7 @@ def test_a_client_s_server_whose_listener_is_gone_is_ended(place: Place, then: s
 
 @contextmanager
 def bystander(*argv: str) -> Iterator[int]:
-    """The pid of a process that has nothing to do with it."""
+    """Run an unrelated process that has `argv` on its command line, and yield its pid."""
     command = (sys.executable, "-c", "import sys; print(flush=True); sys.stdin.read()", *argv)
     process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     with process:
@@ -196,7 +198,7 @@ def bystander(*argv: str) -> Iterator[int]:
         process.kill()
 
 
-def test_another_process_is_not_taken_for_the_server_whatever_its_words_say(place: Place) -> None:
+def test_process_with_similar_arguments_is_not_mistaken_for_server(place: Place) -> None:
     async def scenario() -> None:
         leg = place.export()
         server = place.server(leg)
@@ -206,16 +208,16 @@ def test_another_process_is_not_taken_for_the_server_whatever_its_words_say(plac
             os.kill(old.pid, signal.SIGKILL)
             await until(lambda: not _lives(old.pid))
             assert not await server.running()
-            await kill([replace(old, pid=pid)], limit_s=LIMIT_S)  # as if it had got the server's pid
+            await kill([replace(old, pid=pid)], limit_s=LIMIT_S)  # Simulate reuse of the server's pid.
             await server.stop()
             assert _lives(pid)
 
     asyncio.run(scenario())
 
 
-@pytest.mark.skipif(not os.access("/dev/loop-control", os.W_OK), reason="it makes a block device of a file")
-def test_while_a_disk_is_served_nobody_else_gets_it_and_the_other_way_round(place: Place) -> None:
-    """Who mounts a device, or makes an array or a filesystem of it, opens it as `claimed` does."""
+@pytest.mark.skipif(not os.access("/dev/loop-control", os.W_OK), reason="needs to create a loop device")
+def test_server_claims_block_device_exclusively(place: Place) -> None:
+    """mount, mdadm and mkfs open a device with O_EXCL, as `claimed` does."""
 
     @contextmanager
     def claimed() -> Iterator[None]:
@@ -244,7 +246,7 @@ def test_while_a_disk_is_served_nobody_else_gets_it_and_the_other_way_round(plac
         subprocess.run(("losetup", "--detach", loop), check=True, timeout=LIMIT_S)
 
 
-def test_an_address_that_is_not_there_and_a_taken_port_are_told(place: Place) -> None:
+def test_start_reports_port_in_use_and_unassigned_address(place: Place) -> None:
     async def scenario() -> None:
         leg = place.export()
         await place.server(leg).start()
@@ -257,7 +259,7 @@ def test_an_address_that_is_not_there_and_a_taken_port_are_told(place: Place) ->
     asyncio.run(scenario())
 
 
-def test_a_server_that_does_not_start_is_told(place: Place) -> None:
+def test_start_reports_missing_program_and_startup_timeout(place: Place) -> None:
     async def is_missing(*argv: str, **_: object) -> str:
         raise FileNotFoundError(2, "No such file or directory", argv[0])
 
@@ -287,13 +289,13 @@ def test_a_server_that_does_not_start_is_told(place: Place) -> None:
         {"listen": ("10.0.3.4, 0.0.0.0",)},
     ],
 )
-def test_what_can_not_be_served_is_refused(place: Place, wrong: dict[str, object]) -> None:
+def test_export_rejects_invalid_settings(place: Place, wrong: dict[str, object]) -> None:
     with pytest.raises(ValueError):
         replace(place.export(), **wrong)  # type: ignore[arg-type]
 
 
 def _lives(pid: int) -> bool:
-    """Whether it is more than a zombie."""
+    """Return whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
     except (FileNotFoundError, ProcessLookupError):

@@ -1,4 +1,4 @@
-"""What is known of a server that is being executed: it is its own leg's, and never taken for another's."""
+"""Tests that a disk server process is attributed to the correct leg, even while it is in exec or exiting."""
 
 from __future__ import annotations
 
@@ -16,14 +16,12 @@ from recovery_kits.mirror.server import processes as module
 from recovery_kits.mirror.server.processes import Serving, serving
 from tests.kits.mirror.nbd_servers import Place
 
-STARTS = 300  # of which at times none is looked at amid its exec: the tests after this one make sure of that
+STARTS = 300  # Some runs catch none of these in exec; the later tests cover that case deterministically.
 PID = 4711
 PROGRAM = "nbdkit"  # the connection process of earlier releases
 
 
-def test_a_server_that_has_just_been_started_is_not_taken_for_one_that_ends(
-    place: Place, tmp_path: Path
-) -> None:
+def test_starting_server_is_not_mistaken_for_exiting_server(place: Place, tmp_path: Path) -> None:
     here, there = socket.socketpair()
     line = there.fileno()
     command = (PROGRAM, "-s", "-P", str(tmp_path / "pid-127.0.0.1"), "file", f"file={place.image}")
@@ -54,11 +52,11 @@ def test_a_server_that_has_just_been_started_is_not_taken_for_one_that_ends(
 
 @pytest.fixture
 def executed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
-    """A /proc where nbdkit is being executed, which has no arguments yet; called, it has."""
+    """Fake a /proc in which nbdkit is in exec and has no arguments yet. Return a function that adds them."""
     process = tmp_path / "proc" / str(PID)
     process.mkdir(parents=True)
     (process / "exe").symlink_to(f"/usr/sbin/{PROGRAM}")
-    (process / "stat").write_text(f"{PID} (python3) R 1")  # the name comes after the program, too
+    (process / "stat").write_text(f"{PID} (python3) R 1")  # During exec, the name changes later than `exe`.
     (process / "status").write_text(f"Name:\tpython3\nUid:\t{os.getuid()}\t0\t0\t0\n")
     (process / "cmdline").write_bytes(b"")
     monkeypatch.setattr(module, "_PROC", tmp_path / "proc")
@@ -72,16 +70,14 @@ def executed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], No
 @pytest.mark.parametrize(
     ("directory", "found"), [("/run/dir1", [Serving(PID, Path("/run/dir1"))]), ("/run/dir2", [])]
 )
-def test_a_server_without_arguments_is_looked_at_again_until_they_tell_whose_it_is(
+def test_process_in_exec_is_polled_until_arguments_identify_its_leg(
     executed: Callable[[], None], monkeypatch: pytest.MonkeyPatch, directory: str, found: list[Serving]
 ) -> None:
     monkeypatch.setattr("time.sleep", lambda _: executed())
     assert asyncio.run(serving(Path(directory))) == found
 
 
-def test_a_server_of_an_ordinary_users_counts_for_nothing(
-    executed: Callable[[], None], tmp_path: Path
-) -> None:
+def test_server_process_of_another_user_is_ignored(executed: Callable[[], None], tmp_path: Path) -> None:
     executed()
     assert asyncio.run(serving(Path("/run/dir1")))
     (tmp_path / f"proc/{PID}/status").write_text(f"Uid:\t{os.getuid() + 1}\t0\t0\t0\n")
@@ -89,7 +85,7 @@ def test_a_server_of_an_ordinary_users_counts_for_nothing(
 
 
 @pytest.mark.usefixtures("executed")
-def test_one_whose_exec_does_not_come_to_an_end_may_be_anybody_s(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_stuck_in_exec_is_reported_with_unknown_leg(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_EXEC_S", 0.05)
     assert asyncio.run(serving(Path("/run/dir1"))) == [Serving(PID, None)]
 

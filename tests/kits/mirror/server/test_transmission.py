@@ -1,4 +1,4 @@
-"""The server's request handling, on a disk whose operations the test completes in any order."""
+"""Tests for the disk server's request handling, on a fake disk whose operations complete in any order."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Operation:
 
 
 class Disk:
-    """A stand-in for `DirectDisk`. An operation takes effect when the test completes it."""
+    """A fake `DirectDisk` on which an operation takes effect only when the test completes it."""
 
     sector_bytes = SECTOR
 
@@ -72,11 +72,11 @@ class Disk:
 
 
 class IdleError(Exception):
-    """The server has nothing to do."""
+    """Raised to leave the server's loop when the server would block waiting for events."""
 
 
 class Poll:
-    """A poll object that leaves the server's loop instead of blocking."""
+    """A poll object that raises `IdleError` instead of blocking."""
 
     def __init__(self) -> None:
         self._poll = select.poll()
@@ -89,7 +89,7 @@ class Poll:
 
 
 class Client:
-    """A client and its server in one thread."""
+    """An NBD client and the server's `Transmission`, which run in turns in a single thread."""
 
     def __init__(self, stack: ExitStack, mode: str, *, in_order: bool, size_bytes: int) -> None:
         self.sock, theirs = map(stack.enter_context, socket.socketpair())
@@ -102,7 +102,8 @@ class Client:
         self._server._poll = Poll()
         self._server._poll.register(self.disk.fileno(), select.POLLIN)
         self.unsent, self._received, self._read_lengths = bytearray(), bytearray(), list[int]()
-        self.replies = dict[int, bytes | int]()  # by cookie, in the order of arrival: data or an errno
+        # Maps each cookie to the data or an errno, in order of arrival.
+        self.replies = dict[int, bytes | int]()
         self.ended, self.reads_replies = False, True
 
     def request(self, command: int, offset: int = 0, data: bytes = b"", *, length: int = 0) -> int:
@@ -173,7 +174,7 @@ def test_writes_run_concurrently_and_each_is_acknowledged_only_when_it_completes
     assert client.replies == {20: b""}
 
 
-def test_released_source_gets_no_reply_that_overtakes_a_stuck_write(connect: Connect) -> None:
+def test_source_of_earlier_release_receives_replies_in_request_order(connect: Connect) -> None:
     client = connect(in_order=True)
     write_blocks(client, 0, 1)
     client.request(FLUSH)
