@@ -1,4 +1,4 @@
-"""How the AWS kits' tests act: as an agent does, with one event loop and one session."""
+"""Harness that runs the actions of AWS kits as the agent does: on one event loop, with one AWS session."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from tests.aws_server import REGION, AwsServer
 
 T = TypeVar("T")
 NO_LIMIT = Rate(burst=1_000_000, per_s=1_000_000.0)
-HANGS_MS = 400  # the patience with a call that is never answered, perhaps three times
-CALL = 2  # how often one call asks for authority: before it connects, and when its body is to go out
+HANGS_MS = 400  # Read timeout in tests where a call hangs. A kit may wait for it three times.
+CALL = 2  # Authority checks per AWS call: one before connecting, and one before sending the body.
 
 
 async def no_command(*argv: str, env: object = None, log: object = None) -> NoReturn:
-    """The kit runs no commands."""
+    """Fail the test if called. Use as the `run` tool of a kit that must not run commands."""
     raise AssertionError(argv)
 
 
 class Agent:
-    """An event loop and an AWS session, as an agent has one of each; close it.
+    """An event loop and an AWS session that stand in for those of an agent. The caller must close it.
 
-    Many tests share one, so that its own limit on calls a second would only slow them down.
+    Client-side rate limits are disabled, because many tests share one instance and would be slowed down.
     """
 
     def __init__(self, read_timeout_ms: int = 2_000) -> None:
@@ -41,62 +41,61 @@ class Agent:
         )
 
     def run(self, action: Coroutine[Any, Any, T]) -> T:
-        """Run an action to its end."""
+        """Run a coroutine to completion on this agent's event loop."""
         return self.runner.run(action)
 
     async def until_idle(self, within_s: float = 30.0) -> None:
-        """Return when no thread is at work any more, for callers that have given up either."""
+        """Wait until no AWS call is in flight, including calls that their callers have abandoned."""
         async with asyncio.timeout(within_s):
-            while self.aws.under_way:  # noqa: ASYNC110 (it tells nobody)
+            while self.aws.under_way:  # noqa: ASYNC110 (there is no event to wait for)
                 await asyncio.sleep(0.01)
 
     def close(self) -> None:
-        """End the loop and the session."""
+        """Close the AWS session and the event loop."""
         self.aws.close()
         self.runner.close()
 
 
 class Acting(ABC):
-    """A node under test: what its kit does, each action run to its end in the agent's loop."""
+    """Base class of a node under test, with a synchronous wrapper for each action of its recovery kit.
+
+    Each wrapper creates a new kit. Its keyword arguments override the kit's default parameters.
+    """
 
     agent: Agent
 
     @abstractmethod
     def kit(self, **changes: Any) -> Kit[Any]:
-        """A new kit, as after an agent's restart, with the usual parameters unless told otherwise."""
+        """Create a new kit, as after an agent restart. `changes` overrides the default parameters."""
 
     def do(self, action: Coroutine[Any, Any, T]) -> T:
-        """Run it in the agent's loop."""
+        """Run a coroutine to completion on the agent's event loop."""
         return self.agent.run(action)
 
     def restore(self, **changes: Any) -> None:
-        """Run the action."""
         self.do(self.kit(**changes).restore())
 
     def remove(self, **changes: Any) -> None:
-        """Run the action."""
         self.do(self.kit(**changes).remove())
 
     def recover(self, **changes: Any) -> None:
-        """Run the action."""
         self.do(self.kit(**changes).recover())
 
     def reassert(self, **changes: Any) -> None:
-        """Run the action."""
         self.do(self.kit(**changes).reassert())
 
     def check(self, **changes: Any) -> Check:
-        """The answer of quick_check."""
+        """Run the kit's quick check and return the result."""
         return self.do(self.kit(**changes).quick_check())
 
     def validate(self, **changes: Any) -> Sequence[Finding]:
-        """What validate finds."""
+        """Run the kit's validation and return the findings."""
         return self.do(self.kit(**changes).validate())
 
 
 @dataclass
 class Known:
-    """An AWS session of a machine that needn't ask who it is."""
+    """An AWS session wrapper that reports a fixed instance identity instead of querying instance metadata."""
 
     session: AwsSession
     machine: Machine
@@ -116,9 +115,10 @@ class Known:
 
 
 class Brief:
-    """An authority that is over once it has been asked `times` times; it may freeze its node there.
+    """A fake `Authority` (permission to make changes in AWS) that expires after `times` checks.
 
-    A node that is `frozen` has had its last yes: it goes on with that when it is thawed.
+    With `frozen`, the last successful check blocks until `thawed` is set. This simulates a node that is
+    paused just after the check and later continues with the stale result.
     """
 
     def __init__(self, times: int, *, frozen: bool = False) -> None:
@@ -128,31 +128,35 @@ class Brief:
             self.thawed.set()
 
     def ms_left(self) -> int:
-        asked = next(self._asked)
-        if asked == self._times:
+        check_number = next(self._asked)
+        if check_number == self._times:
             self.thawed.wait(60)
-        return 1_000 if asked <= self._times else 0
+        return 1_000 if check_number <= self._times else 0
 
 
 @pytest.fixture(scope="session")
 def agents() -> Iterator[Callable[[int], Agent]]:
-    """One agent for each read time-out: making an EC2 client takes longer than a test."""
-    made: dict[int, Agent] = {}
-    yield lambda read_timeout_ms: made.setdefault(read_timeout_ms, Agent(read_timeout_ms))
-    for agent in made.values():
+    """Yield a factory that shares one `Agent` per read timeout. Creating an EC2 client takes longer than a
+    test.
+    """
+    by_timeout: dict[int, Agent] = {}
+    yield lambda read_timeout_ms: by_timeout.setdefault(read_timeout_ms, Agent(read_timeout_ms))
+    for agent in by_timeout.values():
         agent.close()
 
 
 @pytest.fixture
 def read_timeout_ms(request: pytest.FixtureRequest) -> int:
-    """How long calls wait: short only where the test's parameters let one hang; others need their time."""
+    """Return the AWS read timeout, which is short only if the test's parameters inject a hang."""
     callspec = getattr(request.node, "callspec", None)
     return HANGS_MS if callspec is not None and "'hang'" in repr(callspec.params) else 2_000
 
 
 @pytest.fixture
 def agent(aws_server: AwsServer, agents: Callable[[int], Agent], read_timeout_ms: int) -> Agent:
-    """The agent that all nodes of a test act through, done with whatever an earlier test gave up."""
+    """Return the `Agent` that all nodes of a test share, once calls abandoned by earlier tests have
+    finished.
+    """
     agent = agents(read_timeout_ms)
     agent.run(agent.until_idle())
     return agent
@@ -160,5 +164,5 @@ def agent(aws_server: AwsServer, agents: Callable[[int], Agent], read_timeout_ms
 
 @pytest.fixture
 def hasty(agents: Callable[[int], Agent]) -> Agent:
-    """One that may well give up too soon: for what nobody answers anyway."""
+    """Return an `Agent` with a 100 ms read timeout. Use it only for calls that never get a response."""
     return agents(100)

@@ -1,4 +1,4 @@
-"""Fixtures of the local kits' tests."""
+"""Fixtures shared by the tests of all recovery kits."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ __all__ = [
 
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Kits call AWS again as often as usual, almost at once."""
+    """Shorten the delays between retries of AWS calls, without changing the number of attempts."""
     monkeypatch.setattr(retry, "BACKOFF_S", 0.01)
     monkeypatch.setattr(consistency, "WAITS_S", (0.0, 0.01, 0.02))
     monkeypatch.setattr(pagination, "AGAIN_S", 0.01)
@@ -38,14 +38,14 @@ def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(autouse=True)
 def slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a kit remembers is written in the end, though this machine's disk may take seconds."""
+    """Raise the timeouts for the kits' state files, because the test host's disk can stall for seconds."""
     monkeypatch.setattr(disks, "LIMIT_S", 30.0)
     monkeypatch.setattr(cache, "LIMIT_S", 30.0)
 
 
 @pytest.fixture(autouse=True)
 def as_aws_is(request: pytest.FixtureRequest) -> None:
-    """A kit that counts on seeing its changes at once, or everything on one page, fails its tests."""
+    """Enable eventual consistency and pagination in the fake AWS, so that a kit that ignores them fails."""
     if "aws_server" in request.fixturenames:
         server: AwsServer = request.getfixturevalue("aws_server")
         server.control.set_habits(REAL)
@@ -53,17 +53,19 @@ def as_aws_is(request: pytest.FixtureRequest) -> None:
 
 @pytest.fixture
 def at_once(as_aws_is: None, aws_server: AwsServer) -> None:
-    """Every change shows at once: for what is counted or seen in a test about something else."""
+    """Make changes in the fake AWS visible immediately, for tests that count calls or inspect the result."""
     aws_server.control.set_habits(Habits())
 
 
 @pytest.fixture
 def table() -> Table:
-    """A scripted `run`."""
+    """Return a fake `run` tool with scripted responses."""
     return Table()
 
 
 @pytest.fixture
 def real_run(tmp_path: Path) -> Runner:
-    """The agent's own `run`, which kills soon what it ends, and waits until that is gone."""
+    """Return the agent's real command runner, with a short grace period before SIGKILL and a long wait after
+    it.
+    """
     return Runner(tmp_path / "output", grace_ms=200, abandon_ms=20_000)

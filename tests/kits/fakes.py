@@ -1,4 +1,4 @@
-"""What the kits' tests put in place of the agent's tools."""
+"""Fakes for the tools that the agent passes to a recovery kit."""
 
 from __future__ import annotations
 
@@ -8,29 +8,31 @@ from recovery_kits.contract import CommandFailed
 
 
 class Table:
-    """A `run` that answers by a table: the last entry whose words begin the command counts."""
+    """A fake `run` tool that returns scripted responses. The longest matching command prefix wins."""
 
     def __init__(self) -> None:
         self._answers: dict[tuple[str, ...], str | Exception] = {}
         self.calls: list[tuple[str, ...]] = []
 
     def answer(self, *words: str, by: str | Exception = "") -> None:
-        """Answer commands that begin so by this stdout, or raise this."""
+        """Script the response to commands with this prefix: a string is their stdout, an exception is
+        raised.
+        """
         self._answers[words] = by
 
     async def __call__(
         self, *argv: str, env: Mapping[str, str] | None = None, log: Callable[[str], None] | None = None
     ) -> str:
-        """Look the command up; one that isn't in the table is an error of the test."""
+        """Record the command and return its scripted response. Fail the test if there is none."""
         self.calls.append(argv)
-        fitting = [words for words in self._answers if argv[: len(words)] == words]
-        assert fitting, f"unexpected command: {argv}"
-        answer = self._answers[max(fitting, key=len)]
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        prefixes = [prefix for prefix in self._answers if argv[: len(prefix)] == prefix]
+        assert prefixes, f"unexpected command: {argv}"
+        response = self._answers[max(prefixes, key=len)]
+        if isinstance(response, Exception):
+            raise response
+        return response
 
 
 def failed(*argv: str, code: int = 1, output: str = "it broke") -> CommandFailed:
-    """A command's failure."""
+    """Build the exception for a command that exited with an error."""
     return CommandFailed(argv or ("command",), code, output)

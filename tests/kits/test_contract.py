@@ -1,4 +1,4 @@
-"""The contract's tests find kits that break it."""
+"""Tests that the kit contract suite and its pytest plugin detect kits that violate the contract."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from tests.machines.machine import PROJECT
 
 @dataclass(frozen=True)
 class FlagParameters:
-    """Where it is."""
+    """The path of the flag file."""
 
     path: Path
 
 
 class FlagKit(Kit[FlagParameters]):
-    """A file that is there while it is in service; it keeps the contract."""
+    """A conforming kit whose resource is a file that exists while it is in service."""
 
     kind, summary, Parameters = "flag", "a file", FlagParameters
 
@@ -57,20 +57,21 @@ class Credulous(FlagKit):
     async def quick_check(self) -> Check:
         try:
             await self.tools.run("ask")
-        except Exception:  # noqa: BLE001 (that is its defect)
+        except Exception:  # noqa: BLE001 (the deliberate defect)
             return Check.ok()
         return await super().quick_check()
 
 
 class Blocking(FlagKit):
     async def remove(self) -> None:
-        time.sleep(0.06)  # noqa: ASYNC251 (that is its defect)
+        time.sleep(0.06)  # noqa: ASYNC251 (the deliberate defect)
         await super().remove()
 
 
 class Calling(FlagKit):
     async def remove(self) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as own:  # by an address that isn't loopback's
+        # The client uses a local address that is not a loopback address.
+        with socket.create_server(("127.0.0.1", 0)) as own:
             socket.create_connection(("0.0.0.0", own.getsockname()[1]), 5).close()
         await super().remove()
 
@@ -88,7 +89,7 @@ PROMISES: dict[type[FlagKit], Callable[[Subject, Table], None]] = {
 
 
 @pytest.mark.parametrize("broken", PROMISES)
-def test_each_broken_promise_is_found(broken: type[FlagKit], table: Table, tmp_path: Path) -> None:
+def test_contract_detects_each_violation(broken: type[FlagKit], table: Table, tmp_path: Path) -> None:
     table.answer()
     keep = PROMISES[broken]
     with asyncio.Runner() as loop:
@@ -98,7 +99,7 @@ def test_each_broken_promise_is_found(broken: type[FlagKit], table: Table, tmp_p
 
 
 def by_the_plugin(folder: Path, kit: str, example: str) -> tuple[int, str]:
-    """What pytest says in a folder without tests."""
+    """Run pytest with the kit plugin in a folder without tests. Return its exit code and output."""
     (folder / "flag.toml").write_text(f"[hierarchy.app.resource.flag]\n{example}")
     argv = (sys.executable, "-m", "pytest", "-q", "--kage-kit", kit, "--kage-example", "flag.toml")
     environment = {**os.environ, "PYTHONPATH": str(PROJECT)}
@@ -109,7 +110,7 @@ def by_the_plugin(folder: Path, kit: str, example: str) -> tuple[int, str]:
 
 
 @pytest.mark.skipif(STATE.exists(), reason="nothing is tried on a node")
-def test_pytest_tries_a_kit_that_has_only_an_example(tmp_path: Path) -> None:
+def test_plugin_tests_kit_from_example_config_alone(tmp_path: Path) -> None:
     example = f'kit = "flag"\npath = "{tmp_path}/flag"'
     code, said = by_the_plugin(tmp_path, "tests.kits.test_contract:FlagKit", example)
     assert code == pytest.ExitCode.OK, said
@@ -129,7 +130,7 @@ def test_pytest_tries_a_kit_that_has_only_an_example(tmp_path: Path) -> None:
         (FlagKit, 'kit = "flag"\npath = "/flag"', True, "is a node of a cluster"),
     ],
 )
-def test_what_cannot_be_tried_is_said(
+def test_contract_of_rejects_invalid_kit_example_or_cluster_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kit: type, example: str, on_a_node: bool, said: str
 ) -> None:
     monkeypatch.setattr("recovery_kits.testing.STATE", tmp_path if on_a_node else tmp_path / "none")

@@ -1,4 +1,4 @@
-"""What goes wrong with calls of AWS, in the words of its services."""
+"""Fault injection rules that make the fake AWS return common service errors."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ from tests.aws_server import Rule
 
 
 def unauthorized(operation: str) -> Rule:
-    """EC2's answer to a caller without the permission."""
+    """Return a rule that fails `operation` with EC2's error for a missing IAM permission."""
     return Rule(operation=operation, fault="error", status=403, code="UnauthorizedOperation")
 
 
 def broken(operation: str, left: int | None = None) -> Rule:
-    """A service that fails by itself."""
+    """Return a rule that fails `operation` with an internal server error, `left` times or indefinitely."""
     return Rule(operation=operation, fault="error", status=500, code="InternalError", left=left)
 
 
 def expired(operation: str) -> Rule:
-    """The answer to a request that was signed too long ago."""
+    """Return a rule that fails `operation` with the error for an expired request signature."""
     return Rule(operation=operation, fault="error", status=400, code="RequestExpired")
 
 
 def name_of(rule: object) -> str:
-    """A test's name for the rule that it is about; "" for what is none."""
+    """Return the pytest parameter id for a fault rule, or "" for any other value."""
     return f"{rule.operation}-{rule.fault}-{rule.code}-{rule.left}" if isinstance(rule, Rule) else ""

@@ -1,4 +1,4 @@
-"""An eni kit on nodes of one zone, with a /sys of their own, driven from plain tests."""
+"""Harness for the `eni` kit: a network interface, and a fake /sys and ip(8) for each node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ UP, DOWN = "0x1003", "0x1002"  # /sys/class/net/*/flags
 
 
 def make_link(root: Path, name: str, mac: str, flags: str = DOWN, *, real: bool = True) -> Path:
-    """A device in a /sys; one that isn't `real` is a bridge or a VLAN."""
+    """Create a network device in the fake /sys under `root`. With `real=False` it is a bridge or a VLAN."""
     folder = root / "sys/class/net" / name
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "address").write_text(f"{mac}\n")
@@ -26,7 +26,10 @@ def make_link(root: Path, name: str, mac: str, flags: str = DOWN, *, real: bool 
 
 
 class FakeIp:
-    """ip(8) for one /sys: `ip link set dev NAME up|down`. `fails`: with this; `idle`: it does nothing."""
+    """A fake ip(8) that applies `ip link set dev NAME up|down` to one node's fake /sys.
+
+    If `fails` is set, each call raises it. If `idle` is set, each call succeeds without changing anything.
+    """
 
     def __init__(self, root: Path) -> None:
         self._root = root
@@ -37,7 +40,6 @@ class FakeIp:
     async def __call__(
         self, *argv: str, env: Mapping[str, str] | None = None, log: Callable[[str], None] | None = None
     ) -> str:
-        """Do it."""
         assert argv[:4] == ("ip", "link", "set", "dev")
         name, state = argv[4:]
         self.calls.append(f"{name} {state}")
@@ -50,7 +52,7 @@ class FakeIp:
 
 
 class Card(Thing):
-    """One interface."""
+    """An elastic network interface in the fake AWS, which appears as eth2 on each node."""
 
     key, look = "interface", "DescribeNetworkInterfaces"
     attaching, detaching = "AttachNetworkInterface", "DetachNetworkInterface"
@@ -62,54 +64,51 @@ class Card(Thing):
     def __init__(self, zone: Zone, folder: Path) -> None:
         super().__init__(zone, folder)
         with zone.scene() as client:
-            made = client.create_network_interface(SubnetId=zone.world.subnets["db-01-1"])["NetworkInterface"]
-        self.id, self.mac = made["NetworkInterfaceId"], made["MacAddress"]
+            created = client.create_network_interface(SubnetId=zone.world.subnets["db-01-1"])[
+                "NetworkInterface"
+            ]
+        self.id, self.mac = created["NetworkInterfaceId"], created["MacAddress"]
         self.ip = {node: FakeIp(self.root(node)) for node in ("db-01", "db-03")}
         for node in self.ip:
             self.show(node)
 
     def show(self, node: str, flags: str = DOWN) -> None:
-        """The device appears on the node."""
+        """Create eth2 in the node's /sys with the given link flags."""
         make_link(self.root(node), "eth2", self.mac, flags)
 
     def serve(self, node: str) -> None:
-        """Its link is up."""
+        """Create eth2 in the node's /sys with its link up."""
         self.show(node, UP)
 
     def commands(self, node: str) -> int:
-        """Of ip(8)."""
+        """Return how many times the node's kit has run ip(8)."""
         return len(self.ip[node].calls)
 
     def hide(self, node: str) -> None:
-        """The device goes."""
         shutil.rmtree(self.root(node) / "sys/class/net/eth2")
 
     def is_up(self, node: str) -> bool:
-        """Whether its link is set up."""
+        """Return whether eth2 is up on the node."""
         return (self.root(node) / "sys/class/net/eth2/flags").read_text() == f"{UP}\n"
 
     def attach(self, node: str, index: int = 2) -> None:
-        """Set the scene."""
         with self.zone.scene() as client:
             client.attach_network_interface(
                 NetworkInterfaceId=self.id, InstanceId=self.zone.instances[node], DeviceIndex=index
             )
 
     def attachment(self, told: dict[str, Any]) -> dict[str, Any]:
-        """The only one."""
         return told.get("Attachment", {})  # type: ignore[no-any-return]
 
     def absent(self, node: str) -> str:
-        """By its address."""
         return f"no device has the MAC address {self.mac}"
 
     def kit(self, node: str, *, authority: Authority = ALWAYS, in_zone: str = "a", **changes: Any) -> EniKit:
-        """The node's kit."""
-        usual: dict[str, Any] = {
+        defaults: dict[str, Any] = {
             "interface": self.id,
             "mac": self.mac,
             "device_index": 2,
             "wait_ms": 60_000,
         }
         tools = self.zone.tools(node, self.ip[node], authority, in_zone)
-        return EniKit(EniParameters(**(usual | changes)), tools, root=self.root(node))
+        return EniKit(EniParameters(**(defaults | changes)), tools, root=self.root(node))

@@ -1,4 +1,4 @@
-"""Scenes of the kits ebs and eni."""
+"""Fixtures for the `ebs` and `eni` kits."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from tests.kits.attachment.harness import Thing, Zone, make_zone
 
 @pytest.fixture(params=[Disk, Card], ids=["ebs", "eni"])
 def thing(request: pytest.FixtureRequest, zone: Zone, tmp_path: Path) -> Thing:
-    """Each kit's in turn, free in the nodes' zone: what is said of one holds for both."""
+    """Return an unattached volume or network interface, so that the test runs once for each kit."""
     return request.param(zone, tmp_path)  # type: ignore[no-any-return]
 
 
 @pytest.fixture
 def disk(zone: Zone, tmp_path: Path) -> Disk:
-    """A free volume in the nodes' zone; each node sees its device in a /dev of its own."""
+    """Return an unattached volume in the nodes' zone. Each node has its device in a separate fake /dev."""
     return Disk(zone, tmp_path)
 
 
 @pytest.fixture
 def card(zone: Zone, tmp_path: Path) -> Card:
-    """A free interface in the nodes' zone; each node sees its device, eth2, in a /sys of its own."""
+    """Return an unattached interface in the nodes' zone. Each node has it as eth2 in a separate fake /sys."""
     return Card(zone, tmp_path)
 
 
@@ -40,7 +40,7 @@ def zone(
     agent: Agent,
     monkeypatch: pytest.MonkeyPatch,
 ) -> Zone:
-    """Two nodes and a stranger in one zone; moves don't pause for long."""
+    """Return a zone with two nodes and one unrelated instance, and shorten the kits' polling delays."""
     monkeypatch.setattr(move, "PAUSE_S", 0.01)
     monkeypatch.setattr(move, "DEVICE_GRACE_S", 0.1)
     monkeypatch.setattr(retry, "BACKOFF_S", 0.01)

@@ -1,4 +1,4 @@
-"""Nodes of one zone, and what the kits ebs and eni move between them, on the test's AWS."""
+"""Shared harness for the `ebs` and `eni` kits: nodes in one availability zone of the fake AWS."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ if TYPE_CHECKING:
     from mypy_boto3_ec2 import EC2Client
 
 T = TypeVar("T")
-ADDRESSES = {"db-01": "10.0.3.4", "db-03": "10.0.3.5"}  # the nodes, both in zone a
-STRANGER = "10.0.3.99"  # a machine of the same subnet that is no node
+ADDRESSES = {"db-01": "10.0.3.4", "db-03": "10.0.3.5"}  # The cluster nodes, both in zone a.
+STRANGER = "10.0.3.99"  # An instance in the same subnet that is not a cluster node.
 
 
 @dataclass
 class NodeAws(Known):
-    """The session of one node: several in a process can't all ask one IMDS who they are."""
+    """The AWS session of one node. Its identity is fixed, because all nodes of a test share one fake IMDS."""
 
-    away: AwsError | None = None  # what IMDS fails by
+    away: AwsError | None = None  # If set, the instance metadata lookup fails with this error.
 
     async def identity(self) -> Machine:
-        """This node's."""
+        """Return this node's instance identity, or raise the injected metadata error."""
         if self.away:
             raise self.away
         return self.machine
@@ -42,7 +42,9 @@ class NodeAws(Known):
 
 @dataclass
 class Zone:
-    """db-01, db-03 and a stranger, in zone a of the reference cluster."""
+    """The nodes db-01 and db-03 and an unrelated instance ("stranger"), in zone a of the reference
+    cluster.
+    """
 
     server: AwsServer
     world: World
@@ -51,7 +53,7 @@ class Zone:
     logged: list[str] = field(default_factory=list)
 
     def tools(self, node: str, run: Run, authority: Authority = ALWAYS, zone: str = "a") -> Tools:
-        """What a kit on `node` gets."""
+        """Build the tools that a kit on `node` receives."""
         machine = Machine(
             instance_id=self.instances[node],
             region=REGION,
@@ -65,155 +67,160 @@ class Zone:
 
     @contextmanager
     def scene(self) -> Iterator[EC2Client]:
-        """A client to set the scene with, or to look at it; from here on AWS works again."""
+        """Clear all injected faults, and yield an EC2 client for setting up or inspecting the test's
+        state.
+        """
         self.server.control.set_faults()
         with closing(self.server.ec2()) as client:
             yield client
 
     @contextmanager
     def told(self, operation: str, answer: dict[str, Any]) -> Iterator[None]:
-        """The kits get this answer to the operation: of what moto can't be made to say."""
-        ask = self.agent.aws.ec2
+        """Stub the response that the kits get for an EC2 operation, for states that moto cannot produce."""
+        real_ec2 = self.agent.aws.ec2
 
-        async def tell(asked: str, **parameters: Any) -> dict[str, Any]:
-            return answer if asked == operation else await ask(asked, **parameters)
+        async def stub(called: str, **parameters: Any) -> dict[str, Any]:
+            return answer if called == operation else await real_ec2(called, **parameters)
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(self.agent.aws, "ec2", tell)
+            patch.setattr(self.agent.aws, "ec2", stub)
             yield
 
     @contextmanager
     def heard(self) -> Iterator[list[dict[str, Any]]]:
-        """What the kits ask of EC2 beside descriptions, with all that they say."""
-        ask, heard = self.agent.aws.ec2, list[dict[str, Any]]()
+        """Yield a list that records the kits' EC2 calls with their parameters, except for Describe calls."""
+        real_ec2, calls = self.agent.aws.ec2, list[dict[str, Any]]()
 
-        async def listen(asked: str, **parameters: Any) -> dict[str, Any]:
-            if not asked.startswith("describe_"):
-                heard.append({"operation": asked} | parameters)
-            return await ask(asked, **parameters)
+        async def record(operation: str, **parameters: Any) -> dict[str, Any]:
+            if not operation.startswith("describe_"):
+                calls.append({"operation": operation} | parameters)
+            return await real_ec2(operation, **parameters)
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(self.agent.aws, "ec2", listen)
-            yield heard
+            patch.setattr(self.agent.aws, "ec2", record)
+            yield calls
 
     def stop(self, node: str) -> None:
-        """Stop its instance."""
+        """Stop the node's EC2 instance."""
         with self.scene() as client:
             client.stop_instances(InstanceIds=[self.instances[node]])
 
     def operations(self) -> list[str]:
-        """What the kits called, in order."""
+        """Return the names of the EC2 operations that the kits have called, in order."""
         calls = self.server.control.journal()
         return [call.operation.removeprefix("ec2:") for call in calls if call.key == KEY]
 
     def changes(self) -> list[str]:
-        """The same without what changes nothing."""
-        return [each for each in self.operations() if not each.startswith("Describe")]
+        """Return the names of the mutating EC2 operations that the kits have called, in order."""
+        return [name for name in self.operations() if not name.startswith("Describe")]
 
 
 class Thing(ABC):
-    """A volume or a network interface, which the nodes' kits move; each node sees a / of its own."""
+    """A volume or network interface that the kits move between nodes. Each node has a separate fake root."""
 
-    key: ClassVar[str]  # the parameter that names it
-    look: ClassVar[str]  # EC2's operations for it
+    key: ClassVar[str]  # The kit parameter that holds the object's id.
+    look: ClassVar[str]  # The EC2 operations that describe, attach and detach the object.
     attaching: ClassVar[str]
     detaching: ClassVar[str]
-    answers: ClassVar[str]  # the key of what `look` answers
-    state: ClassVar[str]  # that of an attachment's state
-    missing: ClassVar[str]  # the id of one that doesn't exist
-    by_hand: ClassVar[str]  # the command that detaches it, as far as it is known beforehand
-    elsewhere: ClassVar[str]  # the kit for nodes in several zones
-    program: ClassVar[str]  # what `remove` runs
-    keeping: ClassVar[str]  # the end of the command after which it outlives its instance
+    answers: ClassVar[str]  # The key of the list in the Describe response.
+    state: ClassVar[str]  # The key of the state in an attachment.
+    missing: ClassVar[str]  # A well-formed id that does not exist.
+    by_hand: ClassVar[str]  # The start of the AWS CLI command that detaches the object.
+    elsewhere: ClassVar[str]  # The kit to recommend when the nodes are in different zones.
+    program: ClassVar[str]  # The program that `remove` runs.
+    keeping: ClassVar[str]  # The end of the AWS CLI command that disables DeleteOnTermination.
 
     id: str
-    name: str  # of its device, for people
+    name: str  # The device name that the kit displays.
 
     def __init__(self, zone: Zone, folder: Path) -> None:
         self.zone, self._folder = zone, folder
 
     def root(self, node: str) -> Path:
-        """What is / to the node's kit."""
+        """Return the directory that the node's kit uses as its filesystem root."""
         return self._folder / node
 
     @abstractmethod
     def serve(self, node: str) -> None:
-        """Its device is there, as restore leaves it."""
+        """Put the node's device into the state that a restore leaves."""
 
     @abstractmethod
     def show(self, node: str) -> None:
-        """The device appears on the node."""
+        """Make the device appear on the node."""
 
     @abstractmethod
     def hide(self, node: str) -> None:
-        """The device goes."""
+        """Make the device disappear from the node."""
 
     @abstractmethod
     def commands(self, node: str) -> int:
-        """How many commands the node's kit has run."""
+        """Return how many commands the node's kit has run."""
 
     @abstractmethod
     def attach(self, node: str) -> None:
-        """Set the scene."""
+        """Attach the object to the node's instance directly, without the kit."""
 
     @abstractmethod
     def attachment(self, told: dict[str, Any]) -> dict[str, Any]:
-        """That of a description; {}: there is none."""
+        """Return the attachment in the object's EC2 description, or {} if there is none."""
 
     @abstractmethod
     def absent(self, node: str) -> str:
-        """What is said where its device isn't there."""
+        """Return the message that the kit reports when the device is missing on the node."""
 
     def described(self, **changes: Any) -> dict[str, Any]:
-        """The answer of `look`, with `changes` to the thing, or to its `attachment`."""
-        of_attachment = changes.pop("attachment", {})
+        """Return the object's Describe response with `changes` applied.
+
+        The keyword `attachment` holds changes to the attachment instead of the object.
+        """
+        attachment_changes = changes.pop("attachment", {})
         with self.zone.scene() as client:
-            answer = getattr(client, in_python(self.look))(**{f"{self.answers[:-1]}Ids": [self.id]})
-        (told,) = answer[self.answers]
-        told.update(changes)
-        self.attachment(told).update(of_attachment)
-        return dict(answer)
+            response = getattr(client, in_python(self.look))(**{f"{self.answers[:-1]}Ids": [self.id]})
+        (description,) = response[self.answers]
+        description.update(changes)
+        self.attachment(description).update(attachment_changes)
+        return dict(response)
 
     def at(self) -> str | None:
-        """The name of the instance that has it; from here on AWS works again."""
-        (told,) = self.described()[self.answers]
+        """Return the name of the instance that the object is attached to. Also clear all injected faults."""
+        (description,) = self.described()[self.answers]
         names = {instance: name for name, instance in self.zone.instances.items()}
-        return names.get(self.attachment(told).get("InstanceId", ""))
+        return names.get(self.attachment(description).get("InstanceId", ""))
 
     @abstractmethod
     def kit(
         self, node: str, *, authority: Authority = ALWAYS, in_zone: str = "a", **changes: Any
     ) -> Kit[Any]:
-        """The node's kit."""
+        """Create the node's kit. `changes` overrides the default parameters."""
 
     def restore(self, node: str, **changes: Any) -> None:
-        """Run the action to its end."""
+        """Run the kit's restore on the node."""
         self.zone.agent.run(self.kit(node, **changes).restore())
 
     def remove(self, node: str, **changes: Any) -> None:
-        """Run the action to its end."""
+        """Run the kit's remove on the node."""
         self.zone.agent.run(self.kit(node, **changes).remove())
 
     def check(self, node: str, **changes: Any) -> Check:
-        """The answer of quick_check."""
+        """Run the kit's quick check on the node and return the result."""
         return self.zone.agent.run(self.kit(node, **changes).quick_check())
 
     def health(self, node: str) -> Health:
-        """That of quick_check."""
+        """Run the kit's quick check on the node and return only the health."""
         return self.check(node).health
 
     def validate(self, node: str, **changes: Any) -> list[Finding]:
-        """What validate finds."""
+        """Run the kit's validation on the node and return the findings."""
         return self.zone.agent.run(self.kit(node, **changes).validate())
 
 
 def in_python(operation: str) -> str:
-    """DescribeVolumes is describe_volumes there."""
-    return "".join(f"_{each.lower()}" if each.isupper() else each for each in operation).lstrip("_")
+    """Convert an AWS operation name to boto3's spelling, such as DescribeVolumes to describe_volumes."""
+    return "".join(f"_{letter.lower()}" if letter.isupper() else letter for letter in operation).lstrip("_")
 
 
 def make_zone(server: AwsServer, world: World, agent: Agent) -> Zone:
-    """The reference cluster, and two more instances beside its db-01."""
+    """Launch db-03 and an unrelated instance in the subnet of the reference cluster's db-01."""
     zone = Zone(server, world, agent, {"db-01": world.node("db-01").instance_id})
     with zone.scene() as client:
         for name, address in (("db-03", ADDRESSES["db-03"]), ("stranger", STRANGER)):

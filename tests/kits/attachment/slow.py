@@ -1,4 +1,4 @@
-"""A thing that EC2 attaches as AWS does and moto doesn't: in steps that take time, and to one at a time."""
+"""A scripted EC2 in which, unlike in moto, attaching and detaching take time and attachment is exclusive."""
 
 from __future__ import annotations
 
@@ -8,16 +8,22 @@ from typing import Any
 from agent.aws import AwsError, AwsFault
 from recovery_kits.attachment.move import Attachment
 
-LOOKS = 2  # how many looks a step takes
+LOOKS = 2  # Number of polls that an attach or a detach takes.
 LOOK_S = 0.001
 
 
 class SlowThing:
-    """A `Movable`, and the `ec2` that knows its instances; every call gives way once before and after.
+    """A fake `Movable` that also provides the `ec2` call for describing instances.
 
-    `holds`: instances that keep it however they are asked. `lost`: how many answers to changes are lost,
-    after the change. `refuses`: an error for each change, and nothing is changed. `elsewhere`: instances of
-    another VPC. `now_s`: its time, of which each look takes LOOK_S.
+    Calls yield to the event loop before and after they act, so that a test can cancel a move at any step.
+    These attributes control the fake:
+
+    - `holds`: instances that do not release the object unless the detach is forced.
+    - `lost`: the number of attach or detach responses to lose after the change is applied.
+    - `refuses`: an error that every attach and detach raises without changing anything.
+    - `elsewhere`: instances that are in another VPC.
+    - `shows`: whether DescribeInstances returns any instances.
+    - `now_s`: the simulated time, which each poll advances by `POLL_DURATION_S`.
     """
 
     id = "vol-0123456789abcdef0"
@@ -30,21 +36,25 @@ class SlowThing:
         self.elsewhere: set[str] = set()
         self.lost, self.shows, self.now_s = 0, True, 0.0
         self.refuses: AwsError | None = None
-        self.in_use = "VolumeInUse"  # the code of its refusal to attach what is attached
+        self.in_use = "VolumeInUse"  # The error code for attaching an object that is already attached.
         self._left = 0
 
     def attach_now(self, instance: str, state: str = "attached") -> None:
-        """Set the scene."""
+        """Set the attachment immediately, without recording a change."""
         self.at, self._left = Attachment(instance, state, "attach-1"), LOOKS
 
     def begin_afresh(self, instance: str) -> None:
-        """Attached to `instance` or, "", to nothing; nothing has been changed."""
+        """Clear the recorded changes and attach the object to `instance`, or detach it if `instance` is
+        "".
+        """
         self.at, self.changes = None, []
         if instance:
             self.attach_now(instance)
 
     async def look(self) -> Attachment | None:
-        """One reading; time goes by only from reading to reading."""
+        """Return the current attachment. Only this call advances the simulated time and pending
+        transitions.
+        """
         await asyncio.sleep(0)
         self.now_s += LOOK_S
         self._proceed()
@@ -53,7 +63,7 @@ class SlowThing:
         return seen
 
     async def attach(self, instance: str) -> None:
-        """As AttachVolume."""
+        """Start attaching the object, like AttachVolume."""
         await self._begin(f"attach {instance}")
         if self.at is not None:
             raise AwsError(AwsFault.REFUSED, "AttachVolume", self.in_use, text=str(self.at))
@@ -61,7 +71,7 @@ class SlowThing:
         await self._end()
 
     async def detach(self, attachment: Attachment, *, force: bool) -> None:
-        """As DetachVolume."""
+        """Start detaching the object, like DetachVolume."""
         await self._begin(f"{'force' if force else 'detach'} {attachment.instance}")
         if self.at is None or self.at.instance != attachment.instance:
             raise AwsError(
@@ -73,10 +83,10 @@ class SlowThing:
         await self._end()
 
     async def ec2(self, operation: str, **parameters: Any) -> dict[str, Any]:
-        """Only DescribeInstances."""
+        """Handle DescribeInstances, the only supported operation."""
         assert operation == "describe_instances"
         await asyncio.sleep(0)
-        names = [each for each in parameters["InstanceIds"] if self.shows]
+        names = [instance for instance in parameters["InstanceIds"] if self.shows]
         return {"Reservations": [{"Instances": [self._described(name)]} for name in names]}
 
     def _described(self, name: str) -> dict[str, Any]:

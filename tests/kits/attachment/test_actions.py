@@ -1,4 +1,4 @@
-"""What the kits ebs and eni promise alike while AWS works."""
+"""Tests of the behaviour that the `ebs` and `eni` kits share when AWS is healthy."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from agent.core.enums import Health
 from recovery_kits.contract import KitError, Unanswered
 from tests.kits.attachment.harness import Thing, Zone, in_python
 
-pytestmark = pytest.mark.usefixtures("at_once")  # what is asked of EC2, one by one
+pytestmark = pytest.mark.usefixtures("at_once")  # These tests assert the exact sequence of EC2 calls.
 
 
-def test_restore_attaches_a_free_one_and_again_is_one_look(thing: Thing, zone: Zone) -> None:
+def test_restore_attaches_once_and_repeat_only_describes(thing: Thing, zone: Zone) -> None:
     thing.restore("db-03")
     assert zone.operations() == [thing.look, thing.attaching, thing.look]
     thing.restore("db-03")
@@ -25,9 +25,7 @@ def test_restore_attaches_a_free_one_and_again_is_one_look(thing: Thing, zone: Z
 
 
 @pytest.mark.parametrize("stopped", [True, False])
-def test_restore_takes_it_from_the_former_owner_without_force(
-    thing: Thing, zone: Zone, stopped: bool
-) -> None:
+def test_restore_detaches_from_former_owner_without_force(thing: Thing, zone: Zone, stopped: bool) -> None:
     thing.attach("db-01")
     if stopped:
         zone.stop("db-01")
@@ -38,7 +36,7 @@ def test_restore_takes_it_from_the_former_owner_without_force(
     assert thing.at() == "db-03"
 
 
-def test_it_is_not_taken_from_a_running_machine_outside_the_hierarchy(thing: Thing, zone: Zone) -> None:
+def test_restore_refuses_to_detach_from_running_non_node(thing: Thing, zone: Zone) -> None:
     thing.attach("stranger")
     with pytest.raises(KitError, match="which is running and no node of this hierarchy") as caught:
         thing.restore("db-03")
@@ -68,21 +66,21 @@ def test_restore_waits_for_the_device(thing: Thing) -> None:
     assert thing.health("db-03") is Health.OK
 
 
-def test_remove_without_the_device_is_success(thing: Thing, zone: Zone) -> None:
+def test_remove_succeeds_when_device_is_missing(thing: Thing, zone: Zone) -> None:
     thing.hide("db-01")
     thing.remove("db-01")
     assert thing.commands("db-01") == 0
     assert zone.operations() == []
 
 
-def test_recover_takes_a_stolen_one_back(thing: Thing) -> None:
+def test_recover_reattaches_from_other_node(thing: Thing) -> None:
     thing.attach("db-01")
     thing.zone.agent.run(thing.kit("db-03").recover())
     assert thing.at() == "db-03"
 
 
 @pytest.mark.parametrize("node", ["db-01", "db-03"])
-def test_nothing_is_found_where_all_is_well_and_nothing_changes(thing: Thing, node: str) -> None:
+def test_validate_accepts_healthy_setup_and_changes_nothing(thing: Thing, node: str) -> None:
     assert thing.validate(node) == []
     assert thing.at() is None
     thing.attach("db-01")
@@ -90,7 +88,7 @@ def test_nothing_is_found_where_all_is_well_and_nothing_changes(thing: Thing, no
     assert thing.at() == "db-01"
 
 
-def test_a_missing_one_is_found(thing: Thing, zone: Zone) -> None:
+def test_nonexistent_id_fails_validate_and_check(thing: Thing, zone: Zone) -> None:
     changes: dict[str, Any] = {thing.key: thing.missing}
     (finding,) = thing.validate("db-01", **changes)
     assert finding.problem == f"{thing.missing} doesn't exist in this region"
@@ -100,9 +98,7 @@ def test_a_missing_one_is_found(thing: Thing, zone: Zone) -> None:
 
 
 @pytest.mark.parametrize("state", ["attaching", "detaching", "busy"])
-def test_while_it_comes_or_goes_with_its_device_there_a_check_is_unknown(
-    thing: Thing, zone: Zone, state: str
-) -> None:
+def test_check_is_unknown_during_transition_while_device_exists(thing: Thing, zone: Zone, state: str) -> None:
     thing.attach("db-01")
     thing.serve("db-01")
     with zone.told(in_python(thing.look), thing.described(attachment={thing.state: state})):
@@ -111,7 +107,7 @@ def test_while_it_comes_or_goes_with_its_device_there_a_check_is_unknown(
         assert thing.health("db-01") is Health.FAILED
 
 
-def test_an_empty_answer_is_no_evidence(thing: Thing, zone: Zone) -> None:
+def test_empty_describe_response_is_inconclusive(thing: Thing, zone: Zone) -> None:
     thing.attach("db-01")
     thing.serve("db-01")
     with zone.told(in_python(thing.look), {thing.answers: []}):
@@ -120,7 +116,7 @@ def test_an_empty_answer_is_no_evidence(thing: Thing, zone: Zone) -> None:
             thing.restore("db-03")
 
 
-def test_a_node_in_another_zone_is_refused_before_anything_is_detached(thing: Thing, zone: Zone) -> None:
+def test_restore_in_other_zone_fails_before_detaching(thing: Thing, zone: Zone) -> None:
     thing.attach("db-01")
     with pytest.raises(KitError, match=r"is in .*-1a, which it can't leave; this node is in .*-1c") as caught:
         thing.restore("db-03", in_zone="c")
@@ -131,7 +127,7 @@ def test_a_node_in_another_zone_is_refused_before_anything_is_detached(thing: Th
     assert thing.elsewhere in finding.remedy
 
 
-def test_a_device_that_never_appears_is_a_failure_that_says_what_was_looked_for(thing: Thing) -> None:
+def test_restore_fails_and_names_device_that_never_appears(thing: Thing) -> None:
     thing.hide("db-03")
     with pytest.raises(KitError, match=f"is attached, but {thing.absent('db-03')}") as caught:
         thing.restore("db-03", wait_ms=3_000)
@@ -140,7 +136,7 @@ def test_a_device_that_never_appears_is_a_failure_that_says_what_was_looked_for(
     thing.restore("db-03")
 
 
-def test_a_check_is_one_call_and_says_what_is_wrong(thing: Thing, zone: Zone) -> None:
+def test_check_makes_one_call_and_reports_cause(thing: Thing, zone: Zone) -> None:
     assert thing.kit("db-01").default_check_interval_ms == 30_000
     assert thing.check("db-03").why == f"{thing.id} is attached to nothing"
     thing.attach("db-01")
@@ -157,7 +153,7 @@ def test_a_check_is_one_call_and_says_what_is_wrong(thing: Thing, zone: Zone) ->
     assert zone.operations() == [thing.look] * 4
 
 
-def test_details_tell_what_the_last_look_saw(thing: Thing, zone: Zone) -> None:
+def test_details_report_result_of_last_check(thing: Thing, zone: Zone) -> None:
     thing.attach("db-01")
     kit = thing.kit("db-01")
     assert kit.details()["attached_to"] is None
@@ -171,9 +167,7 @@ def test_details_tell_what_the_last_look_saw(thing: Thing, zone: Zone) -> None:
     }
 
 
-def test_one_that_dies_with_its_instance_is_found_with_the_command_that_mends_it(
-    thing: Thing, zone: Zone
-) -> None:
+def test_validate_reports_delete_on_termination_with_fix(thing: Thing, zone: Zone) -> None:
     thing.attach("db-01")
     with zone.told(in_python(thing.look), thing.described(attachment={"DeleteOnTermination": True})):
         (finding,) = thing.validate("db-03")
@@ -181,13 +175,15 @@ def test_one_that_dies_with_its_instance_is_found_with_the_command_that_mends_it
     assert finding.remedy.endswith(thing.keeping)
 
 
-def test_a_missing_program_is_found(thing: Thing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_validate_reports_missing_program(
+    thing: Thing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("agent.system.programs.PATH", str(tmp_path))
     (finding,) = thing.validate("db-03")
     assert finding.problem == f"there is no {thing.program}(8)"
 
 
-def test_permissions_are_what_the_actions_and_validate_call(thing: Thing, zone: Zone) -> None:
+def test_declared_permissions_match_calls_made(thing: Thing, zone: Zone) -> None:
     thing.attach("db-01")
     thing.validate("db-03")
     thing.restore("db-03")

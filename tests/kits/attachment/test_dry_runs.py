@@ -1,4 +1,4 @@
-"""An authority that never ends sends nothing for a kit but dry runs: told from the kits' source."""
+"""Static check that kits use the non-expiring authority `ALWAYS` only for dry runs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ SOURCES = sorted(Path(recovery_kits.__file__).parent.rglob("*.py"))
 
 
 def uses(source: str) -> Iterator[tuple[int, bool]]:
-    """The line of each use of ALWAYS, and whether it is in a call that says DryRun=True itself."""
+    """Yield the line of each use of `ALWAYS`, and whether it is inside a call with a literal
+    `DryRun=True`.
+    """
     tree = ast.parse(source)
     dry = {
         id(node)
@@ -26,17 +28,17 @@ def uses(source: str) -> Iterator[tuple[int, bool]]:
             yield node.lineno, id(node) in dry
 
 
-def test_only_dry_runs_go_out_by_an_authority_that_never_ends() -> None:
+def test_kits_use_non_expiring_authority_only_for_dry_runs() -> None:
     found = {
         (path.name, line): dry
         for path in SOURCES
-        if path.name != "tools.py"  # which has it, and gives it to kits where no agent runs
+        if path.name != "tools.py"  # This file defines ALWAYS as the default outside an agent.
         for line, dry in uses(path.read_text())
     }
     assert found
     assert [place for place, dry in found.items() if not dry] == []
 
 
-def test_a_change_by_such_an_authority_would_be_seen() -> None:
+def test_scanner_detects_non_expiring_authority_outside_dry_run() -> None:
     assert list(uses("ec2('attach_volume', authority=ALWAYS, DryRun=dry)")) == [(1, False)]
     assert list(uses("ec2('attach_volume', ALWAYS, DryRun=True)")) == [(1, True)]

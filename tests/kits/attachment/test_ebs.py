@@ -1,4 +1,4 @@
-"""What the ebs kit promises beyond what it shares with eni (test_actions.py)."""
+"""Tests specific to the `ebs` kit. Behaviour shared with `eni` is tested in test_actions.py."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.kits.attachment.harness import Zone
 from tests.kits.fakes import failed
 
 
-def test_multi_attach_is_refused_with_the_reason(zone: Zone, tmp_path: Path) -> None:
+def test_multi_attach_volume_is_rejected_with_reason(zone: Zone, tmp_path: Path) -> None:
     shared = Disk(zone, tmp_path, VolumeType="io2", Iops=100, MultiAttachEnabled=True)
     with pytest.raises(KitError, match="keeps no other node from writing"):
         shared.restore("db-03")
@@ -25,7 +25,7 @@ def test_multi_attach_is_refused_with_the_reason(zone: Zone, tmp_path: Path) -> 
     assert "multi-attach" in finding.problem
 
 
-def test_the_device_may_be_expected_elsewhere(disk: Disk) -> None:
+def test_device_link_accepts_only_paths_under_dev(disk: Disk) -> None:
     disk.hide("db-03")
     (disk.root("db-03") / "dev/xvdf").touch()
     disk.restore("db-03", device_link=Path("/dev/xvdf"))
@@ -34,7 +34,7 @@ def test_the_device_may_be_expected_elsewhere(disk: Disk) -> None:
             EbsParameters(volume=disk.id, device_link=Path(outside))
 
 
-def test_remove_flushes_what_nobody_uses_calls_nothing_and_leaves_it_attached(disk: Disk, zone: Zone) -> None:
+def test_remove_flushes_unused_device_and_leaves_it_attached(disk: Disk, zone: Zone) -> None:
     disk.attach("db-01")
     for _ in range(2):
         disk.remove("db-01")
@@ -45,7 +45,7 @@ def test_remove_flushes_what_nobody_uses_calls_nothing_and_leaves_it_attached(di
     assert disk.at() == "db-01"
 
 
-def test_remove_fails_while_something_uses_the_device(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remove_fails_while_device_is_in_use(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("recovery_kits.ebs.kit.CLAIM_GRACE_S", 0.0)
     disk.run.answer(*CLAIM, by=failed("python", output="Device or resource busy"))
     with pytest.raises(KitError, match=r"still uses .*Device or resource busy"):
@@ -53,24 +53,24 @@ def test_remove_fails_while_something_uses_the_device(disk: Disk, monkeypatch: p
     assert not [call for call in disk.run.calls if call[0] == "blockdev"]
 
 
-def test_remove_fails_when_it_cannot_flush_a_device_that_is_there(disk: Disk) -> None:
+def test_remove_fails_when_flush_fails(disk: Disk) -> None:
     disk.run.answer("blockdev", "--flushbufs", by=failed("blockdev", output="Input/output error"))
     with pytest.raises(KitError, match="Input/output error"):
         disk.remove("db-01")
 
 
-def test_remove_may_ask_to_detach_it_from_here_alone(disk: Disk, zone: Zone) -> None:
+def test_detach_on_remove_detaches_only_from_local_node(disk: Disk, zone: Zone) -> None:
     disk.attach("db-01")
     disk.remove("db-01", detach_on_remove=True)
     assert zone.operations() == ["DetachVolume"]
     assert disk.at() is None
     disk.attach("db-03")
-    disk.remove("db-01", detach_on_remove=True)  # it has been taken already
+    disk.remove("db-01", detach_on_remove=True)  # db-03 has already taken the volume.
     assert disk.at() == "db-03"
     assert "stays attached for now: DetachVolume: InvalidAttachment.NotFound" in zone.logged[-1]
 
 
-def test_whatever_fails_remove_succeeds_and_detaches_at_most_by_authority(disk: Disk, zone: Zone) -> None:
+def test_detach_on_remove_is_best_effort_and_needs_authority(disk: Disk, zone: Zone) -> None:
     disk.attach("db-01")
     disk.remove("db-01", authority=Brief(0), detach_on_remove=True)
     assert zone.changes() == []
@@ -83,7 +83,7 @@ def test_whatever_fails_remove_succeeds_and_detaches_at_most_by_authority(disk: 
         assert zone.operations() == ["DetachVolume"] * number
 
 
-def test_a_device_name_that_is_taken_is_found(disk: Disk, zone: Zone, tmp_path: Path) -> None:
+def test_validate_reports_device_name_in_use(disk: Disk, zone: Zone, tmp_path: Path) -> None:
     other = Disk(zone, tmp_path / "other")
     other.attach("db-03")
     (finding,) = disk.validate("db-03")
@@ -91,7 +91,7 @@ def test_a_device_name_that_is_taken_is_found(disk: Disk, zone: Zone, tmp_path: 
     assert disk.validate("db-03", device_name="/dev/sdg") == []
 
 
-def test_a_volume_that_is_broken_is_refused_with_its_state(disk: Disk, zone: Zone) -> None:
+def test_restore_rejects_volume_in_error_state(disk: Disk, zone: Zone) -> None:
     with (
         zone.told("describe_volumes", disk.described(State="error")),
         pytest.raises(KitError, match="is in the state error"),

@@ -1,4 +1,4 @@
-"""What the eni kit promises beyond what it shares with ebs (test_actions.py)."""
+"""Tests specific to the `eni` kit. Behaviour shared with `ebs` is tested in test_actions.py."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_restore_sets_the_link_up_once(card: Card) -> None:
     assert card.ip["db-03"].calls == ["eth2 up"]
 
 
-def test_one_with_another_mac_address_is_refused_before_it_is_detached(card: Card, zone: Zone) -> None:
+def test_restore_rejects_wrong_mac_before_detaching(card: Card, zone: Zone) -> None:
     card.attach("db-01")
     says = f'has the MAC address {card.mac}, not 0a:1b:2c:3d:4e:5f; set mac = "{card.mac}"'
     with pytest.raises(KitError, match=says):
@@ -29,12 +29,12 @@ def test_one_with_another_mac_address_is_refused_before_it_is_detached(card: Car
     assert zone.changes() == []
 
 
-def test_a_check_fails_where_the_link_is_down(card: Card) -> None:
+def test_check_fails_when_link_is_down(card: Card) -> None:
     card.attach("db-01")
     assert card.check("db-01").why == "eth2 is down"
 
 
-def test_a_primary_interface_is_refused(card: Card, zone: Zone) -> None:
+def test_validate_rejects_primary_interface(card: Card, zone: Zone) -> None:
     primary = zone.world.node("db-01").interfaces[0]
     (finding,) = card.validate("db-03", interface=primary.id, mac=primary.mac)
     assert finding.problem.endswith(
@@ -43,7 +43,7 @@ def test_a_primary_interface_is_refused(card: Card, zone: Zone) -> None:
 
 
 @pytest.mark.parametrize("idle", [True, False])
-def test_a_link_that_cannot_be_set_is_a_failure(card: Card, idle: bool) -> None:
+def test_actions_fail_when_link_state_cannot_be_set(card: Card, idle: bool) -> None:
     for ip in card.ip.values():
         ip.idle, ip.fails = idle, None if idle else failed("ip", output="Operation not permitted")
     with pytest.raises(KitError, match="eth2 is down" if idle else "Operation not permitted"):
@@ -53,7 +53,7 @@ def test_a_link_that_cannot_be_set_is_a_failure(card: Card, idle: bool) -> None:
         card.remove("db-01")
 
 
-def test_remove_sets_the_link_down_calls_nothing_and_leaves_it_attached(card: Card, zone: Zone) -> None:
+def test_remove_sets_link_down_without_calling_aws(card: Card, zone: Zone) -> None:
     card.attach("db-01")
     card.show("db-01", UP)
     for _ in range(2):
@@ -64,14 +64,14 @@ def test_remove_sets_the_link_down_calls_nothing_and_leaves_it_attached(card: Ca
     assert card.at() == "db-01"
 
 
-def test_a_device_index_that_is_taken_is_found(card: Card, zone: Zone) -> None:
+def test_validate_reports_device_index_in_use(card: Card, zone: Zone) -> None:
     (finding,) = card.validate("db-01", device_index=1)
     taken = zone.world.node("db-01").interfaces[1].id
     assert finding.problem == f"{taken} has the device index 1 on {zone.instances['db-01']}"
 
 
 @pytest.mark.parametrize("changes", [{"RequesterManaged": True}, {"InterfaceType": "nat_gateway"}])
-def test_an_interface_of_awss_own_is_refused(card: Card, zone: Zone, changes: dict[str, Any]) -> None:
+def test_restore_rejects_aws_managed_interface(card: Card, zone: Zone, changes: dict[str, Any]) -> None:
     with (
         zone.told("describe_network_interfaces", card.described(**changes)),
         pytest.raises(KitError, match=r"interface of AWS's own; create one for the cluster"),
@@ -80,7 +80,7 @@ def test_an_interface_of_awss_own_is_refused(card: Card, zone: Zone, changes: di
     assert zone.changes() == []
 
 
-def test_a_device_is_known_by_its_mac_address_and_what_borrows_it_is_not_taken_for_it(tmp_path: Path) -> None:
+def test_find_link_matches_mac_and_ignores_virtual_devices(tmp_path: Path) -> None:
     mac = "0a:1b:2c:3d:4e:5f"
     assert find_link(tmp_path, mac) is None
     make_link(tmp_path, "br0", mac, UP, real=False)

@@ -1,4 +1,6 @@
-"""What ebs and eni promise while AWS doesn't work: what nobody answered is UNKNOWN, and moves no service."""
+"""Tests of the `ebs` and `eni` kits under AWS faults. An unanswered check is UNKNOWN and causes no
+failover.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ LOOK, ATTACH, DETACH, INSTANCES = "look", "attaching", "detaching", "DescribeIns
 
 
 def meet(thing: Thing, operation: str = "", fault: Any = "error", **more: Any) -> None:
-    """This goes wrong from now on; `operation` is LOOK, ATTACH, DETACH, INSTANCES or "" for all."""
+    """Inject a fault into `operation`, which is LOOK, ATTACH, DETACH, INSTANCES, or "" for all operations."""
     name = f"ec2:{getattr(thing, operation, operation)}" if operation else "*"
     thing.zone.server.control.set_faults(Rule(operation=name, fault=fault, **more))
 
@@ -30,7 +32,7 @@ def meet(thing: Thing, operation: str = "", fault: Any = "error", **more: Any) -
         (INSTANCES, "error", {"left": 2}),
         (DETACH, "error", {"left": 2}),
         (ATTACH, "error", {"left": 2}),
-        (DETACH, "drop-after", {}),  # each is applied, no reply ever comes
+        (DETACH, "drop-after", {}),  # The change is applied, but the response is lost.
         (ATTACH, "drop-after", {}),
         (ATTACH, "drop-before", {"left": 2}),
         (DETACH, "hang", {"left": 1}),
@@ -39,7 +41,9 @@ def meet(thing: Thing, operation: str = "", fault: Any = "error", **more: Any) -
         (DETACH, "error", {"status": 400, "code": "InvalidAttachmentID.NotFound", "left": 3}),
     ],
 )
-def test_restore_succeeds_in_spite_of(thing: Thing, operation: str, fault: str, more: dict[str, Any]) -> None:
+def test_restore_succeeds_despite_transient_fault(
+    thing: Thing, operation: str, fault: str, more: dict[str, Any]
+) -> None:
     thing.attach("db-01")
     meet(thing, operation, fault, **more)
     thing.restore("db-03")
@@ -55,7 +59,7 @@ def test_restore_succeeds_in_spite_of(thing: Thing, operation: str, fault: str, 
         (ATTACH, "error", {"status": 500, "code": "InternalError"}),
     ],
 )
-def test_nobody_can_tell_whether_restore_worked_after(
+def test_restore_raises_unanswered_on_persistent_fault(
     thing: Thing, operation: str, fault: str, more: dict[str, Any]
 ) -> None:
     thing.attach("db-01")
@@ -68,7 +72,7 @@ def test_nobody_can_tell_whether_restore_worked_after(
 
 
 @pytest.mark.parametrize("operation", [LOOK, INSTANCES, DETACH, ATTACH])
-def test_a_missing_permission_is_a_failure_that_names_it(thing: Thing, operation: str) -> None:
+def test_restore_fails_and_names_missing_permission(thing: Thing, operation: str) -> None:
     thing.attach("db-01")
     meet(thing, operation, status=403, code="UnauthorizedOperation")
     remedy = f"give the node's role ec2:{getattr(thing, operation, operation)}"
@@ -79,7 +83,7 @@ def test_a_missing_permission_is_a_failure_that_names_it(thing: Thing, operation
 
 
 @pytest.mark.parametrize("was_at", ["db-01", ""])
-def test_without_authority_nothing_changes(thing: Thing, zone: Zone, was_at: str) -> None:
+def test_restore_without_authority_changes_nothing(thing: Thing, zone: Zone, was_at: str) -> None:
     if was_at:
         thing.attach(was_at)
     with pytest.raises(Unanswered, match="authority over the hierarchy has run out"):
@@ -98,7 +102,7 @@ def test_without_authority_nothing_changes(thing: Thing, zone: Zone, was_at: str
         ("drop-after", {}),
     ],
 )
-def test_a_check_that_is_not_answered_is_unknown_unless_the_device_has_gone(
+def test_unanswered_check_is_unknown_unless_device_is_missing(
     thing: Thing, zone: Zone, fault: str, more: dict[str, Any]
 ) -> None:
     thing.attach("db-01")
@@ -113,7 +117,7 @@ def test_a_check_that_is_not_answered_is_unknown_unless_the_device_has_gone(
     assert len(zone.operations()) == 2
 
 
-def test_while_metadata_is_away_nobody_can_tell(thing: Thing, zone: Zone) -> None:
+def test_metadata_outage_is_inconclusive_but_remove_succeeds(thing: Thing, zone: Zone) -> None:
     thing.serve("db-01")
     kit = thing.kit("db-01")
     aws: Any = kit.tools.aws
@@ -124,12 +128,12 @@ def test_while_metadata_is_away_nobody_can_tell(thing: Thing, zone: Zone) -> Non
     (finding,) = zone.agent.run(kit.validate())
     assert not finding.certain
     zone.agent.run(kit.remove())
-    assert thing.commands("db-01") > 0  # it did what it can do without AWS
+    assert thing.commands("db-01") > 0  # Remove still ran its local commands.
     assert zone.operations() == []
 
 
 @pytest.mark.parametrize("operation", [LOOK, INSTANCES, ATTACH, DETACH])
-def test_what_could_not_be_asked_beforehand_is_found_as_uncertain(thing: Thing, operation: str) -> None:
+def test_validate_reports_unanswered_call_as_uncertain(thing: Thing, operation: str) -> None:
     thing.attach("db-01")
     meet(thing, operation)
     (finding,) = thing.validate("db-03")
@@ -137,8 +141,8 @@ def test_what_could_not_be_asked_beforehand_is_found_as_uncertain(thing: Thing, 
     assert thing.at() == "db-01"
 
 
-def test_what_aws_refuses_for_another_reason_is_found_as_certain(thing: Thing) -> None:
-    """Trying again when it answers would help nobody: it has answered."""
+def test_validate_reports_rejected_call_as_certain(thing: Thing) -> None:
+    """AWS gave a definite response, so advising a later retry would be wrong."""
     meet(thing, LOOK, status=400, code="InvalidParameterValue")
     (finding,) = thing.validate("db-03")
     assert finding.certain
@@ -146,8 +150,8 @@ def test_what_aws_refuses_for_another_reason_is_found_as_certain(thing: Thing) -
 
 
 @pytest.mark.parametrize("node", ["db-01", "db-03"])
-def test_whatever_is_found_is_found_by_dry_runs(thing: Thing, zone: Zone, node: str) -> None:
-    """They need no authority; so nothing else may go out by theirs."""
+def test_validate_sends_mutating_calls_only_as_dry_runs(thing: Thing, zone: Zone, node: str) -> None:
+    """Validation bypasses the authority check, so every mutating call that it makes must be a dry run."""
     thing.attach("db-01")
     with zone.heard() as heard:
         thing.validate(node, authority=Brief(0))
@@ -159,7 +163,7 @@ def test_whatever_is_found_is_found_by_dry_runs(thing: Thing, zone: Zone, node: 
     assert thing.at() == "db-01"
 
 
-def test_a_restore_cut_short_is_finished_by_the_next(thing: Thing, zone: Zone) -> None:
+def test_next_restore_completes_cancelled_restore(thing: Thing, zone: Zone) -> None:
     thing.attach("db-01")
     meet(thing, ATTACH, "hang", left=1)
 

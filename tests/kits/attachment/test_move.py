@@ -1,4 +1,4 @@
-"""How a volume or an interface comes here while EC2 takes its time; a scripted EC2, for moto takes none."""
+"""Tests of moving a volume or interface to the local node. EC2 is scripted, because moto has no delays."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def thing() -> SlowThing:
-    """Free; i-1 is db-01, i-3 is this node, db-03; i-9 is somebody else's."""
+    """Return an unattached object. i-1 is db-01, i-3 is the local node db-03, and i-9 is not a node."""
     return SlowThing(
         **{"i-1": ("running", "10.0.3.4"), "i-3": ("running", "10.0.3.5"), "i-9": ("running", "10.0.3.99")}
     )
@@ -42,7 +42,9 @@ def tools_for(thing: SlowThing) -> Tools:
 
 
 async def move(thing: SlowThing, within_s: float = 60.0) -> Attachment | None:
-    """Its device, which shows as long as it is attached here in truth. The loop's time is the thing's."""
+    """Move the object to i-3 in simulated time and return its device, which exists while it is attached
+    there.
+    """
 
     def device() -> Attachment | None:
         return thing.at if thing.at and (thing.at.instance, thing.at.state) == ("i-3", "attached") else None
@@ -51,33 +53,33 @@ async def move(thing: SlowThing, within_s: float = 60.0) -> Attachment | None:
     return await Move(thing, "i-3", tools_for(thing), device).finish(thing.now_s + within_s)
 
 
-def test_a_free_thing_is_attached_once_and_waited_for(thing: SlowThing) -> None:
+def test_move_attaches_free_object_once_and_waits(thing: SlowThing) -> None:
     asyncio.run(move(thing))
     assert thing.at == Attachment("i-3", "attached", "attach-1")
     asyncio.run(move(thing))
     assert thing.changes == ["attach i-3"]
 
 
-def test_it_is_taken_from_the_former_owner_once_it_has_left(thing: SlowThing) -> None:
+def test_move_attaches_after_detach_from_former_owner(thing: SlowThing) -> None:
     thing.attach_now("i-1")
     asyncio.run(move(thing))
     assert thing.changes == ["detach i-1", "attach i-3"]
 
 
 @pytest.mark.parametrize("state", ["attaching", "detaching"])
-def test_what_is_under_way_here_is_waited_for(thing: SlowThing, state: str) -> None:
+def test_move_waits_for_pending_local_transition(thing: SlowThing, state: str) -> None:
     thing.attach_now("i-3", state)
     asyncio.run(move(thing))
     assert thing.changes == ([] if state == "attaching" else ["attach i-3"])
 
 
-def test_what_is_leaving_the_former_owner_already_is_not_asked_to_again(thing: SlowThing) -> None:
+def test_move_does_not_repeat_pending_detach(thing: SlowThing) -> None:
     thing.attach_now("i-1", "detaching")
     asyncio.run(move(thing))
     assert thing.changes == ["attach i-3"]
 
 
-def test_it_is_taken_from_a_machine_that_is_off_whosever_it_is(thing: SlowThing) -> None:
+def test_move_detaches_from_stopped_non_node(thing: SlowThing) -> None:
     thing.instances["i-9"] = ("stopped", "")
     thing.attach_now("i-9")
     asyncio.run(move(thing))
@@ -85,10 +87,8 @@ def test_it_is_taken_from_a_machine_that_is_off_whosever_it_is(thing: SlowThing)
 
 
 @pytest.mark.parametrize("holder", ["i-1", "i-9"])
-def test_a_machine_that_uses_it_keeps_it_though_an_old_description_says_stopped(
-    thing: SlowThing, holder: str
-) -> None:
-    """As for minutes after its start."""
+def test_move_does_not_force_on_stale_stopped_state(thing: SlowThing, holder: str) -> None:
+    """EC2 can still describe an instance as stopped for minutes after it has started."""
     thing.instances[holder] = ("stopped", thing.instances[holder][1])
     thing.holds.add(holder)
     thing.attach_now(holder)
@@ -100,7 +100,7 @@ def test_a_machine_that_uses_it_keeps_it_though_an_old_description_says_stopped(
 
 
 @pytest.mark.parametrize("was", ["attached", "busy", "detaching"])
-def test_a_machine_that_is_terminated_is_forced_whosever_it_is(thing: SlowThing, was: str) -> None:
+def test_move_force_detaches_from_terminated_non_node(thing: SlowThing, was: str) -> None:
     thing.instances["i-9"] = ("terminated", "")
     thing.holds.add("i-9")
     thing.attach_now("i-9", was)
@@ -109,7 +109,7 @@ def test_a_machine_that_is_terminated_is_forced_whosever_it_is(thing: SlowThing,
 
 
 @pytest.mark.parametrize("state", ["running", "stopping", "shutting-down", "pending"])
-def test_a_machine_that_may_be_on_is_never_forced(thing: SlowThing, state: str) -> None:
+def test_move_never_forces_instance_that_may_be_running(thing: SlowThing, state: str) -> None:
     thing.instances["i-1"] = (state, "10.0.3.4")
     thing.holds.add("i-1")
     thing.attach_now("i-1")
@@ -119,7 +119,7 @@ def test_a_machine_that_may_be_on_is_never_forced(thing: SlowThing, state: str) 
     assert thing.changes == ["detach i-1"]
 
 
-def test_force_comes_once_the_former_owner_was_seen_going_off(thing: SlowThing) -> None:
+def test_move_forces_after_observing_former_owner_stop(thing: SlowThing) -> None:
     thing.holds.add("i-1")
     thing.attach_now("i-1", "busy")
 
@@ -136,8 +136,8 @@ def test_force_comes_once_the_former_owner_was_seen_going_off(thing: SlowThing) 
 
 
 @pytest.mark.parametrize("shows", [True, False])
-def test_nothing_is_taken_from_a_machine_outside_the_hierarchy(thing: SlowThing, shows: bool) -> None:
-    """Nor from one that EC2 doesn't describe."""
+def test_move_refuses_to_detach_from_non_node(thing: SlowThing, shows: bool) -> None:
+    """The same applies to an instance that EC2 does not describe."""
     thing.shows = shows
     thing.attach_now("i-9")
     with pytest.raises(CannotMove, match=r"i-9, which is .* and no node of this hierarchy") as caught:
@@ -146,8 +146,8 @@ def test_nothing_is_taken_from_a_machine_outside_the_hierarchy(thing: SlowThing,
     assert thing.changes == []
 
 
-def test_a_machine_of_another_vpc_is_no_node_though_it_has_a_nodes_address(thing: SlowThing) -> None:
-    """A copy of the whole environment has."""
+def test_instance_with_node_address_in_other_vpc_is_not_node(thing: SlowThing) -> None:
+    """A clone of the whole environment has the same private addresses."""
     thing.elsewhere.add("i-1")
     thing.attach_now("i-1")
     with pytest.raises(CannotMove, match="i-1, which is running and no node of this hierarchy"):
@@ -156,8 +156,8 @@ def test_a_machine_of_another_vpc_is_no_node_though_it_has_a_nodes_address(thing
 
 
 @pytest.mark.parametrize("state", ["stopping", "shutting-down"])
-def test_a_machine_outside_the_hierarchy_that_is_ending_is_waited_for(thing: SlowThing, state: str) -> None:
-    """A node that is being terminated may have lost its addresses already."""
+def test_move_waits_for_stopping_non_node(thing: SlowThing, state: str) -> None:
+    """A node that is being terminated may already have lost its addresses."""
     thing.instances["i-9"] = (state, "")
     thing.attach_now("i-9")
     with pytest.raises(CannotMove, match=r"still attached at i-9 after [0-9]+ s") as caught:
@@ -169,15 +169,15 @@ def test_a_machine_outside_the_hierarchy_that_is_ending_is_waited_for(thing: Slo
     assert thing.changes == ["detach i-9", "attach i-3"]
 
 
-def test_nothing_is_taken_from_what_is_no_instance(thing: SlowThing) -> None:
+def test_move_refuses_attachment_without_instance(thing: SlowThing) -> None:
     thing.attach_now("")
     with pytest.raises(CannotMove, match="no node of this hierarchy"):
         asyncio.run(move(thing))
     assert thing.changes == []
 
 
-def test_a_former_owner_that_was_quicker_is_taken_from_again(thing: SlowThing) -> None:
-    """Its late AttachVolume lands just before this node's, which EC2 refuses."""
+def test_move_detaches_again_after_losing_attach_race(thing: SlowThing) -> None:
+    """The former owner's delayed AttachVolume arrives first, so EC2 rejects the local node's request."""
     attach = thing.attach
 
     async def too_late(instance: str) -> None:
@@ -193,7 +193,7 @@ def test_a_former_owner_that_was_quicker_is_taken_from_again(thing: SlowThing) -
 
 
 @pytest.mark.parametrize("lost", [1, 2, 3, 4, 6])
-def test_a_change_whose_answer_was_lost_counts_if_it_shows(thing: SlowThing, lost: int) -> None:
+def test_move_succeeds_when_responses_are_lost(thing: SlowThing, lost: int) -> None:
     thing.attach_now("i-1")
     thing.lost = lost
     asyncio.run(move(thing))
@@ -202,10 +202,10 @@ def test_a_change_whose_answer_was_lost_counts_if_it_shows(thing: SlowThing, los
 
 
 @pytest.mark.parametrize("lost", [0, 1])
-def test_a_place_that_this_nodes_own_earlier_try_has_taken_is_no_failure(
+def test_move_tolerates_device_slot_taken_by_own_attempt(
     thing: SlowThing, monkeypatch: pytest.MonkeyPatch, lost: int
 ) -> None:
-    """The description is old, or the answer was lost: EC2 is asked again."""
+    """A stale description or a lost response makes the kit repeat an attach that has already succeeded."""
     look, old = thing.look, iter([None] * 2)
 
     async def late_look() -> Attachment | None:
@@ -218,27 +218,27 @@ def test_a_place_that_this_nodes_own_earlier_try_has_taken_is_no_failure(
     assert len(thing.changes) > 1
 
 
-def test_a_place_that_something_else_has_is_a_failure(thing: SlowThing) -> None:
+def test_move_fails_when_device_slot_is_in_use(thing: SlowThing) -> None:
     thing.refuses = AwsError(AwsFault.REFUSED, "AttachVolume", "InvalidParameterValue", text="is in use")
     with pytest.raises(AwsError, match="is in use"):
         asyncio.run(move(thing))
 
 
-def test_a_change_that_nobody_answers_and_that_does_not_show_is_given_up(thing: SlowThing) -> None:
+def test_move_gives_up_on_persistent_throttling(thing: SlowThing) -> None:
     thing.refuses = THROTTLED
     with pytest.raises(AwsError) as caught:
         asyncio.run(move(thing))
     assert caught.value is THROTTLED
 
 
-def test_without_authority_nothing_is_tried_twice(thing: SlowThing) -> None:
+def test_move_fails_when_authority_has_expired(thing: SlowThing) -> None:
     thing.refuses = AUTHORITY_IS_OVER
     with pytest.raises(AwsError) as caught:
         asyncio.run(move(thing))
     assert caught.value is AUTHORITY_IS_OVER
 
 
-def test_what_never_gets_attached_is_a_failure_in_the_end(thing: SlowThing) -> None:
+def test_move_fails_permanently_when_attach_never_succeeds(thing: SlowThing) -> None:
     thing.refuses = AwsError(AwsFault.REFUSED, "AttachVolume", "IncorrectState", text="it is being created")
     with pytest.raises(CannotMove, match=r"isn't attached after [0-9]+ s, nor refused") as caught:
         asyncio.run(move(thing, within_s=0.1))
@@ -246,10 +246,10 @@ def test_what_never_gets_attached_is_a_failure_in_the_end(thing: SlowThing) -> N
 
 
 @pytest.mark.parametrize("last_seen", [None, "i-3"])
-def test_time_that_went_by_while_it_left_the_former_owner_is_no_failure(
+def test_timeout_after_slow_detach_is_transient(
     thing: SlowThing, monkeypatch: pytest.MonkeyPatch, last_seen: str | None
 ) -> None:
-    """The next try has all of it for attaching."""
+    """The error is transient, because the next attempt has the full timeout for attaching."""
     thing.attach_now("i-1")
     look, within_s = thing.look, 0.2
 
@@ -266,7 +266,7 @@ def test_time_that_went_by_while_it_left_the_former_owner_is_no_failure(
 
 
 @pytest.mark.parametrize("was_at", ["i-1", ""])
-def test_a_move_that_is_cut_short_anywhere_is_finished_by_the_next(thing: SlowThing, was_at: str) -> None:
+def test_next_move_completes_move_cancelled_at_any_step(thing: SlowThing, was_at: str) -> None:
     async def cut_short(after: int) -> bool:
         thing.begin_afresh(was_at)
         moving = asyncio.create_task(move(thing))
@@ -278,17 +278,18 @@ def test_a_move_that_is_cut_short_anywhere_is_finished_by_the_next(thing: SlowTh
         await move(thing)
         assert thing.at is not None
         assert (thing.at.instance, thing.at.state) == ("i-3", "attached")
-        assert len(thing.changes) <= 4, thing.changes  # at most each of the two a second time
+        # The detach and the attach are each repeated at most once.
+        assert len(thing.changes) <= 4, thing.changes
         return ended
 
     places = next(after for after in range(1_000) if asyncio.run(cut_short(after)))
     assert places > 10
 
 
-def test_an_answer_from_before_it_left_is_not_believed_without_its_device(
+def test_move_ignores_stale_local_attachment_without_device(
     thing: SlowThing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It was here a minute ago, and EC2 says so still."""
+    """EC2 still reports an earlier attachment to the local node."""
     thing.attach_now("i-1")
     look, old = thing.look, iter([Attachment("i-3", "attached", "attach-0")] * 5)
 
@@ -300,20 +301,20 @@ def test_an_answer_from_before_it_left_is_not_believed_without_its_device(
     assert thing.changes == ["detach i-1", "attach i-3"]
 
 
-def test_what_was_accepted_counts_with_its_device_before_it_shows(
+def test_move_succeeds_when_device_appears_before_ec2_reports_it(
     thing: SlowThing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     look = thing.look
 
     async def never_shows() -> None:
-        await look()  # time goes by
+        await look()  # Advance the simulated time.
 
     monkeypatch.setattr(thing, "look", never_shows)
     assert asyncio.run(move(thing)) == Attachment("i-3", "attached", "attach-1")
     assert thing.changes[0] == "attach i-3"
 
 
-def test_a_device_has_a_moment_to_appear_however_late_it_was_attached(
+def test_move_waits_grace_period_for_device_after_deadline(
     thing: SlowThing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     thing.attach_now("i-3")

@@ -1,4 +1,4 @@
-"""The `container` kit against a scripted engine; test_podman.py has a real one."""
+"""Tests of the `container` kit with a fake engine. test_podman.py uses a real engine."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ SHOP = ContainerParameters(name="shop", image="localhost/shop:7.1", check=("work
 
 
 class Engine:
-    """A node's containers; `ends` is how their program ends at once, where it does."""
+    """A fake container engine, used as the kit's `run` tool.
+
+    If `ends` is set, a new container exits immediately with that code. `works` is the exit code of `exec`.
+    """
 
     def __init__(self) -> None:
         self.states = dict[str, dict[str, object]]()
@@ -33,7 +36,7 @@ class Engine:
     async def __call__(
         self, *argv: str, env: Mapping[str, str] | None = None, log: Callable[[str], None] | None = None
     ) -> str:
-        """The words that the kit uses."""
+        """Execute one of the engine subcommands that the kit uses."""
         verb, name = argv[1], argv[-1]
         if verb == "ps":
             return "\n".join(f"id-{each}" for each in self.states if argv[-1] == f"name=^{each}$")
@@ -62,7 +65,7 @@ class Engine:
         return ""
 
     def change(self, name: str, **state: object) -> None:
-        """What `inspect` says of it from now on."""
+        """Update the state that `inspect` reports for a container."""
         self.states[name] = {**self.states.get(name, {}), **state}
 
     @staticmethod
@@ -87,7 +90,7 @@ def kit(run: Engine | Table, **changes: object) -> ContainerKit:
     return ContainerKit(replace(SHOP, **changes), tools(run))  # type: ignore[arg-type]
 
 
-def test_it_is_made_from_an_image_that_is_there_and_started_by_nobody_else() -> None:
+def test_restore_runs_container_once_without_pull_or_restart_policy() -> None:
     engine = Engine()
     shop = kit(engine, options=("--network=host",), command=("serve", "--all"))
     for _ in range(2):
@@ -105,7 +108,7 @@ def test_it_is_made_from_an_image_that_is_there_and_started_by_nobody_else() -> 
         ({"Health": {"Status": "unhealthy"}}, "its image's health check fails"),
     ],
 )
-def test_what_does_not_serve_is_found_and_made_anew(state: dict[str, object], why: str) -> None:
+def test_unhealthy_container_fails_check_and_is_recreated(state: dict[str, object], why: str) -> None:
     engine = Engine()
     shop = kit(engine)
     asyncio.run(shop.restore())
@@ -116,7 +119,7 @@ def test_what_does_not_serve_is_found_and_made_anew(state: dict[str, object], wh
     assert len(engine.ran) == 2
 
 
-def test_its_first_process_is_known_while_it_runs() -> None:
+def test_processes_reports_main_pid_only_while_running() -> None:
     shop = kit(Engine())
     assert shop.processes() == ()
     asyncio.run(shop.restore())
@@ -125,7 +128,7 @@ def test_its_first_process_is_known_while_it_runs() -> None:
     assert shop.processes() == ()
 
 
-def test_what_ends_at_once_says_why() -> None:
+def test_restore_reports_exit_code_and_log_of_immediate_exit() -> None:
     engine = Engine()
     engine.ends = 3
     with pytest.raises(KitError, match="res: restore: it has ended with code 3; no such table"):
@@ -133,14 +136,14 @@ def test_what_ends_at_once_says_why() -> None:
 
 
 @pytest.mark.parametrize(("code", "health"), [(1, Health.FAILED), (125, Health.UNKNOWN)])
-def test_only_the_checks_own_failure_is_one(code: int, health: Health) -> None:
+def test_check_distinguishes_command_failure_from_engine_error(code: int, health: Health) -> None:
     engine = Engine()
     asyncio.run(kit(engine).restore())
     engine.works = code
     assert asyncio.run(kit(engine).quick_check()).health is health
 
 
-def test_a_check_that_failed_because_docker_went_away_is_no_failure(table: Table) -> None:
+def test_check_is_unknown_when_docker_stops_during_exec(table: Table) -> None:
     table.answer("docker", by=failed("docker", code=1, output="Cannot connect to the Docker daemon"))
     engine = Engine()
     engine.change("shop", Running=True, Pid=os.getpid())
@@ -157,9 +160,7 @@ def test_a_check_that_failed_because_docker_went_away_is_no_failure(table: Table
 @pytest.mark.parametrize(
     "problem", [failed("docker", code=1), FileNotFoundError(2, "No such file", "docker")]
 )
-def test_an_engine_that_does_not_answer_says_nothing_of_its_container(
-    table: Table, problem: Exception
-) -> None:
+def test_unavailable_engine_makes_check_unknown_and_actions_fail(table: Table, problem: Exception) -> None:
     table.answer("docker", by=problem)
     shop = kit(table, engine="docker")
     assert asyncio.run(shop.quick_check()).health is Health.UNKNOWN
@@ -168,7 +169,7 @@ def test_an_engine_that_does_not_answer_says_nothing_of_its_container(
             asyncio.run(action())
 
 
-def test_validate_says_what_to_do(table: Table, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_validate_suggests_remedy_for_each_problem(table: Table, monkeypatch: pytest.MonkeyPatch) -> None:
     def remedies() -> list[str]:
         return [each.remedy for each in asyncio.run(kit(table, engine="docker").validate())]
 
@@ -183,7 +184,7 @@ def test_validate_says_what_to_do(table: Table, monkeypatch: pytest.MonkeyPatch)
     assert remedies() == []
 
 
-def test_another_image_is_another_container_and_a_tag_that_moves_is_noted() -> None:
+def test_image_is_part_of_identity_and_floating_tag_is_noted() -> None:
     newer = replace(SHOP, image="localhost/shop")
     (name, made), (same, others) = map(ContainerKit.touches, (SHOP, newer))
     assert name == same
@@ -192,6 +193,6 @@ def test_another_image_is_another_container_and_a_tag_that_moves_is_noted() -> N
 
 
 @pytest.mark.parametrize("option", ["--restart=always", "--name", "-d"])
-def test_options_of_the_kits_own_are_refused(option: str) -> None:
+def test_options_reserved_by_kit_are_rejected(option: str) -> None:
     with pytest.raises(BadParameter, match=f"leave out {option.partition('=')[0]}"):
         replace(SHOP, options=(option, "x"))

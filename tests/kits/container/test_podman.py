@@ -1,4 +1,7 @@
-"""The `container` kit with Podman, in a mount namespace of its own, with an image of this machine's shell."""
+"""Tests of the `container` kit with real Podman, in a private mount namespace.
+
+The image is built from the host's shell.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from recovery_kits.testing import tools
 from tests.support.commands import lives
 from tests.support.waiting import wait_until
 
-# A host may have both versions of control groups mounted, which Podman refuses.
+# Podman rejects a host that mounts both cgroup v1 and v2, so the namespace mounts only v2.
 HOLD = """
 mount --make-rprivate /
 umount --lazy /sys/fs/cgroup || :
@@ -50,7 +53,7 @@ SERVES = "trap 'exit 0' TERM; while :; do sleep 0.1; done"
 
 
 class Podman:
-    """Runs commands in its namespace, with folders of its own."""
+    """A `run` tool that runs commands in the test's mount namespace, with private Podman storage."""
 
     def __init__(self, folder: Path, pid: int) -> None:
         self._run, self._enter = Runner(folder / "output"), ("nsenter", f"--target={pid}", "--mount", "--")
@@ -63,13 +66,13 @@ class Podman:
     async def __call__(
         self, *argv: str, env: Mapping[str, str] | None = None, log: Callable[[str], None] | None = None
     ) -> str:
-        """As the agent runs it."""
+        """Run the command in the namespace through the agent's real runner."""
         return await self._run(*self._enter, *argv, env={**self._env, **(env or {})}, log=log)
 
 
 @pytest.fixture
 def podman(tmp_path: Path) -> Iterator[Podman]:
-    """Podman with one image; no container outlives the test."""
+    """Yield a Podman with one image, and remove all of its containers after the test."""
     if os.geteuid() != 0 or shutil.which("podman") is None:
         pytest.skip("needs root, and Debian's package podman: run requirements/bootstrap.sh slow")
     root = tmp_path / "image"
@@ -93,7 +96,7 @@ def podman(tmp_path: Path) -> Iterator[Podman]:
             holder.kill()
 
 
-def test_a_container_is_started_repaired_and_gone_afterwards(podman: Podman) -> None:
+def test_podman_container_is_restored_recovered_and_removed(podman: Podman) -> None:
     def kit(script: str = SERVES) -> ContainerKit:
         parameters = ContainerParameters(
             name="shop",
@@ -114,7 +117,7 @@ def test_a_container_is_started_repaired_and_gone_afterwards(podman: Podman) -> 
 
     first = pid()
     told = asyncio.run(podman("podman", "inspect", "--format", "{{.State.ConmonPid}}", "shop"))
-    os.kill(int(told), signal.SIGKILL)  # who would tell Podman of the end
+    os.kill(int(told), signal.SIGKILL)  # Without conmon, Podman does not learn that the container exited.
     os.kill(first, signal.SIGKILL)
     wait_until(lambda: not lives(first))
     assert asyncio.run(kit().quick_check()).why == "shop: it is said to run, and its process is gone"
@@ -130,10 +133,8 @@ def test_a_container_is_started_repaired_and_gone_afterwards(podman: Podman) -> 
     assert pid() == 0
 
 
-def test_a_name_that_only_the_storage_remembers_does_not_keep_it_from_starting(
-    podman: Podman, tmp_path: Path
-) -> None:
-    """As after a power cut between the two places in which Podman notes a container."""
+def test_restore_succeeds_despite_orphaned_name_in_storage(podman: Podman, tmp_path: Path) -> None:
+    """A power loss between the updates of Podman's storage and its database leaves this state."""
     asyncio.run(podman("podman", "create", "--name=shop", "localhost/shop:7.1", "sh"))
     (listed,) = (*tmp_path.glob("images/libpod/bolt_state.db"), *tmp_path.glob("images/db.sql"))
     listed.unlink()

@@ -1,4 +1,6 @@
-"""Servers, each with data of its own; all are ended after the test."""
+"""Fixtures for real database servers. Each server has its own data directory and is stopped after the
+test.
+"""
 
 from __future__ import annotations
 
@@ -15,26 +17,29 @@ from agent.process.runner import Runner
 from recovery_kits.databases.server import as_user
 from tests.kits.databases.servers import Database, Mariadb, Postgresql
 
-MEMORY = next((each for each in ("/dev/shm",) if os.access(each, os.W_OK)), None)  # else fsync takes seconds
+# The data is kept on tmpfs if possible, because fsync can take seconds on the test host's disk.
+MEMORY = next((path for path in ("/dev/shm",) if os.access(path, os.W_OK)), None)
 Make = Callable[[type[Database]], Database]
 
 
 @pytest.fixture(scope="session")
 def template() -> Iterator[Callable[[type[Database]], Path]]:
-    """New data of that kind, to be copied: to make it takes seconds."""
-    made = dict[type[Database], Path]()
+    """Yield a factory for data directories to copy. Each kind is initialized once, because that takes
+    seconds.
+    """
+    folders = dict[type[Database], Path]()
 
     def make(kind: type[Database]) -> Path:
-        if kind not in made:
-            made[kind] = folder = Path(tempfile.mkdtemp(prefix="kage-database-", dir=MEMORY))
+        if kind not in folders:
+            folders[kind] = folder = Path(tempfile.mkdtemp(prefix="kage-database-", dir=MEMORY))
             if os.geteuid() == 0:
                 shutil.chown(folder, kind.user)
             install = [*as_user(kind.user), *kind.install(folder / "data")]
             subprocess.run(install, check=True, stdout=subprocess.DEVNULL, timeout=120, cwd="/")
-        return made[kind] / "data"
+        return folders[kind] / "data"
 
     yield make
-    for folder in made.values():
+    for folder in folders.values():
         shutil.rmtree(folder)
 
 
@@ -42,8 +47,8 @@ def template() -> Iterator[Callable[[type[Database]], Path]]:
 def make_database(
     template: Callable[[type[Database]], Path], real_run: Runner, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Make]:
-    """Makes one that isn't running."""
-    made = list[Database]()
+    """Yield a factory for database servers that are not yet running."""
+    databases = list[Database]()
 
     def make(kind: type[Database]) -> Database:
         monkeypatch.setattr(kind.kit_type, "logs", Path("/nonexistent"))
@@ -51,13 +56,13 @@ def make_database(
         folder.chmod(0o755)
         monkeypatch.setattr("recovery_kits.databases.kit.UNITS", folder / "units")
         subprocess.run(["cp", "-a", template(kind), folder / "data"], check=True, timeout=60)
-        made.append(kind(folder, real_run))
-        return made[-1]
+        databases.append(kind(folder, real_run))
+        return databases[-1]
 
     yield make
-    for each in made:
-        each.remove()  # a PostgreSQL that is killed leaves its shared memory behind
-        shutil.rmtree(each.folder)
+    for database in databases:
+        database.remove()  # A killed PostgreSQL would leak its shared memory.
+        shutil.rmtree(database.folder)
 
 
 @pytest.fixture
@@ -74,5 +79,5 @@ def mariadb(make_database: Make) -> Database:
 
 @pytest.fixture(params=[Postgresql, Mariadb])
 def database(request: pytest.FixtureRequest, make_database: Make) -> Database:
-    """One of each kind."""
+    """Return a PostgreSQL or a MariaDB server, so that the test runs once for each."""
     return make_database(request.param)

@@ -1,4 +1,6 @@
-"""Database servers of the tests' own: unprivileged, on sockets in their folders."""
+"""Private database servers for tests. They run unprivileged and listen on Unix sockets in their own
+folders.
+"""
 
 from __future__ import annotations
 
@@ -25,22 +27,24 @@ from tests.support.waiting import wait_until
 
 
 def user(name: str) -> str:
-    """Who runs servers here: as root this one, else who we are."""
+    """Return the user that runs a test server: `name` if the tests run as root, otherwise the current
+    user.
+    """
     return name if os.geteuid() == 0 else pwd.getpwuid(os.geteuid()).pw_name
 
 
 class Database(ABC):
-    """A server's data, and what is done with it."""
+    """A database server's data directory, with helpers to run the kit, query the server and crash it."""
 
     kit_type: ClassVar[type[DatabaseKit[Any]]]
     user: ClassVar[str]
-    config: ClassVar[str]  # the file's name in the data
+    config: ClassVar[str]  # The name of the configuration file in the data directory.
     settings: ClassVar[str]
-    wrong: ClassVar[tuple[str, str]]  # a setting, and what the server says of it
-    sleep: ClassVar[str]  # a query that takes minutes
-    clients: ClassVar[int]  # one more than it takes
-    make_table: ClassVar[str]  # d.t
-    fill_table: ClassVar[str]  # 400,000 rows more
+    wrong: ClassVar[tuple[str, str]]  # An invalid setting, and the server's error message for it.
+    sleep: ClassVar[str]  # A query that takes minutes.
+    clients: ClassVar[int]  # One more client than the server accepts.
+    make_table: ClassVar[str]  # SQL that creates the table d.t.
+    fill_table: ClassVar[str]  # SQL that adds 400,000 rows to d.t.
 
     def __init__(self, folder: Path, run: Runner) -> None:
         self.folder, self.data, self.run = folder, folder / "data", run
@@ -51,23 +55,23 @@ class Database(ABC):
     @classmethod
     @abstractmethod
     def install(cls, data: Path) -> Sequence[str]:
-        """The command that makes new data."""
+        """Return the command that initializes a new data directory."""
 
     @abstractmethod
     def recovering(self) -> int:
-        """The number of the process that replays the log; 0 while there is none."""
+        """Return the PID of the process that replays the log, or 0 if there is none."""
 
     @abstractmethod
     def ask(self, text: str) -> Sequence[str]:
-        """The command of a client that asks this."""
+        """Return the client command that runs the SQL `text`."""
 
     def configure(self, text: str) -> None:
-        """Add this to its configuration."""
+        """Append `text` to the server's configuration file."""
         with (self.data / self.config).open("a") as config:
             config.write(f"\n{text}\n")
 
     def kit(self, limits: Limits | None = None, **parameters: object) -> DatabaseKit[Any]:
-        """The kit, as after an agent's restart."""
+        """Create a new kit, as after an agent restart."""
         tools = Tools(
             tag="db",
             node="db-01",
@@ -80,44 +84,42 @@ class Database(ABC):
         return self.kit_type(self.kit_type.Parameters(data=self.data, **parameters), tools)
 
     def restore(self) -> None:
-        """Run the action."""
         asyncio.run(self.kit().restore())
 
     def remove(self) -> None:
-        """Run the action."""
         asyncio.run(self.kit().remove())
 
     def check(self) -> Check:
-        """Run the action."""
+        """Run the kit's quick check and return the result."""
         return asyncio.run(self.kit().quick_check())
 
     def processes(self) -> list[int]:
-        """The server's, by number."""
-        return [each.pid for each in asyncio.run(self.kit().server.processes())]
+        """Return the PIDs of the server's processes."""
+        return [process.pid for process in asyncio.run(self.kit().server.processes())]
 
     def query(self, text: str) -> str:
-        """What it answers."""
+        """Run the SQL `text` and return the client's output."""
         return self.client(text).communicate(timeout=120)[0].strip()
 
     def client(self, text: str) -> subprocess.Popen[str]:
-        """A client that asks this, and waits."""
+        """Start a client process that runs the SQL `text`, without waiting for it."""
         command = [*as_user(self.user), *self.ask(text)]
         return subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd="/")
 
     def send(self, number: signal.Signals) -> None:
-        """Signal all of its processes."""
+        """Send a signal to all of the server's processes."""
         for pid in self.processes():
-            with suppress(ProcessLookupError):  # it ended with the one before
+            with suppress(ProcessLookupError):  # The process exited together with an earlier one.
                 os.kill(pid, number)
 
     def crash(self) -> None:
-        """As in a power cut, but for the disk."""
+        """Kill all of the server's processes. Unlike in a power loss, unsynced writes survive."""
         self.send(signal.SIGKILL)
         wait_until(lambda: not self.processes())
 
 
 class Postgresql(Database):
-    """Debian's."""
+    """A PostgreSQL server from Debian's packages."""
 
     kit_type = PostgresqlKit
     user = user("postgres")
@@ -144,14 +146,14 @@ max_connections = 8
         return (str(self.programs / "psql"), *where, "-XwAtqc", text)
 
     def recovering(self) -> int:
-        """Of several."""
-        found = [each for _, each in self.kit().server._found()]
+        """Return the PID of the server process whose title shows that it is recovering, or 0."""
+        found = [process for _, process in self.kit().server._found()]
         # A process that is exiting has no arguments.
-        return next((each.pid for each in found if "recovering" in "".join(each.argv[:1])), 0)
+        return next((process.pid for process in found if "recovering" in "".join(process.argv[:1])), 0)
 
 
 class Mariadb(Database):
-    """Debian's."""
+    """A MariaDB server from Debian's packages."""
 
     kit_type = MariadbKit
     user = user("nobody")
@@ -175,9 +177,9 @@ max-connections = 10
         return ("mariadb-install-db", *how, f"--datadir={data}", *login)
 
     def recovering(self) -> int:
-        """The only one, which may be ready as well."""
-        found = [each for _, each in self.kit().server._found()]
-        return next((each.pid for each in found if "--help" not in each.argv), 0)
+        """Return the PID of the single server process, even if its recovery has finished, or 0."""
+        found = [process for _, process in self.kit().server._found()]
+        return next((process.pid for process in found if "--help" not in process.argv), 0)
 
     def ask(self, text: str) -> Sequence[str]:
         where = (f"--socket={self.folder}/run/db.sock", f"--user={self.user}")

@@ -1,4 +1,4 @@
-"""What holds of each kind of database server: killed, stopped, overloaded, broken."""
+"""Tests that apply to both database kits, with servers that are killed, overloaded or misconfigured."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.kits.databases.servers import Database
 from tests.support.waiting import wait_until
 
 
-def test_it_starts_answers_and_stops_also_when_asked_twice(database: Database) -> None:
+def test_restore_and_remove_are_idempotent(database: Database) -> None:
     assert database.check().health is Health.FAILED
     for _ in range(2):
         database.restore()
@@ -30,8 +30,8 @@ def test_it_starts_answers_and_stops_also_when_asked_twice(database: Database) -
     assert database.lines == [], "it ended when it was asked to"
 
 
-def test_one_that_is_about_to_begin_is_removed_too(database: Database, tmp_path: Path) -> None:
-    """Else a busy machine would begin it after a remove that found nothing."""
+def test_remove_kills_launcher_of_starting_server(database: Database, tmp_path: Path) -> None:
+    """Otherwise, on a busy host, the server could start after a remove that found no process."""
     launcher = tmp_path / "setsid"
     launcher.write_text("#!/bin/sh\necho\nread _\n")
     launcher.chmod(0o755)
@@ -44,7 +44,7 @@ def test_one_that_is_about_to_begin_is_removed_too(database: Database, tmp_path:
         assert beginning.wait(10) < 0
 
 
-def test_a_pid_file_that_names_another_server_harms_neither(database: Database, make_database: Make) -> None:
+def test_pid_file_naming_other_server_affects_neither_server(database: Database, make_database: Make) -> None:
     other = make_database(type(database))
     for each in (database, other):
         each.restore()
@@ -57,10 +57,11 @@ def test_a_pid_file_that_names_another_server_harms_neither(database: Database, 
     assert (database.query("SELECT 8"), other.query("SELECT 7")) == ("8", "7")
 
 
-def test_where_no_connection_is_left_nobody_can_tell(database: Database) -> None:
+def test_check_is_unknown_when_connections_are_exhausted(database: Database) -> None:
     database.restore()
     clients = [database.client(database.sleep) for _ in range(database.clients)]
-    wait_until(lambda: any(each.poll() is not None for each in clients))  # the one that was sent away
+    # Wait until the server rejects a client.
+    wait_until(lambda: any(each.poll() is not None for each in clients))
     check = database.check()
     assert check.health is Health.UNKNOWN
     assert "it takes connections, but not this one" in check.why
@@ -71,21 +72,21 @@ def test_where_no_connection_is_left_nobody_can_tell(database: Database) -> None
         client.communicate(timeout=10)
 
 
-def test_a_server_that_runs_and_cannot_be_asked_moves_nothing(database: Database) -> None:
+def test_check_is_unknown_when_running_server_cannot_be_queried(database: Database) -> None:
     database.restore()
     check = asyncio.run(database.kit(user="nobody-of-this-name").quick_check())
     assert check.health is Health.UNKNOWN
     assert "this node has no user nobody-of-this-name" in check.why
 
 
-def test_a_broken_configuration_fails_with_the_servers_own_sentence(database: Database) -> None:
+def test_restore_reports_server_error_for_invalid_configuration(database: Database) -> None:
     setting, said = database.wrong
     database.configure(setting)
     with pytest.raises(KitError, match=re.escape(said)):
         database.restore()
 
 
-def test_on_a_standby_without_the_data_there_is_nothing_to_do(database: Database) -> None:
+def test_standby_without_data_validates_and_removes_but_cannot_restore(database: Database) -> None:
     database.data.rename(database.folder / "away")
     assert asyncio.run(database.kit().validate()) == []
     assert database.check().health is Health.FAILED
@@ -94,7 +95,7 @@ def test_on_a_standby_without_the_data_there_is_nothing_to_do(database: Database
         database.restore()
 
 
-def test_a_unit_that_starts_such_a_server_at_boot_is_noted_also_on_a_standby(database: Database) -> None:
+def test_validate_on_standby_notes_unit_enabled_at_boot(database: Database) -> None:
     database.data.rename(database.folder / "away")
     wanted = database.folder / "units/multi-user.target.wants"
     wanted.mkdir(parents=True)
@@ -105,7 +106,7 @@ def test_a_unit_that_starts_such_a_server_at_boot_is_noted_also_on_a_standby(dat
     assert f"systemctl disable --now {database.kit_type.kind}" in found.remedy
 
 
-def test_a_standby_is_compared_by_its_program_its_user_and_its_configuration(database: Database) -> None:
+def test_relies_on_lists_program_user_and_configuration(database: Database) -> None:
     config = (database.data / database.config).rename(database.folder / database.config)
     needed = asyncio.run(database.kit(config=config).relies_on())
     (program,) = (Path(each.name) for each in needed if each.kind == "program")
@@ -113,18 +114,18 @@ def test_a_standby_is_compared_by_its_program_its_user_and_its_configuration(dat
     assert {Same("user", database.user), Same("file", str(config))} < set(needed)
 
 
-def test_a_standby_needs_no_configuration_that_comes_with_the_data(database: Database) -> None:
+def test_relies_on_omits_configuration_inside_data_directory(database: Database) -> None:
     assert (database.data / database.config).exists()
     assert [each for each in asyncio.run(database.kit().relies_on()) if each.kind == "file"] == []
 
 
-def test_programs_that_are_not_where_the_file_says_are_found_missing(database: Database) -> None:
+def test_validate_reports_programs_missing_from_configured_folder(database: Database) -> None:
     (found,) = asyncio.run(database.kit(programs=database.folder).validate())
     assert found.problem.endswith(f"in {database.folder}")
     assert "`programs`" in found.remedy
 
 
-def test_where_a_look_for_it_costs_much_the_server_keeps_most_of_the_processor(
+def test_exit_polling_backs_off_when_process_scan_is_expensive(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looks = list[float]()

@@ -1,4 +1,4 @@
-"""What holds of MariaDB alone: interrupted while it recovers, hung, with settings that lose data."""
+"""Tests specific to the `mariadb` kit: interrupted recovery, a hung server, and settings that lose data."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.kits.databases.servers import Database, Mariadb
 from tests.support.waiting import until
 
 
-def test_what_was_acknowledged_is_there_after_a_crash_also_in_the_middle_of_recovery(
+def test_committed_rows_survive_crash_and_interrupted_recovery(
     mariadb: Database,
 ) -> None:
     mariadb.restore()
@@ -39,7 +39,7 @@ def test_what_was_acknowledged_is_there_after_a_crash_also_in_the_middle_of_reco
 
 
 @pytest.mark.parametrize("stopped", [False, True])
-def test_it_is_removed_within_its_limit_whatever_it_is_doing(mariadb: Database, stopped: bool) -> None:
+def test_remove_stops_busy_or_hung_server_within_timeout(mariadb: Database, stopped: bool) -> None:
     mariadb.restore()
     client = mariadb.client(mariadb.sleep)
     if stopped:
@@ -51,7 +51,7 @@ def test_it_is_removed_within_its_limit_whatever_it_is_doing(mariadb: Database, 
     client.communicate(timeout=10)
 
 
-def test_a_server_that_refuses_a_locked_account_works_and_is_stopped_cleanly(mariadb: Database) -> None:
+def test_locked_account_makes_check_unknown_and_shutdown_stays_clean(mariadb: Database) -> None:
     mariadb.restore()
     mariadb.query("ALTER USER current_user() ACCOUNT LOCK")
     check = mariadb.check()
@@ -61,7 +61,7 @@ def test_a_server_that_refuses_a_locked_account_works_and_is_stopped_cleanly(mar
     assert "Shutdown complete" in mariadb.kit().server.log.read_text()
 
 
-def test_validate_finds_what_would_lose_data(mariadb: Database) -> None:
+def test_validate_reports_non_durable_setting(mariadb: Database) -> None:
     assert asyncio.run(mariadb.kit().validate()) == []
     mariadb.configure("innodb-flush-log-at-trx-commit = 2")
     (found,) = asyncio.run(mariadb.kit().validate())
@@ -69,7 +69,9 @@ def test_validate_finds_what_would_lose_data(mariadb: Database) -> None:
 
 
 @pytest.mark.parametrize(("version", "only_a_note"), [("99.1.2-MariaDB", False), ("10.3.39-MariaDB", True)])
-def test_validate_finds_data_of_another_series(mariadb: Database, version: str, only_a_note: bool) -> None:
+def test_validate_reports_data_from_other_release_series(
+    mariadb: Database, version: str, only_a_note: bool
+) -> None:
     (told,) = mariadb.data.glob("*_upgrade_info")
     told.write_text(version)
     (found,) = asyncio.run(mariadb.kit().validate())
@@ -77,8 +79,8 @@ def test_validate_finds_data_of_another_series(mariadb: Database, version: str, 
     assert found.note is only_a_note
 
 
-def test_another_server_on_its_socket_does_not_answer_for_it(mariadb: Database, make_database: Make) -> None:
-    """Such as the distribution's own, which a boot has started on the standby."""
+def test_restore_does_not_mistake_other_server_on_same_socket(mariadb: Database, make_database: Make) -> None:
+    """An example is the distribution's default server, started at boot on the standby."""
     other = make_database(Mariadb)
     other.restore()
     mariadb.configure(f"socket = {other.folder}/run/db.sock")
@@ -89,13 +91,13 @@ def test_another_server_on_its_socket_does_not_answer_for_it(mariadb: Database, 
     assert other.query("SELECT 7") == "7"
 
 
-def test_its_socket_may_be_named_from_its_data(mariadb: Database) -> None:
+def test_socket_path_may_be_relative_to_data_directory(mariadb: Database) -> None:
     mariadb.configure("socket = db.sock")
     mariadb.restore()
     assert mariadb.check().health is Health.OK
 
 
-def test_validate_finds_a_binary_log_that_another_node_would_lack(mariadb: Database) -> None:
+def test_validate_reports_unsynced_or_host_named_binary_log(mariadb: Database) -> None:
     mariadb.configure("log-bin")
     unsynced, named = asyncio.run(mariadb.kit().validate())
     assert unsynced.remedy == "set sync-binlog to 1"
@@ -105,7 +107,7 @@ def test_validate_finds_a_binary_log_that_another_node_would_lack(mariadb: Datab
 
 
 @pytest.mark.parametrize(("folder", "note"), [("/", False), ("/sys", True)])
-def test_a_binary_log_on_another_filesystem_may_move_unless_that_is_the_root(folder: str, note: bool) -> None:
+def test_binary_log_on_other_filesystem_is_note_unless_on_root(folder: str, note: bool) -> None:
     (found,) = findings(Path("/proc"), {"log-bin": f"{folder}/binlog", "sync-binlog": "1"})
     assert "isn't on the filesystem of the data" in found.problem
     assert found.note is note
@@ -114,13 +116,13 @@ def test_a_binary_log_on_another_filesystem_may_move_unless_that_is_the_root(fol
 @pytest.mark.parametrize(
     ("settings", "safe"),
     [
-        ({"innodb-doublewrite": "ON"}, True),  # as 11.8 says it
+        ({"innodb-doublewrite": "ON"}, True),  # The spelling in MariaDB 11.8.
         ({"innodb-doublewrite": "OFF"}, False),
         ({"innodb-doublewrite": "FALSE"}, False),
         ({"innodb-flush-log-at-trx-commit": "3", "log-bin": "binlog", "sync-binlog": "0"}, True),
     ],
 )
-def test_settings_are_understood_in_each_versions_words(
+def test_durability_check_accepts_spellings_of_each_version(
     tmp_path: Path, settings: dict[str, str], safe: bool
 ) -> None:
     assert (not list(findings(tmp_path, settings))) is safe

@@ -1,4 +1,4 @@
-"""What holds of PostgreSQL alone: orphaned processes, a recovery that hangs, slow stops."""
+"""Tests specific to the `postgresql` kit: orphaned backends, a hung recovery, and slow shutdowns."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.waiting import until, wait_until
 SOON = Limits(remove_ms=20_000)
 
 
-def test_backends_that_outlive_their_first_process_do_not_keep_it_from_starting(
+def test_restore_succeeds_despite_orphaned_backends(
     postgresql: Postgresql,
 ) -> None:
     postgresql.restore()
@@ -38,14 +38,17 @@ def test_backends_that_outlive_their_first_process_do_not_keep_it_from_starting(
 
 @contextmanager
 def held_at(segment: Path) -> Iterator[Callable[[], bool]]:
-    """Whoever opens that part of the log waits meanwhile, by a lease (fcntl(2)); gives whether one does."""
+    """Block any process that opens the WAL segment, using an fcntl(2) lease.
+
+    Yield a function that returns whether a process is blocked.
+    """
     with segment.open("rb") as file:
-        fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # which is ignored
+        fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # SIGURG is ignored by default.
         fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
         yield lambda: fcntl.fcntl(file, fcntl.F_GETLEASE) != fcntl.F_WRLCK
 
 
-def test_a_recovery_loses_nothing_also_when_it_is_removed_and_tells_how_it_goes_on_unless_it_hangs(
+def test_interrupted_recovery_keeps_data_and_reports_only_real_progress(
     postgresql: Postgresql,
 ) -> None:
     postgresql.configure("max_wal_size = 4GB\ncheckpoint_timeout = 1h\nrecovery_init_sync_method = syncfs")
@@ -72,9 +75,10 @@ def test_a_recovery_loses_nothing_also_when_it_is_removed_and_tells_how_it_goes_
                 await until(is_reached)
                 pid = postgresql.recovering()
                 assert pid
-                os.kill(pid, signal.SIGSTOP)  # waiting for a lease takes processor time: the kernel polls
+                # A process that waits for a lease uses CPU time, because the kernel polls.
+                os.kill(pid, signal.SIGSTOP)
                 told = len(postgresql.progress)
-                await asyncio.sleep(3)  # a look that was under way, and the next, may find what came before
+                await asyncio.sleep(3)  # A poll in flight and the next one may still report earlier progress.
                 assert len(postgresql.progress) <= told + 2, "what stands still is no progress"
                 told = len(postgresql.progress)
                 os.kill(pid, signal.SIGCONT)
@@ -85,7 +89,7 @@ def test_a_recovery_loses_nothing_also_when_it_is_removed_and_tells_how_it_goes_
     assert postgresql.query("SELECT count(*) FROM t") == "300000"
 
 
-def test_it_is_removed_within_its_limit_whatever_it_is_doing(postgresql: Postgresql) -> None:
+def test_remove_stops_busy_or_hung_server_within_timeout(postgresql: Postgresql) -> None:
     for hold in ("stopped", "archive", "query"):
         if hold == "archive":
             postgresql.configure("archive_mode = on\narchive_command = 'sleep 600'")
@@ -105,13 +109,13 @@ def test_it_is_removed_within_its_limit_whatever_it_is_doing(postgresql: Postgre
             client.communicate(timeout=10)
 
 
-def test_a_server_that_ends_while_it_starts_gives_its_last_words(postgresql: Postgresql) -> None:
+def test_restore_reports_log_of_server_that_exits_during_startup(postgresql: Postgresql) -> None:
     (postgresql.data / "global/pg_control").write_bytes(b"")
     with pytest.raises(KitError, match=r"pg_control"):
         postgresql.restore()
 
 
-def test_validate_finds_what_would_lose_data_and_what_starts_it_twice(postgresql: Postgresql) -> None:
+def test_validate_reports_unsafe_permissions_and_settings(postgresql: Postgresql) -> None:
     assert asyncio.run(postgresql.kit().validate()) == []
     postgresql.configure("fsync = off\nsynchronous_commit = no\narchive_mode = on\narchive_command = 'true'")
     postgresql.data.chmod(0o755)
@@ -124,7 +128,7 @@ def test_validate_finds_what_would_lose_data_and_what_starts_it_twice(postgresql
     ]
 
 
-def test_a_lock_of_its_socket_that_a_crash_left_empty_does_not_keep_it_from_starting(
+def test_restore_succeeds_despite_empty_socket_lock_file(
     postgresql: Postgresql,
 ) -> None:
     postgresql.restore()
@@ -135,20 +139,22 @@ def test_a_lock_of_its_socket_that_a_crash_left_empty_does_not_keep_it_from_star
     assert postgresql.query("SELECT 1") == "1"
 
 
-def test_a_slip_in_its_configuration_is_told_as_the_servers_own_complaint(postgresql: Postgresql) -> None:
+def test_restore_reports_server_error_for_misspelled_setting(postgresql: Postgresql) -> None:
     postgresql.configure("shared_bufers = 1GB")
     with pytest.raises(KitError, match=r'/postgres exited with 1: .*"shared_bufers"'):
         postgresql.restore()
 
 
-def test_what_follows_another_server_is_not_started(postgresql: Postgresql) -> None:
+def test_restore_rejects_data_with_standby_signal(postgresql: Postgresql) -> None:
     (postgresql.data / "standby.signal").touch()
     with pytest.raises(KitError, match=r"delete standby.signal"):
         postgresql.restore()
 
 
-def test_a_server_that_was_started_as_postmaster_is_known_and_stopped(postgresql: Postgresql) -> None:
-    """As by RHEL's unit. Else it would go on after a remove, and lose its lock to a restore."""
+def test_server_started_as_postmaster_is_detected_and_stopped(postgresql: Postgresql) -> None:
+    """RHEL's unit uses this name. An undetected server would survive a remove and lose its lock to a
+    restore.
+    """
     (postgresql.folder / "postmaster").symlink_to(postgresql.programs / "postgres")
     make_folder(postgresql.folder / "run", postgresql.user)
     command = (*as_user(postgresql.user), postgresql.folder / "postmaster", "-D", postgresql.data)
@@ -163,8 +169,8 @@ def test_a_server_that_was_started_as_postmaster_is_known_and_stopped(postgresql
             server.send_signal(signal.SIGQUIT)
 
 
-def test_an_earlier_version_gets_the_folder_for_its_statistics(postgresql: Postgresql) -> None:
-    """A script stands for PostgreSQL 14, which this machine doesn't have."""
+def test_restore_creates_stats_temp_directory_for_version_14(postgresql: Postgresql) -> None:
+    """A script stands in for PostgreSQL 14, which is not installed on the test host."""
     wanted, program = postgresql.folder / "run/14-main.pg_stat_tmp", postgresql.folder / "postgres"
     program.write_text(f'#!/bin/sh\ncase "$*" in *"-C stats_temp_directory") echo {wanted} ;; esac\n')
     program.chmod(0o755)

@@ -1,4 +1,4 @@
-"""A database's recovery under an agent's limits: they end one that hangs, and none that goes on."""
+"""Tests of crash recovery under the restore timeout, which aborts a hung recovery but not a slow one."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.waiting import until
 
 DB = Tag("db")
 LIMIT_S = 3.0
-BUSY_S = 2 * LIMIT_S  # for so long a recovery has a twelfth of a processor
+BUSY_S = 2 * LIMIT_S  # How long the slow recovery is throttled to a twelfth of a CPU.
 WORKS_A_LITTLE = """
 import os, signal, time
 while True:
@@ -38,7 +38,10 @@ while True:
 
 
 async def restore(database: Database, meanwhile: Callable[[int], Awaitable[None]]) -> ActionFinished:
-    """As an agent does it, with `limits.restore = "3s"`; the other gets who recovers."""
+    """Run a restore through the agent's executor with a 3 s timeout, and return its result.
+
+    `meanwhile` is called with the PID of the recovery process once that process exists.
+    """
     ended = list[ActionFinished]()
     async with asyncio.TaskGroup() as group:
         actions = Actions(group, lambda: Instant(time.monotonic_ns() // 1_000_000), ended.append)
@@ -54,8 +57,8 @@ async def restore(database: Database, meanwhile: Callable[[int], Awaitable[None]
 
 
 async def hang(database: Database, _pid: int) -> None:
-    """Whatever recovers it stands still, also what takes another's place."""
-    until_s = time.monotonic() + LIMIT_S / 2  # after the limit the kit ends it
+    """Suspend the recovery process, and any process that replaces it."""
+    until_s = time.monotonic() + LIMIT_S / 2  # After the timeout, the kit kills the process.
     while time.monotonic() < until_s:
         if pid := database.recovering():
             with suppress(ProcessLookupError):
@@ -64,7 +67,10 @@ async def hang(database: Database, _pid: int) -> None:
 
 
 async def be_slow(database: Database, _pid: int) -> None:
-    """As on a busy machine; a process that only prepares the recovery may be seen first."""
+    """Throttle the recovery process, as a busy host would.
+
+    The PID is looked up repeatedly, because the first process may only prepare the recovery.
+    """
     until_s = time.monotonic() + BUSY_S
     while time.monotonic() < until_s:
         if pid := database.recovering():
@@ -76,14 +82,14 @@ async def be_slow(database: Database, _pid: int) -> None:
 
 
 def crash_with_much_to_recover(database: Database) -> None:
-    """Three inserts that are in its log alone."""
+    """Crash the server after three large inserts that have reached only its log."""
     database.restore()
     for _ in range(3):
         database.query(database.fill_table)
     database.crash()
 
 
-def test_a_recovery_that_hangs_is_ended_by_its_limit_and_a_slow_one_never(database: Database) -> None:
+def test_hung_recovery_times_out_but_slow_recovery_completes(database: Database) -> None:
     database.restore()
     database.query(database.make_table)
     crash_with_much_to_recover(database)
@@ -100,7 +106,7 @@ def test_a_recovery_that_hangs_is_ended_by_its_limit_and_a_slow_one_never(databa
     assert database.query("SELECT count(*) FROM d.t") == "2400000"
 
 
-def test_the_few_milliseconds_that_a_busy_machine_has_for_a_recovery_count() -> None:
+def test_few_milliseconds_of_cpu_time_count_as_progress() -> None:
     with subprocess.Popen([sys.executable, "-I", "-S", "-c", WORKS_A_LITTLE]) as process:
         try:
             done = list[int]()

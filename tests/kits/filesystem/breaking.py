@@ -1,4 +1,4 @@
-"""Scenarios: disks that are full, read-only or frozen."""
+"""Scenarios for the `filesystem` kit with full, read-only and frozen disks."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def a_disk_that_is_full_for_all_but_root_is_full(place: Place) -> None:
         kit = place.kit(loop)
         await kit.restore()
         nobody = "setpriv --reuid=65534 --regid=65534 --clear-groups"
-        for size in ("1M", "1k"):  # to the last block
+        for size in ("1M", "1k"):  # The small block size fills the last blocks.
             fill = f"{nobody} dd if=/dev/zero bs={size} >> {place.point}/all 2> /dev/null || true"
             sh("sh", "-c", fill)
         (place.point / "roots").write_text("there is room for root")
@@ -54,7 +54,7 @@ async def a_read_only_remount_is_found_and_mended(place: Place) -> None:
             assert check.health is Health.FAILED
             assert "has become read-only" in check.why
             await kit.recover()
-            assert user.poll() is None  # repaired in place, under its users
+            assert user.poll() is None  # The repair did not kill the mount's users.
             assert (await kit.quick_check()).health is Health.OK
         await kit.remove()
 
@@ -90,14 +90,16 @@ async def a_frozen_disk_holds_up_its_check_and_nothing_else(place: Place) -> Non
                 ticks += 1
             assert not check.done()
             check.cancel()
-            ended, _ = await asyncio.wait([check], timeout=10)  # it ends, though its command may not
+            # The check returns even if its command is stuck.
+            ended, _ = await asyncio.wait([check], timeout=10)
             assert ended
             assert check.cancelled()
             assert ticks == 50
         finally:
             sh("fsfreeze", "--unfreeze", str(place.point))
         until = time.monotonic() + 10
-        while (await kit.quick_check()).health is not Health.OK:  # an abandoned one may still be ending
+        # An abandoned check may still be exiting.
+        while (await kit.quick_check()).health is not Health.OK:
             assert time.monotonic() < until
             await asyncio.sleep(0.05)
         await kit.remove()

@@ -1,4 +1,4 @@
-"""Scenarios: processes that keep a mount busy."""
+"""Scenarios for the `filesystem` kit with holders, which are processes that keep a mount busy."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from tests.kits.filesystem.place import (
 )
 from tests.support.waiting import until
 
-WITHIN_MS = 30_000  # a busy machine may take its time to end what was asked to
+WITHIN_MS = 30_000  # On a busy host, a process can take long to exit after SIGTERM.
 
 
 @scenario
 async def mounted_in_another_mount_namespace(place: Place) -> None:
-    """As a container does that was given the folder."""
+    """Keep the filesystem mounted in another namespace, as a container with a bind mount does."""
     with place.ext4() as loop:
         kit = place.kit(loop)
         await kit.restore()
@@ -42,7 +42,7 @@ async def holders_get_sigterm_first(place: Place) -> None:
     await kit.restore()
     cleaned = place.folder / "cleaned"
     os.mkfifo(place.folder / "never")
-    # No child of its own: one within the mount would be a holder, too, and the shell would tell of its end.
+    # The script starts no child: the child would also be a holder, and the shell would print its exit.
     script = f"trap ': >{cleaned}; exit 0' TERM; echo; read _ <>{place.folder}/never"
     with place.holder(script) as polite:
         await kit.remove()
@@ -73,7 +73,7 @@ async def a_zombie_does_not_hide_a_holder(place: Place) -> None:
 
 
 def _sleeps(process: psutil.Process) -> bool:
-    """It has that name before it has loaded its libraries."""
+    """Return whether `sleep` is sleeping. The name alone is set before its libraries are loaded."""
     return process.name() == "sleep" and process.status() == psutil.STATUS_SLEEPING
 
 
@@ -118,9 +118,9 @@ async def force_remove_proves_a_lazy_unmount(place: Place) -> None:
     with place.ext4() as loop:
         kit = place.kit(loop)
         await kit.restore()
-        os.chdir(place.point)  # the one process that is never killed
+        os.chdir(place.point)  # The kit never kills its own process.
         assert "still in use" in await refused(kit.force_remove())
-        assert not place.mounted  # out of sight, and yet not inactive
+        assert not place.mounted  # The mount is detached, but the device is still in use.
         assert "still in use" in await refused(kit.remove())
         os.chdir("/")
         await kit.remove()

@@ -1,8 +1,8 @@
-"""Runs one scenario on real filesystems, in a process and a mount namespace of its own:
+"""Entry point that runs one scenario on real filesystems, in a separate process and mount namespace:
 
     unshare --mount --propagation private python -m tests.kits.filesystem.in_namespace NAME FOLDER
 
-so that nothing it mounts can outlive it. test_real.py runs them all.
+The namespace ensures that no mount outlives the scenario. test_real.py runs every scenario this way.
 """
 
 from __future__ import annotations

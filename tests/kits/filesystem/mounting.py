@@ -1,4 +1,6 @@
-"""Scenarios: mounting and unmounting what there is, and what somebody else did."""
+"""Scenarios for the `filesystem` kit that mount and unmount each kind of source, and handle foreign
+mounts.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,7 @@ async def image_file(place: Place) -> None:
 
 @scenario
 async def bind(place: Place) -> None:
-    source = place.folder / "a source"  # a space, as the kernel writes it in octal
+    source = place.folder / "a source"  # The kernel escapes the space in octal in mountinfo.
     source.mkdir()
     await every_action_twice(place, place.kit(str(source), "none", "bind"))
 
@@ -71,7 +73,7 @@ async def any_call_may_fail_and_the_next_try_finishes(place: Place) -> None:
     faults = [failed("mount"), asyncio.CancelledError(), FileNotFoundError(2, "none", "mount")]
     with place.ext4() as loop:
         kit = place.kit(loop, "ext4")
-        for action, there in (
+        for action, expect_mounted in (
             ("restore", True),
             ("remove", False),
             ("recover", True),
@@ -79,7 +81,7 @@ async def any_call_may_fail_and_the_next_try_finishes(place: Place) -> None:
         ):
             for fault in faults:
                 for after in (False, True):
-                    await _fail_each_call(place, kit, action, there, fault, after)
+                    await _fail_each_call(place, kit, action, expect_mounted, fault, after)
 
 
 async def _fail_each_call(
@@ -101,14 +103,14 @@ async def _fail_each_call(
 
 @scenario
 async def frozen_with_a_writer_that_can_not_be_killed(place: Place) -> None:
-    for action, there in (("recover", True), ("remove", False), ("force_remove", False)):
+    for action, expect_mounted in (("recover", True), ("remove", False), ("force_remove", False)):
         with place.ext4() as loop:
             kit = place.kit(loop, "ext4")
             await kit.restore()
             sh("fsfreeze", "--freeze", str(place.point))
             with place.holder("echo; echo written >file"):
                 await getattr(kit, action)()
-                assert place.mounted is there
+                assert place.mounted is expect_mounted
                 assert "was frozen" in "".join(place.lines)
                 await kit.remove()
             place.lines.clear()
@@ -121,7 +123,7 @@ async def something_else_is_mounted(place: Place) -> None:
         kit = place.kit(loop)
         assert f"tmpfs (tmpfs) is mounted on {place.point}, not {loop}" in await refused(kit.restore())
         assert (await kit.quick_check()).health is Health.FAILED
-        await kit.remove()  # what is ours is inactive; what isn't stays
+        await kit.remove()  # The resource is inactive, and the foreign mount is left alone.
         assert place.mounted
 
 
@@ -136,7 +138,7 @@ async def mounted_elsewhere(place: Place) -> None:
         assert f"is also mounted on {other}" in await refused(kit.remove())
         await kit.force_remove()
         await kit.restore()
-        sh("mount", "--bind", str(place.point), str(other))  # what an application may do
+        sh("mount", "--bind", str(place.point), str(other))  # An application may create such a bind mount.
         await kit.restore()
         await kit.force_remove()
         await kit.remove()

@@ -1,4 +1,4 @@
-"""Where the scenarios of this folder play: a mount point, devices, processes that keep them busy."""
+"""Harness for the `filesystem` kit's scenarios: a mount point, devices, and processes that keep them busy."""
 
 from __future__ import annotations
 
@@ -15,19 +15,23 @@ from recovery_kits.filesystem.device import FilesystemParameters
 from recovery_kits.filesystem.mounts import on_top, read_mounts
 from recovery_kits.testing import tools
 
-DEAF = "trap '' TERM; echo; exec sleep 600"  # a child would be a holder, too, and a shell tells of its end
+# A holder that ignores SIGTERM. It uses exec because a child would also be a holder, and the shell would
+# print its exit.
+DEAF = "trap '' TERM; echo; exec sleep 600"
 Scenario = Callable[["Place"], Coroutine[None, None, None]]
 SCENARIOS: dict[str, Scenario] = {}
 
 
 def scenario(body: Scenario) -> Scenario:
-    """Let in_namespace.py and test_real.py run it."""
+    """Register a scenario so that in_namespace.py and test_real.py can run it."""
     SCENARIOS[body.__name__] = body
     return body
 
 
 class Place:
-    """A mount point, a device, and what the journal was told."""
+    """The environment of one scenario: a mount point, factories for devices and kits, and the kit's log
+    lines.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder, self.point = folder, folder / "point"
@@ -38,7 +42,7 @@ class Place:
     def kit(
         self, device: str, type_: str = "auto", options: str = "defaults", **others: object
     ) -> FilesystemKit:
-        """The kit, losing patience with a mount's holders soon, unless told otherwise."""
+        """Create a kit for `device`. By default, processes that hold the mount get only 300 ms to exit."""
         parameters = FilesystemParameters(
             device=device,
             mount_point=self.point,
@@ -49,12 +53,12 @@ class Place:
         return FilesystemKit(parameters, tools(self.run, self.lines.append))
 
     def tmpfs(self, options: str = "size=1m", **others: object) -> FilesystemKit:
-        """A small filesystem in memory."""
+        """Create a kit for a small tmpfs."""
         return self.kit("tmpfs", "tmpfs", options, **others)
 
     @contextmanager
     def ext4(self, label: str = "kagetest") -> Iterator[str]:
-        """A loop device with an ext4 filesystem; it is detached at the end."""
+        """Yield a loop device with an ext4 filesystem, and detach it afterwards."""
         image = self.image(label)
         loop = sh("losetup", "--find", "--show", str(image)).strip()
         try:
@@ -63,7 +67,7 @@ class Place:
             sh("losetup", "--detach", loop)
 
     def image(self, label: str = "kagetest") -> Path:
-        """A file with an ext4 filesystem."""
+        """Create an image file with an ext4 filesystem."""
         image = self.folder / "image"
         with image.open("wb") as file:
             file.truncate(16 << 20)
@@ -72,12 +76,14 @@ class Place:
 
     @property
     def mounted(self) -> bool:
-        """Whether anything is on the mount point."""
+        """Return whether anything is mounted on the mount point."""
         return on_top(read_mounts(), str(self.point)) is not None
 
     @contextmanager
     def holder(self, script: str, cwd: Path | None = None) -> Iterator[subprocess.Popen[bytes]]:
-        """A shell script in the mount point that goes on after it has printed a line."""
+        """Start a shell script in the mount point, yield its process once it has printed a line, and then
+        kill it.
+        """
         with subprocess.Popen(["sh", "-c", script], cwd=cwd or self.point, stdout=subprocess.PIPE) as process:
             assert process.stdout is not None
             process.stdout.readline()
@@ -88,18 +94,18 @@ class Place:
 
 
 def sh(*argv: str) -> str:
-    """Run a command now."""
+    """Run a command synchronously and return its stdout."""
     return subprocess.run(argv, check=True, capture_output=True, text=True, timeout=30).stdout
 
 
 def a_library() -> str:
-    """The path of a library that any program can be made to load."""
+    """Return the path of libc, a library that any program can preload."""
     words = Path("/proc/self/maps").read_text().split()
     return next(word for word in words if "/libc.so" in word or "/libc-" in word)
 
 
 async def refused(action: Awaitable[None]) -> str:
-    """The KitError that an action must end with."""
+    """Await an action that must raise `KitError`, and return the error's text."""
     try:
         await action
     except KitError as problem:
@@ -108,15 +114,15 @@ async def refused(action: Awaitable[None]) -> str:
 
 
 async def every_action_twice(place: Place, kit: FilesystemKit) -> None:
-    """What holds for whatever is mounted."""
-    for action, there in (("restore", True), ("recover", True), ("remove", False)):
+    """Assert that each action of the kit is idempotent and that the quick check reflects its result."""
+    for action, expect_mounted in (("restore", True), ("recover", True), ("remove", False)):
         for _ in range(2):
             await getattr(kit, action)()
-            assert place.mounted is there, action
+            assert place.mounted is expect_mounted, action
             check = await kit.quick_check()
-            assert check.health is (Health.OK if there else Health.FAILED), check
+            assert check.health is (Health.OK if expect_mounted else Health.FAILED), check
     await kit.restore()
-    assert list(place.point.glob(".kage*")) == []  # a check leaves nothing behind
+    assert list(place.point.glob(".kage*")) == []  # The quick check leaves no files behind.
     for _ in range(2):
         await kit.force_remove()
         assert not place.mounted

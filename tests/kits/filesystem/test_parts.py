@@ -1,4 +1,4 @@
-"""What of the `filesystem` kit needs no filesystem."""
+"""Unit tests of the `filesystem` kit that do not mount anything."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MOUNTINFO = """\
 """
 
 
-def test_mountinfo_is_read_with_its_optional_fields_and_escapes() -> None:
+def test_parse_mountinfo_handles_optional_fields_and_escapes() -> None:
     _, data, nested, bind = parse_mountinfo(MOUNTINFO)
     assert data == Mount("259:1", "/", "/mnt/DIR1", read_only=False, type="xfs", source="/dev/nvme1n1p1")
     assert (nested.mount_point, nested.source, nested.read_only) == ("/mnt/DIR1/a b\\c", "tmp#fs", True)
@@ -35,12 +35,12 @@ def test_mountinfo_is_read_with_its_optional_fields_and_escapes() -> None:
 
 
 @pytest.mark.parametrize("line", ["nonsense", "22 1 259:2 / / rw - ", "22 1 259:2 / - ext4 /dev/root rw"])
-def test_a_line_of_another_shape_is_refused(line: str) -> None:
+def test_parse_mountinfo_rejects_malformed_line(line: str) -> None:
     with pytest.raises(ValueError, match="not a line of mountinfo"):
         parse_mountinfo(MOUNTINFO + line)
 
 
-def test_what_is_below_is_unmounted_first() -> None:
+def test_nested_and_covering_mounts_are_unmounted_first() -> None:
     mounts = parse_mountinfo(MOUNTINFO)
     covering = Mount("0:50", "/", "/mnt/DIR1", read_only=False, type="tmpfs", source="tmpfs")
     order = [mount.source for mount in deepest_first([*mounts[1:3], covering])]
@@ -59,7 +59,7 @@ def test_what_is_below_is_unmounted_first() -> None:
         ({"fsck": True, "type": "xfs"}, "fsck"),
     ],
 )
-def test_parameters_that_cannot_work_are_refused(parameters: dict[str, Any], key: str) -> None:
+def test_invalid_parameters_are_rejected(parameters: dict[str, Any], key: str) -> None:
     good: dict[str, Any] = {"device": "/dev/sdb", "mount_point": Path("/mnt/DIR1")}
     with pytest.raises(BadParameter) as caught:
         FilesystemParameters(**{**good, **parameters})
@@ -73,11 +73,14 @@ def test_parameters_that_cannot_work_are_refused(parameters: dict[str, Any], key
         ("UUID=1 /mnt/DIR1 xfs defaults 0 2\n", True),
         ("UUID=1 /mnt/DIR1/ xfs noauto,x-systemd.automount 0 2\n", True),
         ("/dev/sdb /mnt/DIR1 xfs noatime,noauto 0 2\n", False),
-        ("/dev/sdb /mnt/DIR1 xfs noauto,x-systemd.automount 0 2\n", True),  # noauto doesn't prevent it
+        # noauto does not disable automount.
+        ("/dev/sdb /mnt/DIR1 xfs noauto,x-systemd.automount 0 2\n", True),
         ("# /dev/sdb /mnt/DIR1 xfs defaults 0 2\n\nUUID=1 / ext4 defaults 0 1\n", False),
     ],
 )
-def test_fstab_must_not_mount_it(tmp_path: Path, table: Table, fstab: str, found: bool) -> None:
+def test_validate_reports_fstab_entry_that_mounts_automatically(
+    tmp_path: Path, table: Table, fstab: str, found: bool
+) -> None:
     (tmp_path / "fstab").write_text(fstab)
     (tmp_path / "point").mkdir()
     text = fstab.replace("/mnt/DIR1", str(tmp_path / "point"))
@@ -87,10 +90,10 @@ def test_fstab_must_not_mount_it(tmp_path: Path, table: Table, fstab: str, found
     assert any("fstab" in problem for problem in problems) is found
 
 
-def test_what_mounts_it_when_somebody_looks_is_found_wherever_it_is_written(
+def test_validate_reports_autofs_on_mount_point(
     tmp_path: Path, table: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A unit of type automount, or autofs's own maps."""
+    """The autofs mount may come from a systemd automount unit or from an autofs map instead of fstab."""
     mounts = parse_mountinfo(f"36 22 0:50 / {tmp_path} rw - autofs systemd-1 rw,direct\n")
     monkeypatch.setattr(validation, "read_mounts", lambda: mounts)
     parameters = FilesystemParameters(device="/srv", options="bind", mount_point=tmp_path)
@@ -99,7 +102,7 @@ def test_what_mounts_it_when_somebody_looks_is_found_wherever_it_is_written(
 
 
 @pytest.mark.parametrize(("options", "missing"), [("bind", "a directory"), ("loop", "a file")])
-def test_what_is_mounted_from_a_path_must_be_there(
+def test_validate_reports_missing_bind_or_loop_source(
     tmp_path: Path, table: Table, options: str, missing: str
 ) -> None:
     source, point = tmp_path / "source", tmp_path / "point"
@@ -122,7 +125,7 @@ def test_what_is_mounted_from_a_path_must_be_there(
         ("dd: error writing 'standard output': Input/output error", Health.FAILED),
     ],
 )
-def test_a_machine_that_can_run_no_check_tells_nothing_of_its_disk(
+def test_check_is_unknown_on_resource_exhaustion_but_fails_on_io_error(
     table: Table, printed: str, health: Health
 ) -> None:
     parameters = FilesystemParameters(device="proc", mount_point=Path("/proc"), type="proc")
@@ -131,7 +134,7 @@ def test_a_machine_that_can_run_no_check_tells_nothing_of_its_disk(
     assert (check.health, check.why.endswith(printed)) == (health, True)
 
 
-def test_a_device_that_cannot_be_asked_is_not_free(table: Table) -> None:
+def test_device_counts_as_in_use_when_probe_fails(table: Table) -> None:
     table.answer(by=failed(output="Device or resource busy\n"))
     assert asyncio.run(still_claimed("/dev/sdb", tools(table), grace_s=0)) == "Device or resource busy"
     table.answer(by=FileNotFoundError(2, "no python"))

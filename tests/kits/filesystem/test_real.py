@@ -1,4 +1,4 @@
-"""The `filesystem` kit on real filesystems, each in a mount namespace of its own (needs root)."""
+"""Tests of the `filesystem` kit on real filesystems, each in a private mount namespace. Requires root."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[3]
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_on_a_real_filesystem(name: str, tmp_path: Path) -> None:
+def test_scenario_passes_on_real_filesystem(name: str, tmp_path: Path) -> None:
     program = [sys.executable, "-W", "error", "-m", "tests.kits.filesystem.in_namespace", name, str(tmp_path)]
     done = subprocess.run(
         ["unshare", "--mount", "--propagation", "private", "--", *program],

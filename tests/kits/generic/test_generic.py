@@ -1,4 +1,4 @@
-"""The `generic` kit with real shell scripts, written as for LifeKeeper."""
+"""Tests of the `generic` kit with real shell scripts that follow LifeKeeper's calling convention."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ esac
 
 
 def write(path: Path, text: str) -> Path:
-    """An executable script."""
+    """Write an executable script and return its path."""
     path.write_text(text)
     path.chmod(0o755)
     return path
 
 
 class Engine:
-    """An application under one script, whose state is a file."""
+    """A test application that one script controls. Its state file exists while it is running."""
 
     def __init__(self, folder: Path, run: Runner, script: str = LIFEKEEPER_STYLE) -> None:
         self.state = folder / "state"
@@ -55,7 +55,7 @@ class Engine:
         self.run = run
 
     def kit(self, run: Runner | Faulty | None = None, **others: Path | None) -> GenericKit:
-        """The kit, with one script for everything unless told otherwise."""
+        """Create a kit that uses the same script for every action, except those overridden in `others`."""
         scripts: dict[str, Path | None] = dict.fromkeys(
             ("restore", "remove", "quick_check", "recover"), self.script
         )
@@ -65,11 +65,11 @@ class Engine:
 
 @pytest.fixture
 def engine(tmp_path: Path, real_run: Runner) -> Engine:
-    """An engine that isn't running."""
+    """Return a test application that is not running."""
     return Engine(tmp_path, real_run)
 
 
-def test_scripts_written_for_lifekeeper_run_unchanged(engine: Engine) -> None:
+def test_scripts_receive_lifekeeper_arguments_for_every_action(engine: Engine) -> None:
     kit = engine.kit()
     for action, runs in (("restore", True), ("recover", True), ("remove", False), ("force_remove", False)):
         for _ in range(2):
@@ -94,7 +94,7 @@ class TestGeneric(KitContract):
         return engine.kit().parameters
 
 
-def test_an_error_carries_what_the_script_said(engine: Engine, tmp_path: Path) -> None:
+def test_error_includes_script_output(engine: Engine, tmp_path: Path) -> None:
     bad = write(tmp_path / "bad", "#!/bin/sh\necho all is lost >&2\nexit 7\n")
     with pytest.raises(KitError, match=r"^res: restore: .*/bad exited with 7: all is lost$"):
         asyncio.run(engine.kit(restore=bad).restore())
@@ -108,7 +108,7 @@ def test_an_error_carries_what_the_script_said(engine: Engine, tmp_path: Path) -
     ("first", "why"),
     [("#!/bin/sh\r", "has DOS line ends"), ("#!/opt/none", "is run by '/opt/none', which doesn't")],
 )
-def test_a_script_without_its_interpreter_is_not_called_missing(
+def test_bad_interpreter_is_not_reported_as_missing_script(
     engine: Engine, tmp_path: Path, first: str, why: str
 ) -> None:
     (tmp_path / "odd").write_bytes(f"{first}\necho it runs\n".encode())
@@ -119,7 +119,7 @@ def test_a_script_without_its_interpreter_is_not_called_missing(
     assert why in asyncio.run(kit.quick_check()).why
 
 
-def test_a_check_script_that_is_gone_is_a_failure(engine: Engine, tmp_path: Path) -> None:
+def test_check_fails_when_script_is_missing(engine: Engine, tmp_path: Path) -> None:
     gone = engine.kit(quick_check=tmp_path / "gone")
     assert asyncio.run(gone.quick_check()).health is Health.FAILED
 
@@ -127,35 +127,35 @@ def test_a_check_script_that_is_gone_is_a_failure(engine: Engine, tmp_path: Path
 @pytest.mark.parametrize(
     "fault", [OSError(28, "No space left on device"), FileNotFoundError(2, "No such file", "setpriv")]
 )
-def test_where_no_script_can_be_run_nobody_can_tell(engine: Engine, fault: OSError) -> None:
+def test_check_is_unknown_when_host_cannot_spawn_script(engine: Engine, fault: OSError) -> None:
     check = asyncio.run(engine.kit(Faulty(engine.run, 0, fault, after=False)).quick_check())
     assert check.health is Health.UNKNOWN
     assert str(fault) in check.why
 
 
-def test_without_quick_check_nobody_can_tell(engine: Engine) -> None:
+def test_check_is_unknown_without_quick_check_script(engine: Engine) -> None:
     kit = engine.kit(quick_check=None)
     assert not GenericKit.can_check(kit.parameters)
     assert asyncio.run(kit.quick_check()).health is Health.UNKNOWN
     assert GenericKit.can_check(engine.kit().parameters)
 
 
-def test_without_recover_a_failure_goes_straight_to_failover(engine: Engine) -> None:
+def test_local_recovery_is_unavailable_without_recover_script(engine: Engine) -> None:
     assert GenericKit.can_recover(engine.kit().parameters)
     assert not GenericKit.can_recover(engine.kit(recover=None).parameters)
     with pytest.raises(KitError, match="there is no recover script"):
         asyncio.run(engine.kit(recover=None).recover())
-    assert engine.lines == []  # neither remove nor restore was tried
+    assert engine.lines == []  # Neither remove nor restore was attempted.
 
 
-def test_without_force_remove_the_remove_script_is_tried_again(engine: Engine, tmp_path: Path) -> None:
+def test_force_remove_falls_back_to_remove_script(engine: Engine, tmp_path: Path) -> None:
     asyncio.run(engine.kit().force_remove())
     rough = write(tmp_path / "rough", "#!/bin/sh\necho rough\n")
     asyncio.run(engine.kit(force_remove=rough).force_remove())
     assert engine.lines == ["force-remove res cyde engine db-01 -t", "rough"]
 
 
-def test_a_daemon_that_keeps_stdout_does_not_hold_up_restore(engine: Engine, tmp_path: Path) -> None:
+def test_daemon_holding_stdout_does_not_block_restore(engine: Engine, tmp_path: Path) -> None:
     note = tmp_path / "pid"
     start = write(tmp_path / "start", f"#!/bin/sh\nsleep 600 &\necho $! > {note}\n")
     asyncio.run(engine.kit(restore=start).restore())
@@ -164,7 +164,7 @@ def test_a_daemon_that_keeps_stdout_does_not_hold_up_restore(engine: Engine, tmp
     daemon.kill()
 
 
-def test_ten_megabytes_of_output_do_no_harm(engine: Engine, tmp_path: Path) -> None:
+def test_large_script_output_is_truncated(engine: Engine, tmp_path: Path) -> None:
     chatty = write(tmp_path / "chatty", "#!/bin/sh\nyes 'all is well' | head -c 10000000\nexit 1\n")
     with pytest.raises(KitError) as caught:
         asyncio.run(engine.kit(restore=chatty).restore())
@@ -172,7 +172,7 @@ def test_ten_megabytes_of_output_do_no_harm(engine: Engine, tmp_path: Path) -> N
     assert len(engine.lines) < 5_000
 
 
-def test_a_script_that_hangs_goes_with_its_children(engine: Engine, tmp_path: Path) -> None:
+def test_cancellation_kills_hung_script_and_its_children(engine: Engine, tmp_path: Path) -> None:
     note = tmp_path / "pids"
     deaf = "trap '' TERM; while :; do sleep 0.1; done"
     hung = write(
@@ -194,13 +194,13 @@ def test_a_script_that_hangs_goes_with_its_children(engine: Engine, tmp_path: Pa
 
 
 def written(note: Path) -> list[int]:
-    """The pids in a file that a script has written, [] before."""
+    """Return the PIDs that a script has written to the file, or [] if the line is not complete yet."""
     text = note.read_text() if note.exists() else ""
     return [int(word) for word in text.split()] if text.endswith("\n") else []
 
 
 def lives(pid: int) -> bool:
-    """Whether a process runs."""
+    """Return whether the process exists and is not a zombie."""
     with suppress(psutil.NoSuchProcess):
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     return False
@@ -219,7 +219,7 @@ def lives(pid: int) -> bool:
         ("#!\n", 0o755, "which doesn't exist"),
     ],
 )
-def test_validate_finds_what_would_keep_a_script_from_running(
+def test_validate_reports_unrunnable_or_insecure_script(
     safe_folder: Path, text: str, mode: int, problem: str
 ) -> None:
     script = safe_folder / "script"
@@ -232,12 +232,12 @@ def test_validate_finds_what_would_keep_a_script_from_running(
 
 @pytest.fixture
 def safe_folder(tmp_path: Path) -> Path:
-    """A folder that only this user can write to."""
+    """Return a folder that only the current user can write to."""
     tmp_path.chmod(0o755)
     return tmp_path
 
 
-def test_a_folder_that_others_can_write_to_is_found(safe_folder: Path) -> None:
+def test_validate_reports_world_writable_script_folder(safe_folder: Path) -> None:
     folder = safe_folder / "open"
     folder.mkdir()
     script = write(folder / "script", "#!/bin/sh\n")
@@ -247,16 +247,16 @@ def test_a_folder_that_others_can_write_to_is_found(safe_folder: Path) -> None:
     assert finding.problem == f"{folder} can be written to by others"
 
 
-def test_a_script_that_is_not_there_or_is_a_folder(safe_folder: Path) -> None:
+def test_validate_reports_missing_script_or_directory(safe_folder: Path) -> None:
     assert "No such file" in script_findings(safe_folder / "none")[0].problem
     assert "is not a file" in script_findings(safe_folder)[0].problem
 
 
-def test_a_binary_will_do() -> None:
+def test_validate_accepts_binary_as_script() -> None:
     assert script_findings(Path("/bin/sh")) == []
 
 
-def test_validate_looks_at_every_script_once(engine: Engine, tmp_path: Path) -> None:
+def test_validate_inspects_each_script_once_without_running_it(engine: Engine, tmp_path: Path) -> None:
     engine.script.chmod(0o644)
     findings = asyncio.run(engine.kit(force_remove=tmp_path / "none").validate())
     about = [finding.problem for finding in findings]
@@ -266,8 +266,8 @@ def test_validate_looks_at_every_script_once(engine: Engine, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("key", ["remove", "force_remove"])
-def test_a_script_that_only_stops_is_no_check(engine: Engine, tmp_path: Path, key: str) -> None:
-    """One that goes by KAGE_ACTION may do both."""
+def test_validate_rejects_stop_script_as_quick_check(engine: Engine, tmp_path: Path, key: str) -> None:
+    """A script that dispatches on KAGE_ACTION may serve as both the remove and the quick check script."""
     stop = write(tmp_path / "stop", "#!/bin/sh\nexit 0\n")
     (finding,) = asyncio.run(engine.kit(**{key: stop}, quick_check=stop).validate())
     assert finding.problem == f"`quick_check` is {stop}, the script that stops it"

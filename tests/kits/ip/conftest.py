@@ -1,4 +1,4 @@
-"""Two devices joined by a cable, in a network namespace, and kits on them."""
+"""Harness for the `ip` kit: a veth pair in a private network namespace, and fakes of the netlink layer."""
 
 from __future__ import annotations
 
@@ -36,16 +36,18 @@ ip link set v1 up
 
 @dataclass
 class Inside:
-    """A network namespace with v0 and v1, the ends of one cable, and how to act in it."""
+    """A network namespace with the veth pair v0 and v1, and helpers that run code inside it."""
 
     pid: int
 
     def do(self, action: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run it to its end in a thread that has entered the namespace, as those that it begins have."""
+        """Run an async action to completion inside the namespace. Threads that it starts inherit the
+        namespace.
+        """
         return in_namespace(self.pid, lambda: asyncio.run(action()))
 
     def sh(self, script: str) -> str:
-        """Run a shell script inside, now."""
+        """Run a shell script synchronously inside the namespace and return its stdout."""
         enter = ["nsenter", f"--target={self.pid}", "--net", "--"]
         done = subprocess.run(
             [*enter, "sh", "-ec", script], check=True, capture_output=True, text=True, timeout=30
@@ -53,19 +55,24 @@ class Inside:
         return done.stdout
 
     def until_link(self, state: str, device: str = "v0") -> None:
-        """The kernel notices later, in a thread of its own, that the other end went up or down."""
+        """Wait for the device's operational state, which the kernel updates asynchronously after its peer
+        changes.
+        """
         wait_until(lambda: json.loads(self.sh(f"ip -json link show dev {device}"))[0]["operstate"] == state)
 
     def addresses(self, device: str = "v0") -> list[str]:
-        """The addresses on a device, without link-local ones."""
+        """Return the addresses on a device, except for link-local addresses."""
         (link,) = json.loads(self.sh(f"ip -json address show dev {device}"))
-        held = [f"{one['local']}/{one['prefixlen']}" for one in link["addr_info"]]
-        return [one for one in held if not one.startswith("fe80")]
+        held = [f"{entry['local']}/{entry['prefixlen']}" for entry in link["addr_info"]]
+        return [entry for entry in held if not entry.startswith("fe80")]
 
 
 @pytest.fixture
 def inside(monkeypatch: pytest.MonkeyPatch) -> Iterator[Inside]:
-    """A namespace that goes away with the test; the kernel may be busy with those of other tests."""
+    """Yield a temporary network namespace.
+
+    The kit's netlink timeout is raised, because the kernel may be busy with the namespaces of other tests.
+    """
     monkeypatch.setattr("recovery_kits.ip.kit.LIMIT_S", 30.0)
     if os.geteuid() != 0:
         pytest.skip("a thread of this process has to enter the namespace: run as root")
@@ -85,7 +92,9 @@ def inside(monkeypatch: pytest.MonkeyPatch) -> Iterator[Inside]:
 
 
 class Broken(Links):
-    """The kernel's, whose call number `at` (from 0) raises `fault`, before or after it has worked."""
+    """The real `Links`, except that call number `at` (from 0) raises `fault`, before or after it takes
+    effect.
+    """
 
     def __init__(self, at: int, fault: BaseException, *, after: bool) -> None:
         self._at, self._fault, self._after = at, fault, after
@@ -111,7 +120,9 @@ class Broken(Links):
 
 
 class Shown(Links):
-    """A node of which all is known: v0 is up and has the address so; what is changed is written down."""
+    """A fake `Links` in which v0 is up and the address is assigned as `holder` describes. It records
+    changes.
+    """
 
     def __init__(self, holder: AddressPlace) -> None:
         self.holder, self.changes = holder, list[str]()
@@ -134,14 +145,16 @@ def kit(
     links: Links | None = None,
     told: list[str] | None = None,
 ) -> IpKit:
-    """The kit for an address on v0."""
+    """Create an `ip` kit, by default for an IPv4 address on v0. Its notices are appended to `told`, if
+    given.
+    """
     parameters = IpParameters(address=address, device=device, announce=announced)
-    heard = replace(tools(no_command), tell=[].append if told is None else told.append)
-    return IpKit(parameters, heard, links=links)
+    kit_tools = replace(tools(no_command), tell=[].append if told is None else told.append)
+    return IpKit(parameters, kit_tools, links=links)
 
 
 def in_namespace(pid: int, body: Callable[[], T]) -> T:
-    """Run it in a thread that enters the network namespace and ends there."""
+    """Call `body` in a new thread that has entered the network namespace of `pid`, and return its result."""
     done: Future[T] = Future()
 
     def enter() -> None:
@@ -149,7 +162,7 @@ def in_namespace(pid: int, body: Callable[[], T]) -> T:
             assert ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0x40000000) == 0
         try:
             done.set_result(body())
-        except BaseException as error:  # noqa: BLE001 (handed to whoever waits)
+        except BaseException as error:  # noqa: BLE001 (re-raised in the calling thread)
             done.set_exception(error)
 
     threading.Thread(target=enter).start()

@@ -1,4 +1,4 @@
-"""Neighbours learn where the address is."""
+"""Tests of announcing a virtual address by gratuitous ARP or an unsolicited neighbour advertisement."""
 
 from __future__ import annotations
 
@@ -18,9 +18,7 @@ from tests.kits.ip.conftest import V4, V6, Inside, Shown, in_namespace, kit
 
 
 @pytest.mark.parametrize("address", [V4, V6])
-def test_an_announcement_reaches_the_other_end_of_the_cable(
-    inside: Inside, address: IPv4Interface | IPv6Interface
-) -> None:
+def test_announcement_reaches_veth_peer(inside: Inside, address: IPv4Interface | IPv6Interface) -> None:
     mac = json.loads(inside.sh("ip -json link show dev v0"))[0]["address"]
     heard = in_namespace(inside.pid, lambda: _announce_and_hear(mac, address))
     raw = bytes.fromhex(mac.replace(":", ""))
@@ -30,10 +28,8 @@ def test_an_announcement_reaches_the_other_end_of_the_cable(
         assert heard == neighbour_advertisement(raw, address.ip)
 
 
-def test_nobody_waits_until_the_kernel_has_let_go_of_the_socket(
-    inside: Inside, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It takes up to 80 ms, in which the event loop would stand still."""
+def test_announce_closes_socket_in_other_thread(inside: Inside, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Closing a packet socket takes up to 80 ms, which would block the event loop."""
     closed_by = queue.Queue[threading.Thread]()
 
     class Slow(socket.socket):
@@ -59,7 +55,7 @@ def _announce_and_hear(mac: str, address: IPv4Interface | IPv6Interface) -> byte
                 return frame
 
 
-def test_an_advertisement_has_the_checksum_of_rfc_1071() -> None:
+def test_neighbour_advertisement_has_valid_checksum() -> None:
     frame = neighbour_advertisement(bytes.fromhex("020000000001"), IPv6Address("fd00:1::10"))
     packet = frame[14:]
     source_and_target, icmp = packet[8:40], packet[40:]
@@ -68,7 +64,7 @@ def test_an_advertisement_has_the_checksum_of_rfc_1071() -> None:
     assert _internet_checksum(pseudo + icmp) == 0
 
 
-def test_an_announcement_that_cannot_be_sent_is_an_error() -> None:
+def test_restore_fails_when_announcement_cannot_be_sent() -> None:
     class Nameless(Shown):
         def view(self, address: Address, device: str) -> AddressView:
             return AddressView({"no-such-dev": LinkState(2, "02:00:00:00:00:01", up=True)}, [self.holder])

@@ -1,4 +1,4 @@
-"""The `ip` kit on a real veth pair in a network namespace of its own, and what only a script can show."""
+"""Tests of the `ip` kit on a real veth pair in a private network namespace, with fakes for rare states."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("address", [V4, V6, ip_interface("192.168.7.1/24")])
-def test_every_action_twice_in_a_row(inside: Inside, address: IPv4Interface | IPv6Interface) -> None:
+def test_every_action_is_idempotent(inside: Inside, address: IPv4Interface | IPv6Interface) -> None:
     vip = kit(address)
     for action, there in (("restore", True), ("recover", True), ("remove", False)):
         for _ in range(2):
             inside.do(getattr(vip, action))
             assert inside.addresses() == ([str(address)] if there else [])
             check = inside.do(vip.quick_check)
-            assert check.health is (Health.OK if there else Health.FAILED)  # an IPv6 address at once, too
+            assert check.health is (Health.OK if there else Health.FAILED)  # IPv6 is also usable immediately.
     inside.do(vip.restore)
     for _ in range(2):
         inside.do(vip.force_remove)
@@ -43,11 +43,11 @@ def test_every_action_twice_in_a_row(inside: Inside, address: IPv4Interface | IP
 @pytest.mark.parametrize("fault", [OSError(errno.EBUSY, "busy"), TimeoutError(errno.ETIMEDOUT, "late")])
 @pytest.mark.parametrize("after", [False, True])
 @pytest.mark.parametrize("action", ["restore", "remove"])
-def test_any_call_may_fail_and_the_next_try_finishes(
+def test_retry_completes_action_after_any_netlink_call_fails(
     inside: Inside, action: str, after: bool, fault: BaseException
 ) -> None:
     opposite = {"restore": "remove", "remove": "restore"}[action]
-    for at in range(2):  # look, change
+    for at in range(2):  # Call 0 reads the addresses, and call 1 changes them.
         inside.do(getattr(kit(), opposite))
         faulty = Broken(at, fault, after=after)
         with contextlib.suppress(KitError):
@@ -57,7 +57,7 @@ def test_any_call_may_fail_and_the_next_try_finishes(
         assert inside.addresses() == ([str(V4)] if action == "restore" else [])
 
 
-def test_another_prefix_length_is_somebody_elses(inside: Inside) -> None:
+def test_other_prefix_length_fails_restore_and_check(inside: Inside) -> None:
     inside.sh("ip address add 10.1.0.10/24 dev v0")
     vip = kit()
     with pytest.raises(KitError, match=r"restore: 10.1.0.10 exists as /24 on v0, not /32 on v0"):
@@ -67,7 +67,7 @@ def test_another_prefix_length_is_somebody_elses(inside: Inside) -> None:
     assert inside.addresses() == []
 
 
-def test_other_addresses_of_the_same_network_stay(inside: Inside) -> None:
+def test_remove_keeps_secondary_addresses_of_same_subnet(inside: Inside) -> None:
     inside.sh("echo 0 >/proc/sys/net/ipv4/conf/all/promote_secondaries")
     inside.sh("echo 0 >/proc/sys/net/ipv4/conf/v0/promote_secondaries")
     first, second = (kit(ip_interface(f"192.168.7.{host}/24")) for host in (1, 2))
@@ -76,7 +76,7 @@ def test_other_addresses_of_the_same_network_stay(inside: Inside) -> None:
     assert inside.addresses() == ["192.168.7.2/24"]
 
 
-def test_remove_does_not_call_an_address_on_another_device_inactive(inside: Inside) -> None:
+def test_remove_fails_while_address_exists_on_other_device(inside: Inside) -> None:
     inside.sh("ip address add 10.1.0.10/32 dev v1; ip address add 10.1.0.10/32 dev v0")
     vip = kit()
     assert "on v1" in inside.do(vip.quick_check).why
@@ -89,7 +89,7 @@ def test_remove_does_not_call_an_address_on_another_device_inactive(inside: Insi
     assert inside.addresses("v1") == []
 
 
-def test_remove_needs_neither_link_nor_device(inside: Inside) -> None:
+def test_remove_succeeds_when_link_is_down_or_device_is_missing(inside: Inside) -> None:
     vip = kit()
     inside.do(vip.restore)
     inside.sh("ip link set v1 down")
@@ -102,7 +102,7 @@ def test_remove_needs_neither_link_nor_device(inside: Inside) -> None:
     assert inside.do(vip.quick_check).why == "no such device v0"
 
 
-def test_restore_says_what_is_wrong_with_the_device(inside: Inside) -> None:
+def test_restore_reports_missing_or_down_device(inside: Inside) -> None:
     with pytest.raises(KitError, match="res: restore: no such device eth9; there are lo, v0, v1"):
         inside.do(kit(device="eth9").restore)
     inside.sh("ip link set v0 down")
@@ -110,21 +110,21 @@ def test_restore_says_what_is_wrong_with_the_device(inside: Inside) -> None:
         inside.do(kit().restore)
 
 
-def test_loopback_will_do(inside: Inside) -> None:
+def test_address_can_be_added_to_loopback(inside: Inside) -> None:
     vip = kit(device="lo")
     inside.do(vip.restore)
     assert inside.do(vip.quick_check).health is Health.OK
     assert str(V4) in inside.addresses("lo")
 
 
-def test_validate_finds_what_would_fail(inside: Inside) -> None:
+def test_validate_reports_problems_with_working_remedies(inside: Inside) -> None:
     assert inside.do(kit().validate) == []
     (finding,) = inside.do(kit(device="eth9").validate)
     assert finding.problem == "no such device eth9; there are lo, v0, v1"
     inside.sh("ip address add 10.1.0.10/24 dev v1; ip link set v0 down")
     remedies = [finding.remedy for finding in inside.do(kit().validate)]
     assert remedies == ["ip address del 10.1.0.10/24 dev v1", "ip link set v0 up"]
-    for remedy in remedies:  # they do what they say
+    for remedy in remedies:  # The suggested commands must fix the problems.
         inside.sh(remedy)
     inside.until_link("UP")
     assert inside.do(kit().validate) == []
@@ -134,20 +134,20 @@ def test_validate_finds_what_would_fail(inside: Inside) -> None:
     ("usable", "duplicate", "health"),
     [(False, False, Health.UNKNOWN), (False, True, Health.FAILED), (True, False, Health.OK)],
 )
-def test_an_ipv6_address_is_in_service_when_it_is_usable(
+def test_ipv6_health_follows_duplicate_address_detection(
     usable: bool, duplicate: bool, health: Health
 ) -> None:
     links = Shown(AddressPlace("v0", 128, usable, duplicate))
     assert asyncio.run(kit(V6, links=links).quick_check()).health is health
 
 
-def test_a_duplicate_is_added_again_without_detection() -> None:
+def test_restore_readds_address_marked_as_duplicate() -> None:
     links = Shown(AddressPlace("v0", 128, usable=False, duplicate=True))
     asyncio.run(kit(V6, links=links).restore())
     assert links.changes == [f"delete {V6} v0", f"add {V6} v0"]
 
 
-def test_what_the_kernel_does_not_tell_is_unknown_and_changes_nothing() -> None:
+def test_failed_address_query_is_unknown_and_changes_nothing() -> None:
     for action in ("remove", "restore"):
         silent = Broken(0, OSError(errno.EBUSY, "busy"), after=False)
         assert asyncio.run(kit(links=silent).quick_check()).health is Health.UNKNOWN
@@ -157,8 +157,8 @@ def test_what_the_kernel_does_not_tell_is_unknown_and_changes_nothing() -> None:
         assert silent.count == 1
 
 
-def test_an_address_that_is_taken_away_in_service_is_back_at_once(inside: Inside) -> None:
-    """As systemd-networkd does whenever it configures a link; people learn who it was."""
+def test_attend_readds_deleted_address_and_names_process(inside: Inside) -> None:
+    """systemd-networkd deletes foreign addresses when it configures a link. The notice names the process."""
     told: list[str] = []
     vip = kit(told=told)
 
@@ -183,7 +183,7 @@ def test_an_address_that_is_taken_away_in_service_is_back_at_once(inside: Inside
     inside.do(attend)
 
 
-def test_an_address_that_is_being_put_back_when_it_is_removed_does_not_stay(inside: Inside) -> None:
+def test_remove_during_readd_leaves_no_address(inside: Inside) -> None:
     begun, go_on = threading.Event(), threading.Event()
 
     class Slow(Links):
@@ -206,7 +206,7 @@ def test_an_address_that_is_being_put_back_when_it_is_removed_does_not_stay(insi
     assert inside.addresses() == []
 
 
-def test_a_list_that_changes_while_it_is_told_is_asked_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_netlink_dump_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     ends = [struct.pack("=IHHIIi", 20, 3, flags, 1, 0, 0) for flags in (0x12, 0x12, 2)]  # 0x10: interrupted
 
     with contextlib.ExitStack() as kernels:
@@ -231,8 +231,8 @@ for _ in sys.stdin:
 """
 
 
-def test_who_takes_it_again_and_again_means_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is for the next check then, and no race between two programs."""
+def test_attend_gives_up_when_address_is_deleted_repeatedly(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kit does not fight another program indefinitely, and leaves the failure to the next quick check."""
 
     class Taken(Shown):
         def view(self, address: Address, device: str) -> AddressView:
@@ -263,7 +263,7 @@ def test_who_takes_it_again_and_again_means_it(monkeypatch: pytest.MonkeyPatch) 
         ("10.1.0.255/24", "is the first or the last of 10.1.0.0/24"),
     ],
 )
-def test_an_address_nobody_can_use_is_refused(address: str, why: str) -> None:
+def test_unusable_virtual_address_is_rejected(address: str, why: str) -> None:
     with pytest.raises(BadParameter, match=why) as caught:
         IpParameters(address=ip_interface(address), device="eth0")
     assert caught.value.key == "address"

@@ -18,13 +18,15 @@ MakeKit = Callable[..., LbHealthKit]
 
 @pytest.fixture
 def port() -> int:
-    """One that nobody listens on."""
+    """Return a free TCP port."""
     return free_port()
 
 
 @pytest.fixture
 def make_kit(tmp_path: Path, port: int, real_run: Runner) -> Iterator[MakeKit]:
-    """Kits of one resource, as agents that follow each other have them; no responder outlives the test."""
+    """Yield a factory for kits of one resource, as successive agents create them. Stop the responder
+    afterwards.
+    """
     tools = Tools(
         tag="lb",
         node="db-01",

@@ -1,4 +1,6 @@
-"""A port that answers where the hierarchy is in service, and nowhere else."""
+"""Tests of the `lb-health` kit, whose port responds to health checks only while the hierarchy is in
+service.
+"""
 
 from __future__ import annotations
 
@@ -57,9 +59,7 @@ def there(kit: LbHealthKit) -> list[processes.Responder]:
 
 
 @on_loop
-async def test_it_answers_from_restore_to_remove_and_each_again_is_success(
-    make_kit: MakeKit, port: int
-) -> None:
+async def test_port_responds_between_idempotent_restore_and_remove(make_kit: MakeKit, port: int) -> None:
     kit = make_kit()
     assert (await kit.quick_check()).health is Health.FAILED
     for _ in range(2):
@@ -75,7 +75,7 @@ async def test_it_answers_from_restore_to_remove_and_each_again_is_success(
 
 
 @on_loop
-async def test_without_a_path_connecting_is_the_answer(make_kit: MakeKit, port: int) -> None:
+async def test_responder_without_path_accepts_and_closes_connection(make_kit: MakeKit, port: int) -> None:
     kit = make_kit(path=None)
     await kit.restore()
     assert exchange(port, b"") == b""
@@ -83,7 +83,7 @@ async def test_without_a_path_connecting_is_the_answer(make_kit: MakeKit, port: 
 
 
 @on_loop
-async def test_an_ipv6_address_can_be_listened_on(make_kit: MakeKit, port: int) -> None:
+async def test_responder_listens_on_ipv6_address(make_kit: MakeKit, port: int) -> None:
     kit = make_kit(address=ip_address("::1"))
     await kit.restore()
     assert (await kit.quick_check()).health is Health.OK
@@ -91,7 +91,7 @@ async def test_an_ipv6_address_can_be_listened_on(make_kit: MakeKit, port: int) 
 
 
 @on_loop
-async def test_the_responder_outlives_a_killed_agent_and_the_next_adopts_it(
+async def test_responder_survives_killed_agent_and_is_adopted(
     make_kit: MakeKit, port: int, tmp_path: Path
 ) -> None:
     command = (sys.executable, "-c", AGENT, str(tmp_path), str(port))
@@ -112,9 +112,7 @@ async def test_the_responder_outlives_a_killed_agent_and_the_next_adopts_it(
 
 
 @on_loop
-async def test_a_changed_path_is_answered_without_being_taken_out_of_service(
-    make_kit: MakeKit, port: int
-) -> None:
+async def test_path_change_applies_while_in_service(make_kit: MakeKit, port: int) -> None:
     await make_kit().restore()
     changed = make_kit(path="/ready")
     assert await changed.validate() == []
@@ -122,7 +120,7 @@ async def test_a_changed_path_is_answered_without_being_taken_out_of_service(
     await changed.attend()
     assert get(port, "/ready").startswith(b"HTTP/1.1 200 ")
     assert get(port).startswith(b"HTTP/1.1 404 ")
-    await make_kit().remove()  # whatever its parameters were
+    await make_kit().remove()  # Remove stops the responder regardless of its parameters.
     assert refused(port)
 
 
@@ -143,10 +141,8 @@ async def test_a_killed_responder_fails_the_check_and_is_recovered(make_kit: Mak
 
 
 @on_loop
-async def test_a_responder_that_hangs_lets_the_check_hang_and_is_removed_all_the_same(
-    make_kit: MakeKit, port: int
-) -> None:
-    """The agent's own limit makes a failure of it, the second time."""
+async def test_hung_responder_blocks_check_and_is_replaced_by_recover(make_kit: MakeKit, port: int) -> None:
+    """The kit has no timeout of its own. The agent treats the second check that times out as a failure."""
     kit = make_kit()
     await kit.restore()
     (responder,) = there(kit)
@@ -159,7 +155,7 @@ async def test_a_responder_that_hangs_lets_the_check_hang_and_is_removed_all_the
 
 
 @on_loop
-async def test_a_port_that_another_has_is_found_and_fails_restore(make_kit: MakeKit, port: int) -> None:
+async def test_port_in_use_fails_validate_and_restore(make_kit: MakeKit, port: int) -> None:
     kit = make_kit()
     assert await kit.validate() == []
     with socket.create_server(("127.0.0.1", port)):
@@ -168,13 +164,13 @@ async def test_a_port_that_another_has_is_found_and_fails_restore(make_kit: Make
         assert f"ss -ltnp sport = :{port}" in finding.remedy
         with pytest.raises(KitError, match=f"lb: restore: 0.0.0.0 port {port}: Address already in use"):
             await kit.restore()
-        assert (await kit.quick_check()).health is Health.FAILED  # though something listens
+        assert (await kit.quick_check()).health is Health.FAILED  # Another listener does not count.
     await kit.restore()
     assert await kit.validate() == []
 
 
 @on_loop
-async def test_a_port_that_this_resource_has_is_no_finding_of_a_command_either(
+async def test_validate_from_cli_accepts_port_held_by_own_responder(
     make_kit: MakeKit, tmp_path: Path
 ) -> None:
     kit = make_kit()
@@ -186,13 +182,13 @@ async def test_a_port_that_this_resource_has_is_no_finding_of_a_command_either(
 
 
 @on_loop
-async def test_an_address_that_is_not_here_is_found(make_kit: MakeKit) -> None:
+async def test_validate_reports_non_local_address(make_kit: MakeKit) -> None:
     (finding,) = await make_kit(address=ip_address("192.0.2.7")).validate()
     assert "Cannot assign requested address" in finding.problem
 
 
 @on_loop
-async def test_a_restore_cut_short_leaves_what_the_next_remove_ends(make_kit: MakeKit, port: int) -> None:
+async def test_remove_cleans_up_after_cancelled_restore(make_kit: MakeKit, port: int) -> None:
     kit = make_kit()
     for after_s in (0.0, 0.02, 0.1, 0.3):
         with pytest.raises(TimeoutError):
@@ -208,10 +204,10 @@ async def _and_wait(kit: LbHealthKit) -> None:
 
 
 @on_loop
-async def test_nothing_waits_for_the_loops_threads(make_kit: MakeKit, port: int) -> None:
-    """While DNS doesn't answer all of them may wait for it."""
+async def test_actions_work_while_default_executor_is_saturated(make_kit: MakeKit, port: int) -> None:
+    """During a DNS outage, every thread of the default executor may be blocked in a lookup."""
     kit, answered, loop = make_kit(), threading.Event(), asyncio.get_running_loop()
-    waiting = [loop.run_in_executor(None, answered.wait) for _ in range(40)]  # more than there are
+    waiting = [loop.run_in_executor(None, answered.wait) for _ in range(40)]  # More jobs than threads.
     try:
         await kit.restore()
         assert (await kit.quick_check()).health is Health.OK
@@ -222,10 +218,10 @@ async def test_nothing_waits_for_the_loops_threads(make_kit: MakeKit, port: int)
     assert refused(port)
 
 
-def test_no_command_line_is_read_of_what_has_not_a_responders_name(
+def test_lookup_skips_command_line_of_differently_named_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One that hangs on a disk would let the reader hang."""
+    """Reading the command line of a process that is blocked on disk I/O would block the reader too."""
     monkeypatch.setattr("recovery_kits.linux.processes._PROC", tmp_path)
     for pid, name in (("7", "lb-health"), ("8", "postgres")):
         (tmp_path / pid).mkdir()
@@ -237,7 +233,7 @@ def test_no_command_line_is_read_of_what_has_not_a_responders_name(
 
 
 @on_loop
-async def test_two_resources_have_responders_of_their_own(
+async def test_stopping_other_resource_leaves_responder_running(
     make_kit: MakeKit, port: int, tmp_path: Path
 ) -> None:
     kit = make_kit()
@@ -246,6 +242,6 @@ async def test_two_resources_have_responders_of_their_own(
     assert (await kit.quick_check()).health is Health.OK
 
 
-def test_it_needs_no_permission_of_aws() -> None:
+def test_kit_needs_no_aws_permissions() -> None:
     assert LbHealthKit.permissions(LbHealthParameters(port=1)) == ()
     assert not LbHealthKit.aws_services

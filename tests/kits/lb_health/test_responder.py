@@ -1,4 +1,4 @@
-"""What the responder bears from strangers."""
+"""Tests of the `lb-health` responder with valid, malformed and slow clients."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ REQUEST = b"GET /health HTTP/1.1\r\nHost: lb\r\n\r\n"
 
 @asynccontextmanager
 async def serving() -> AsyncIterator[tuple[int, responder.ProbeServer]]:
-    """A door on this loop, and its port."""
-    door = responder.ProbeServer("/health")
+    """Run a probe server on the current event loop, and yield its port and the server."""
+    probe_server = responder.ProbeServer("/health")
     listener = responder.listen(ResponderDuty("127.0.0.1", 0, "/health"))
-    server = await asyncio.start_server(door.serve, sock=listener, limit=LONGEST_REQUEST)
+    server = await asyncio.start_server(probe_server.serve, sock=listener, limit=LONGEST_REQUEST)
     async with server:
-        yield listener.getsockname()[1], door
-        await until(lambda: not door._open)
+        yield listener.getsockname()[1], probe_server
+        await until(lambda: not probe_server._open)
 
 
 async def exchange(port: int, request: bytes) -> bytes:
-    """What it answers until it closes; b"" also where it resets the connection."""
+    """Send a request and return the response up to the close, or b"" if the connection is reset."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
         writer.write(request)
@@ -44,13 +44,13 @@ async def exchange(port: int, request: bytes) -> bytes:
         (b"GET /health HTTP/1.1", b"200 OK"),
         (b"GET /health HTTP/1.0", b"200 OK"),
         (b"HEAD /health HTTP/1.1", b"200 OK"),
-        (b"OPTIONS /health HTTP/1.0", b"200 OK"),  # what HAProxy sends unless told otherwise
+        (b"OPTIONS /health HTTP/1.0", b"200 OK"),  # HAProxy's default health check.
         (b"GET / HTTP/1.1", b"404 Not Found"),
         (b"GET /health/ HTTP/1.1", b"404 Not Found"),
         (b"GET /health?x=1 HTTP/1.1", b"404 Not Found"),
     ],
 )
-def test_only_the_path_is_answered_with_200(line: bytes, status: bytes) -> None:
+def test_only_configured_path_returns_200(line: bytes, status: bytes) -> None:
     answer = reply(line + b"\r\nHost: lb\r\n\r\n", "/health")
     assert answer.startswith(b"HTTP/1.1 " + status + b"\r\n")
     _, _, body = answer.partition(b"\r\n\r\n")
@@ -63,12 +63,12 @@ def test_only_the_path_is_answered_with_200(line: bytes, status: bytes) -> None:
         b"PROXY TCP4 10.0.3.9 10.0.3.4 51234 8081\r\n",
         b"PROXY UNKNOWN\r\n",
         b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c" + bytes((10, 0, 3, 9, 10, 0, 3, 4, 200, 34, 31, 145)),
-        b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0",  # LOCAL: the balancer speaks for itself
+        b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0",  # LOCAL: the load balancer's own connection.
     ],
     ids=["v1", "v1 unknown", "v2", "v2 local"],
 )
 @on_loop
-async def test_a_check_may_begin_with_a_proxy_header(header: bytes) -> None:
+async def test_responder_accepts_proxy_protocol_header(header: bytes) -> None:
     async with serving() as (port, _):
         assert b" 200 " in await exchange(port, header + REQUEST)
 
@@ -77,7 +77,7 @@ async def test_a_check_may_begin_with_a_proxy_header(header: bytes) -> None:
     "garbage",
     [
         b"\r\n\r\n" * 3,
-        b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\r\n\r\n",  # a TLS client's first words
+        b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\r\n\r\n",  # The start of a TLS ClientHello.
         b"POST /health HTTP/1.1\r\n\r\n",
         b"GET /health\r\n\r\n",
         b"GET /health HTTP/2.0\r\n\r\n",
@@ -89,21 +89,21 @@ async def test_a_check_may_begin_with_a_proxy_header(header: bytes) -> None:
     ids=lambda garbage: repr(garbage[:16]),
 )
 @on_loop
-async def test_garbage_is_closed_without_a_word_and_the_next_is_answered(garbage: bytes) -> None:
+async def test_responder_closes_malformed_request_and_serves_next(garbage: bytes) -> None:
     async with serving() as (port, _):
         assert await exchange(port, garbage) == b""
         assert b" 200 " in await exchange(port, REQUEST)
 
 
 @on_loop
-async def test_who_says_nothing_is_closed_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_responder_closes_incomplete_request_after_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(responder, "PATIENCE_S", 0.05)
     async with serving() as (port, _):
         assert await exchange(port, b"GET /health HT") == b""
 
 
 @on_loop
-async def test_who_holds_connections_keeps_no_load_balancer_out() -> None:
+async def test_idle_connections_do_not_block_health_checks() -> None:
     async with serving() as (port, door):
         held = [await asyncio.open_connection("127.0.0.1", port) for _ in range(3 * MOST)]
         await until(lambda: len(door._open) == MOST)
@@ -114,7 +114,7 @@ async def test_who_holds_connections_keeps_no_load_balancer_out() -> None:
 
 
 @on_loop
-async def test_a_request_in_pieces_is_answered() -> None:
+async def test_responder_handles_fragmented_request() -> None:
     async with serving() as (port, _):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         for octet in REQUEST:

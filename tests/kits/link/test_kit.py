@@ -1,4 +1,4 @@
-"""The kit that counts what a node reaches."""
+"""Tests of the `link` kit, which reports the targets that a node can reach."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ HERE = "127.0.0.1"
 
 @pytest.fixture
 def listeners() -> Iterator[list[socket.socket]]:
-    """Two ports that can be connected to."""
+    """Yield two listening sockets."""
     opened = [socket.create_server((HERE, free_port())) for _ in range(2)]
     yield opened
     for each in opened:
@@ -47,7 +47,7 @@ def made(folder: Path, *ports: HostPort) -> LinkKit:
 
 
 class TestLink(KitContract):
-    """The contract."""
+    """The kit contract suite, applied to the `link` kit."""
 
     kit = LinkKit
 
@@ -57,7 +57,7 @@ class TestLink(KitContract):
 
 
 @on_loop
-async def test_each_port_that_cant_be_connected_to_is_told(
+async def test_each_unreachable_target_is_reported(
     kit: LinkKit, listeners: list[socket.socket], ports: tuple[HostPort, ...]
 ) -> None:
     first, second = map(str, ports)
@@ -69,7 +69,7 @@ async def test_each_port_that_cant_be_connected_to_is_told(
 
 
 @on_loop
-async def test_what_doesnt_answer_is_an_alarm_and_no_failure(
+async def test_check_is_unknown_when_targets_are_unreachable(
     kit: LinkKit, listeners: list[socket.socket]
 ) -> None:
     await kit.restore()
@@ -81,7 +81,7 @@ async def test_what_doesnt_answer_is_an_alarm_and_no_failure(
 
 
 @on_loop
-async def test_a_port_that_says_nothing_costs_a_second(tmp_path: Path) -> None:
+async def test_silent_target_is_unreachable_after_connect_timeout(tmp_path: Path) -> None:
     with socket.create_server((HERE, 0), backlog=0) as full:
         port = full.getsockname()[1]
         waiting = [socket.socket() for _ in range(3)]
@@ -95,7 +95,7 @@ async def test_a_port_that_says_nothing_costs_a_second(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_a_name_service_that_is_away_changes_nothing_that_is_known(
+async def test_dns_outage_uses_cached_address_or_raises_unanswered(
     tmp_path: Path, ports: tuple[HostPort, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name = HostPort("db.example.com", ports[0].port)
@@ -114,7 +114,7 @@ async def test_a_name_service_that_is_away_changes_nothing_that_is_known(
 
 
 @on_loop
-async def test_what_this_machine_lacks_is_no_answer_of_the_others(
+async def test_local_descriptor_exhaustion_raises_unanswered(
     kit: LinkKit, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def connect(*_where: object) -> None:
@@ -125,7 +125,7 @@ async def test_what_this_machine_lacks_is_no_answer_of_the_others(
         await kit.reach()
 
 
-def test_a_port_counts_once() -> None:
+def test_duplicate_target_is_rejected() -> None:
     twice = HostPort("10.0.3.21", 8080)
     with pytest.raises(BadParameter, match="twice"):
         LinkParameters(reach=(twice, twice))

@@ -1,4 +1,4 @@
-"""Disks whose names the kernel may give to others, and what the kernel says of them, in a folder here."""
+"""Tests of detecting disks whose kernel names change between boots, using a fake sysfs."""
 
 from __future__ import annotations
 
@@ -17,38 +17,38 @@ DATA, OTHER = "nvme.1d0f-766f6c3031", "nvme.1d0f-766f6c3032"
 
 
 def boot(sys: Path, **disks: str) -> None:
-    """The kernel has found these: name -> what it says of the disk; each has one partition."""
+    """Populate the fake sysfs as after a boot. `disks` maps kernel names to WWIDs; each disk has one
+    partition.
+    """
     (sys / "class/block").mkdir(parents=True, exist_ok=True)
     for old in (sys / "class/block").iterdir():
         old.unlink()
-    for name, lasting in disks.items():
+    for name, wwid in disks.items():
         part = sys / f"devices/{name}/{name}p1"
         part.mkdir(parents=True, exist_ok=True)
-        (part.parent / "wwid").write_text(f"{lasting}\n")
+        (part.parent / "wwid").write_text(f"{wwid}\n")
         (part / "partition").write_text("1\n")
-        for each in (part.parent, part):
-            (sys / "class/block" / each.name).symlink_to(each)
+        for device in (part.parent, part):
+            (sys / "class/block" / device.name).symlink_to(device)
 
 
 @pytest.mark.parametrize("device", ["/dev/nvme1n1", "/dev/nvme1n1p1"])
 @on_loop
-async def test_a_disk_is_refused_only_where_the_right_one_is_here_under_another_name(
-    tmp_path: Path, device: str
-) -> None:
+async def test_disk_is_rejected_only_if_recorded_disk_has_other_name(tmp_path: Path, device: str) -> None:
     def agent() -> Remembered:
         return Remembered(tmp_path / "disks/fs", [].append, tmp_path)
 
     boot(tmp_path, nvme1n1=DATA, nvme2n1=OTHER)
-    assert await agent().why_not(device) == ""  # nothing is known yet
+    assert await agent().why_not(device) == ""  # No identity has been recorded yet.
     await agent().keep(device)
     assert await agent().why_not(device) == ""
     boot(tmp_path, nvme1n1=OTHER, nvme2n1=DATA)
     assert f"is /dev/nvme2n1{device[12:]} now" in await agent().why_not(device)
-    boot(tmp_path, nvme1n1=OTHER)  # it was replaced on purpose
+    boot(tmp_path, nvme1n1=OTHER)  # The disk was replaced deliberately.
     assert await agent().why_not(device) == ""
 
 
-def test_a_partition_is_known_by_its_disk_and_number(tmp_path: Path) -> None:
+def test_partition_identity_is_disk_wwid_and_number(tmp_path: Path) -> None:
     boot(tmp_path, nvme1n1=DATA)
     assert identity("nvme1n1p1", tmp_path) == f"{DATA} 1"
     assert identity("nvme9n1", tmp_path) == ""
@@ -67,11 +67,11 @@ def test_a_partition_is_known_by_its_disk_and_number(tmp_path: Path) -> None:
         ("/dev/mapper/data", False),
     ],
 )
-def test_which_names_may_change(device: str, unsteady: bool) -> None:
+def test_only_kernel_assigned_device_names_are_unstable(device: str, unsteady: bool) -> None:
     assert is_unsteady(device) is unsteady
 
 
-def test_each_kit_advises_a_name_that_it_takes() -> None:
+def test_each_kit_recommends_stable_name_that_it_supports() -> None:
     disk, there = "/dev/nvme1n1", Path("/mnt")
     (mirrored,) = MirrorKit.notes(MirrorParameters(disk=Path(disk)))
     (mounted,) = FilesystemKit.notes(FilesystemParameters(device=disk, mount_point=there))

@@ -1,4 +1,4 @@
-"""What a kit can't look for, because this machine lacks descriptors, isn't missing."""
+"""Tests that a kit does not report a device as missing when the host has run out of file descriptors."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from recovery_kits.mirror.md import sysfs
     ],
     ids=["mirror", "eni"],
 )
-def test_what_cannot_be_looked_for_is_not_missing(
+def test_device_lookup_raises_on_descriptor_exhaustion(
     find: Callable[[Path], object], call: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def none_left(*_arguments: object, **_options: object) -> None:
@@ -31,6 +31,6 @@ def test_what_cannot_be_looked_for_is_not_missing(
     (tmp_path / "sys/class/net/md0/device").mkdir(parents=True)
     monkeypatch.setattr(Path, call, none_left)
     if call == "iterdir":
-        monkeypatch.setattr(Path, "glob", lambda *_: iter(()))  # as Python 3.12 has it then
+        monkeypatch.setattr(Path, "glob", lambda *_: iter(()))  # In Python 3.12, glob hides the error.
     with pytest.raises(OSError, match="Too many open files"):
         find(tmp_path)

@@ -1,4 +1,4 @@
-"""Whose processes count as a kit's own."""
+"""Tests that a kit's process lookup matches only the processes of the expected users."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import pytest
 from recovery_kits.linux import processes
 
 
-def test_a_process_that_an_ordinary_user_names_like_a_kits_own_is_none(
+def test_lookup_ignores_same_named_process_of_other_user(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else he could pass it off as the server, and hold `remove` up by starting more of them."""
+    """Otherwise any user could impersonate the server, and delay `remove` by starting more such processes."""
     monkeypatch.setattr(processes, "_PROC", tmp_path)
     me, servers, another = os.getuid(), os.getuid() + 1, os.getuid() + 2
     for user in (me, servers, another):
@@ -22,7 +22,7 @@ def test_a_process_that_an_ordinary_user_names_like_a_kits_own_is_none(
         (folder / "comm").write_text("haproxy\n")
         (folder / "cmdline").write_bytes(b"haproxy\0")
         (folder / "stat").write_text("1 (haproxy) " + "0 " * 30)
-        # Its program has root's rights, as `su` has: that makes it nobody else's.
+        # The effective UID is root, as for `su`. Only the real UID determines the owner.
         (folder / "status").write_text(f"Name:\thaproxy\\nUid:\t0\nUid:\t{user}\t0\t0\t0\n")
     found = processes.running("haproxy", lambda _each: True, [servers])
     assert sorted(each.pid - 100 for each in found) == [me, servers]

@@ -1,4 +1,4 @@
-"""Who listens on this machine, as the kernel tells it."""
+"""Tests of querying the kernel for listening sockets."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from tests.support.ports import free_port
 
 
 def refuse(*_request: object) -> None:
-    """As a kernel without `inet_diag`."""
+    """Fail as a kernel without `inet_diag` does."""
     raise FileNotFoundError
 
 
 @pytest.mark.parametrize("has_diag", [True, False])
-def test_ports_that_are_listened_on_are_told_from_others(
+def test_listening_returns_only_addresses_with_listener(
     has_diag: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not has_diag:

@@ -1,6 +1,6 @@
-"""The `lvm` kit against scripted commands and a folder in place of the kernel's.
+"""Tests of the `lvm` kit with fake LVM commands and a fake sysfs.
 
-What the commands print was recorded from LVM 2.03.16. tests/lab/test_lvm.py has them do it.
+The commands' output was recorded from LVM 2.03.16. tests/lab/test_lvm.py runs the real commands.
 """
 
 from __future__ import annotations
@@ -25,28 +25,30 @@ GROUP = LvmParameters(group="my-data")
 
 
 class Lvm:
-    """One group with the volumes db and logs, and a snapshot that isn't activated."""
+    """Fake LVM commands for one volume group with the volumes db and logs, and a snapshot that skips
+    activation.
+    """
 
     def __init__(self, block: Path) -> None:
         self.block = block
         self.found, self.busy, self.by_itself = True, False, ""
-        self.has("other--my--data-db", "my-data--2-db", "my")  # volumes of others, named alike
+        self.has("other--my--data-db", "my-data--2-db", "my")  # Unrelated devices with similar names.
 
     def has(self, *names: str) -> None:
-        """What the kernel has besides."""
+        """Add device-mapper devices with these names to the fake sysfs."""
         for name in names:
             file = self.block / f"dm-{name}/dm/name"
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(f"{name}\n")
 
     def active(self, volume: str) -> bool:
-        """Has the kernel this volume of ours?"""
+        """Return whether the group's logical volume exists in the fake sysfs."""
         return (self.block / f"dm-my--data-{volume}/dm/name").exists()
 
     async def __call__(
         self, *argv: str, env: Mapping[str, str] | None = None, log: Callable[[str], None] | None = None
     ) -> str:
-        """The words that the kit uses."""
+        """Execute one of the LVM commands that the kit uses."""
         assert argv[1:3] == ("--devicesfile", "")
         assert argv[-1] == "my-data"
         if not self.found:
@@ -89,7 +91,7 @@ class TestLvm(KitContract):
         return lvm
 
 
-def test_a_stop_that_left_a_volume_active_is_none(lvm: Lvm) -> None:
+def test_remove_fails_when_volume_stays_active(lvm: Lvm) -> None:
     kit = LvmKit(GROUP, tools(lvm))
     asyncio.run(kit.restore())
     lvm.busy = True
@@ -97,13 +99,13 @@ def test_a_stop_that_left_a_volume_active_is_none(lvm: Lvm) -> None:
         asyncio.run(kit.remove())
 
 
-def test_one_volume_that_is_not_active_is_a_failure(lvm: Lvm) -> None:
+def test_check_fails_when_one_volume_is_inactive(lvm: Lvm) -> None:
     lvm.has("my--data-db")
     check = asyncio.run(LvmKit(GROUP, tools(lvm)).quick_check())
     assert check.why == "not active: logs"
 
 
-def test_a_group_that_lvm_does_not_find_though_it_is_active_says_nothing_of_its_disks(lvm: Lvm) -> None:
+def test_check_is_unknown_when_lvm_cannot_find_active_group(lvm: Lvm) -> None:
     kit = LvmKit(GROUP, tools(lvm))
     asyncio.run(kit.restore())
     lvm.found = False
@@ -111,10 +113,10 @@ def test_a_group_that_lvm_does_not_find_though_it_is_active_says_nothing_of_its_
 
 
 @pytest.mark.parametrize(("number", "health"), [(errno.EIO, Health.OK), (errno.EMFILE, Health.UNKNOWN)])
-def test_a_device_whose_name_cannot_be_read_is_no_failure(
+def test_unreadable_device_name_does_not_fail_check(
     lvm: Lvm, monkeypatch: pytest.MonkeyPatch, number: int, health: Health
 ) -> None:
-    """It is being removed, or the agent has no descriptor left."""
+    """EIO means that the device is being removed. EMFILE means that the agent has no file descriptor left."""
     lvm.has("my--data-db", "my--data-logs", "going")
     read = Path.read_text
 
@@ -127,7 +129,7 @@ def test_a_device_whose_name_cannot_be_read_is_no_failure(
     assert asyncio.run(LvmKit(GROUP, tools(lvm)).quick_check()).health is health
 
 
-def test_a_group_that_a_boot_would_activate_is_found(lvm: Lvm, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_validate_reports_autoactivation_and_missing_group(lvm: Lvm, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shutil.which", lambda name, path: name)
     kit = LvmKit(GROUP, tools(lvm))
     assert asyncio.run(kit.validate()) == []

@@ -10,7 +10,9 @@ from tests.kits.nfs.machine import NfsMachine
 
 @pytest.fixture
 def machine(monkeypatch: pytest.MonkeyPatch) -> NfsMachine:
-    """A machine whose protected filesystem is mounted and where no NFS server runs; the kit acts on it."""
+    """Return the fake host that the kit acts on. Its protected filesystem is mounted, and no NFS server
+    runs.
+    """
     machine = NfsMachine()
 
     async def null_call(host: str) -> None:

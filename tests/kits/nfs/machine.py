@@ -1,4 +1,4 @@
-"""A machine with an NFS server that obeys the kit's commands: exports, threads, daemons, mounts."""
+"""A fake host for the `nfs` kit, which models exports, nfsd threads, daemons and mounts."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from recovery_kits.linux.processes import Fits, Process
 
 
 def mount(point: str, type_: str) -> Mount:
-    """A mount of that type."""
+    """Build a mount table entry with the given mount point and filesystem type."""
     return Mount("8:1", "/", point, read_only=False, type=type_, source=type_)
 
 
 class NfsMachine:
-    """What the kernel and the daemons of one machine would do."""
+    """A fake `run` tool that applies the kit's commands to a model of one host's kernel and NFS daemons."""
 
     def __init__(self) -> None:
         self.mounts = [mount("/", "ext4"), mount("/mnt/DIR1", "xfs")]
@@ -24,29 +24,29 @@ class NfsMachine:
         self.processes: list[Process] = []
         self.scope = ""
         self.tracked = False
-        self.finds_tracker = True  # False: the kernel never waits long enough for nfsdcld
-        self.enabled = False  # the machine's own server, at boot
-        self.refused: dict[str, str] = {}  # programs that fail -> what they say
+        self.finds_tracker = True  # If False, the kernel always times out waiting for nfsdcld.
+        self.enabled = False  # Whether the distribution's NFS server is enabled at boot.
+        self.refused: dict[str, str] = {}  # Maps each failing program to its error output.
         self.commands: list[tuple[str, ...]] = []
         self._pid = 100
 
     async def __call__(
         self, *argv: str, env: Mapping[str, str] | None = None, log: Callable[[str], None] | None = None
     ) -> str:
-        """Do what a command does."""
+        """Record the command and apply it to the model."""
         self.commands.append(argv)
-        if (why := self.refused.get(argv[0])) is not None:
-            raise CommandFailed(argv, 1, why)
+        if (output := self.refused.get(argv[0])) is not None:
+            raise CommandFailed(argv, 1, output)
         return self._exportfs(*argv[1:]) if argv[0] == "exportfs" else self._do(argv)
 
     def _exportfs(self, *words: str) -> str:
         match words:
             case ("-s",):
-                return "".join(f"{where}({options})\n" for where, options in self.exports.items())
+                return "".join(f"{target}({options})\n" for target, options in self.exports.items())
             case ("-au",):
                 self.exports.clear()
-            case ("-i", "-o", options, what):
-                client, _, path = what.rpartition(":")
+            case ("-i", "-o", options, export):
+                client, _, path = export.rpartition(":")
                 self.exports[f"{path}  {client.replace('[', '').replace(']', '')}"] = options
             case _:
                 assert words == ("-f",)
@@ -57,7 +57,7 @@ class NfsMachine:
             case ("modprobe" | "mkdir", *_):
                 pass
             case ("mount", "-t", type_, _, point):
-                assert type_ not in {each.type for each in self.mounts}
+                assert type_ not in {mounted.type for mounted in self.mounts}
                 self.mounts.append(mount(point, type_))
             case ("nfsdcld", "-p", _, "-s", _) | (
                 "rpc.mountd",
@@ -84,16 +84,16 @@ class NfsMachine:
         return ""
 
     def runs(self, name: str) -> bool:
-        """Whether a program of that name runs."""
-        return any(each.argv[0] == name for each in self.processes)
+        """Return whether a program with this name is running."""
+        return any(process.argv[0] == name for process in self.processes)
 
     def running(self, name: str, fits: Fits) -> list[Process]:
-        """In place of `processes.running`."""
-        return [each for each in self.processes if each.argv[0] == name and fits(each)]
+        """Return the matching processes, in place of the kit's real process lookup."""
+        return [process for process in self.processes if process.argv[0] == name and fits(process)]
 
     def end(self, name: str, fits: Fits, limit_s: float) -> None:
-        """In place of `processes.end`."""
+        """Stop the matching processes, in place of the kit's real process termination."""
         assert limit_s > 0
         ended = self.running(name, fits)
         assert not (ended and name == "nfsdcld" and self.threads), "the server would lose what it must know"
-        self.processes = [each for each in self.processes if each not in ended]
+        self.processes = [process for process in self.processes if process not in ended]

@@ -1,4 +1,4 @@
-"""The NULL call, against a server that answers what the test says."""
+"""Tests of the NFS NULL procedure call against a scripted server."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from recovery_kits.nfs.call import null_call
 
 
 async def call(answer: bytes) -> bytes:
-    """What was sent; `answer` follows the call's xid."""
+    """Make a NULL call to a server that replies with the call's xid and then `answer`. Return the request
+    bytes.
+    """
     heard = b""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -27,19 +29,19 @@ async def call(answer: bytes) -> bytes:
     return heard
 
 
-def test_a_server_that_answers_is_heard() -> None:
+def test_null_call_sends_valid_request_and_accepts_reply() -> None:
     heard = asyncio.run(call(struct.pack(">5I", 1, 0, 0, 0, 0)))
     assert struct.unpack(">11I", heard)[0] == 0x8000_0028
     assert struct.unpack(">11I", heard)[2:] == (0, 2, 100_003, 4, 0, 0, 0, 0, 0)
 
 
-def test_another_answer_is_none() -> None:
+def test_null_call_rejects_error_reply() -> None:
     with pytest.raises(ValueError, match="an invalid answer"):
-        asyncio.run(call(struct.pack(">5I", 1, 0, 0, 0, 1)))  # no such program
+        asyncio.run(call(struct.pack(">5I", 1, 0, 0, 0, 1)))  # PROG_UNAVAIL
     with pytest.raises(ValueError, match="an invalid answer"):
-        asyncio.run(call(struct.pack(">4I", 1, 1, 1, 1)))  # denied
+        asyncio.run(call(struct.pack(">4I", 1, 1, 1, 1)))  # MSG_DENIED
 
 
-def test_a_server_that_hangs_up_has_not_answered() -> None:
+def test_null_call_fails_when_server_closes_connection() -> None:
     with pytest.raises(OSError, match="closed the connection"):
         asyncio.run(call(b""))

@@ -1,4 +1,4 @@
-"""The `nfs` kit against a machine that obeys its commands; the real kernel's are in tests/lab/test_nfs.py."""
+"""Tests of the `nfs` kit with a fake host. tests/lab/test_nfs.py uses a real kernel."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ def kit(run: Run, parameters: NfsParameters = PARAMETERS, node: str = "db-01") -
 
 
 def check(machine: NfsMachine) -> str:
-    """What the quick check complains about; nothing if it is OK."""
+    """Run the quick check and return its reason, which is empty if the check passes."""
     found = asyncio.run(kit(machine).quick_check())
     assert (found.health is Health.OK) == (found.why == "")
     return found.why
 
 
-def test_every_action_twice_in_a_row(machine: NfsMachine) -> None:
+def test_every_action_is_idempotent(machine: NfsMachine) -> None:
     nfs = kit(machine)
     for _ in range(2):
         asyncio.run(nfs.restore())
@@ -49,7 +49,7 @@ def test_every_action_twice_in_a_row(machine: NfsMachine) -> None:
     assert check(machine) == ""
 
 
-def test_a_client_takes_the_servers_of_all_nodes_for_one(
+def test_all_nodes_present_same_server_scope_and_exports(
     machine: NfsMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asyncio.run(kit(machine).restore())
@@ -60,7 +60,7 @@ def test_a_client_takes_the_servers_of_all_nodes_for_one(
     assert machine.scope == "res.garoon"
 
 
-def test_it_is_exported_before_it_serves_and_clients_are_known_before_that(machine: NfsMachine) -> None:
+def test_nfsd_starts_after_daemons_and_stops_before_export_flush(machine: NfsMachine) -> None:
     asyncio.run(kit(machine).restore())
     programs = [argv[0] if argv[0] != "unshare" else "rpc.nfsd" for argv in machine.commands]
     order = [programs.index(each) for each in ("modprobe", "nfsdcld", "rpc.mountd", "rpc.nfsd")]
@@ -71,14 +71,14 @@ def test_it_is_exported_before_it_serves_and_clients_are_known_before_that(machi
     assert stop < forget
 
 
-def test_what_an_earlier_server_left_in_the_list_is_not_served(machine: NfsMachine) -> None:
+def test_restore_clears_stale_exports(machine: NfsMachine) -> None:
     machine.exports["/home  *"] = "rw"
     asyncio.run(kit(machine).restore())
     assert "/home  *" not in machine.exports
 
 
 @pytest.mark.parametrize("gone", ["nfsdcld", "rpc.mountd", "exports"])
-def test_what_is_missing_is_found_and_repaired_without_a_pause(machine: NfsMachine, gone: str) -> None:
+def test_recover_restores_missing_component_without_stopping_nfsd(machine: NfsMachine, gone: str) -> None:
     asyncio.run(kit(machine).restore())
     if gone == "exports":
         machine.exports.popitem()
@@ -90,9 +90,7 @@ def test_what_is_missing_is_found_and_repaired_without_a_pause(machine: NfsMachi
     assert ("rpc.nfsd", "0") not in machine.commands
 
 
-def test_a_server_that_answers_nobody_is_started_anew(
-    machine: NfsMachine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_recover_restarts_unresponsive_server(machine: NfsMachine, monkeypatch: pytest.MonkeyPatch) -> None:
     asyncio.run(kit(machine).restore())
     stuck = True
 
@@ -106,7 +104,7 @@ def test_a_server_that_answers_nobody_is_started_anew(
     assert check(machine) == ""
 
 
-def test_a_server_of_somebody_else_is_neither_used_nor_stopped(machine: NfsMachine) -> None:
+def test_foreign_nfs_server_is_neither_used_nor_stopped(machine: NfsMachine) -> None:
     machine.mounts.append(mount("/proc/fs/nfsd", "nfsd"))
     machine.threads, machine.exports = 4, {"/home  *": "rw"}
     machine.processes = [Process(7, ("nfsdcld",)), Process(8, ("rpc.mountd",))]
@@ -116,14 +114,14 @@ def test_a_server_of_somebody_else_is_neither_used_nor_stopped(machine: NfsMachi
     assert (machine.threads, machine.exports, len(machine.processes)) == (4, {"/home  *": "rw"}, 2)
 
 
-def test_nothing_is_exported_while_its_filesystem_is_not_mounted(machine: NfsMachine) -> None:
+def test_restore_exports_nothing_when_filesystem_is_not_mounted(machine: NfsMachine) -> None:
     machine.mounts.pop()
     with pytest.raises(KitError, match="/mnt/DIR1/state is on the root filesystem"):
         asyncio.run(kit(machine).restore())
     assert (machine.threads, machine.exports, machine.processes) == (0, {}, [])
 
 
-def test_no_client_is_served_whose_locks_would_be_lost(machine: NfsMachine) -> None:
+def test_restore_fails_when_kernel_cannot_find_nfsdcld(machine: NfsMachine) -> None:
     machine.finds_tracker = False
     with pytest.raises(KitError, match="the kernel doesn't find nfsdcld"):
         asyncio.run(kit(machine).restore())
@@ -133,7 +131,7 @@ def test_no_client_is_served_whose_locks_would_be_lost(machine: NfsMachine) -> N
 
 
 @pytest.mark.parametrize("problem", [failed("exportfs"), FileNotFoundError(2, "No such file", "exportfs")])
-def test_what_cannot_be_asked_is_unknown(table: Table, problem: Exception) -> None:
+def test_failing_exportfs_makes_check_unknown_and_actions_fail(table: Table, problem: Exception) -> None:
     table.answer("exportfs", by=problem)
     nfs = kit(table)
     assert asyncio.run(nfs.quick_check()).health is Health.UNKNOWN
@@ -154,7 +152,9 @@ class TestNfs(KitContract):
         return machine
 
 
-def test_validate_says_what_to_do(machine: NfsMachine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_validate_suggests_remedy_for_each_problem(
+    machine: NfsMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("shutil.which", lambda name, path: f"/usr/sbin/{name}")
     assert asyncio.run(kit(machine).validate()) == []
     machine.refused["modprobe"] = "Module nfsd not found"

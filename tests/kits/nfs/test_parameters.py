@@ -1,4 +1,4 @@
-"""What may be exported, and what is said of what may not."""
+"""Tests of parsing and validating the parameters of the `nfs` kit."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from recovery_kits.nfs import NfsParameters
 STATE = Path("/mnt/DIR1/state")
 
 
-def test_a_line_of_exports_becomes_one_export_for_each_client() -> None:
+def test_exports_line_yields_one_export_per_client() -> None:
     (one, two, three) = NfsParameters(
         exports=("/mnt/a 10.0.1.7(rw,fsid=3) fd00::/64(ro,fsid=3)", "/mnt/b *"), state=STATE
     ).each_export()
-    assert one.argument == "10.0.1.7/32:/mnt/a"  # an address alone would be looked up in DNS
+    assert one.argument == "10.0.1.7/32:/mnt/a"  # A bare address would be looked up in DNS.
     assert one.options == "rw,fsid=3,no_subtree_check"
     assert two.argument == "[fd00::]/64:/mnt/a"
     assert three.argument == "*:/mnt/b"
 
 
-def test_a_file_handle_does_not_depend_on_what_else_is_exported() -> None:
+def test_fsid_does_not_depend_on_other_exports() -> None:
     first = NfsParameters(exports=("/mnt/a *", "/mnt/b *"), state=STATE).each_export()
     other = NfsParameters(exports=("/mnt/b 10.0.0.0/8(ro)", "/mnt/c *"), state=STATE).each_export()
     assert first[1].fsid == other[0].fsid
@@ -47,7 +47,7 @@ def test_a_file_handle_does_not_depend_on_what_else_is_exported() -> None:
         (("/mnt/a *(fsid=1) 10.0.0.0/8(fsid=2)",), "has two fsids"),
     ],
 )
-def test_a_wrong_export_is_told(exports: tuple[str, ...], message: str) -> None:
+def test_invalid_export_is_rejected_with_reason(exports: tuple[str, ...], message: str) -> None:
     with pytest.raises(BadParameter) as refused:
         NfsParameters(exports=exports, state=STATE)
     assert refused.value.key == "exports"
@@ -64,7 +64,7 @@ def test_a_wrong_export_is_told(exports: tuple[str, ...], message: str) -> None:
         ("state", {"state": Path("/")}),
     ],
 )
-def test_another_wrong_value_is_told(key: str, changes: dict[str, int]) -> None:
+def test_invalid_lease_grace_or_state_is_rejected(key: str, changes: dict[str, int]) -> None:
     with pytest.raises(BadParameter) as refused:
         NfsParameters(**{"exports": ("/mnt/a *",), "state": STATE, **changes})  # type: ignore[arg-type]
     assert refused.value.key == key

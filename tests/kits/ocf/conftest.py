@@ -1,4 +1,4 @@
-"""An OCF agent of the tests' own, and Debian's, for servers that no root runs."""
+"""Harness that runs OCF resource agents, and the servers that they start, as an unprivileged user."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ NOBODY = 65534
 
 
 class AsNobody:
-    """A `run` whose commands, and the servers that they start, aren't root's."""
+    """A `run` tool that drops root privileges for its commands and the servers that they start."""
 
     def __init__(self, run: Run) -> None:
         self._run = run
@@ -32,13 +32,15 @@ class AsNobody:
     async def __call__(
         self, *argv: str, env: Mapping[str, str] | None = None, log: Callable[[str], None] | None = None
     ) -> str:
-        """Run it as the user nobody where that may be done."""
+        """Run the command as the user `nobody` if the tests run as root, otherwise as the current user."""
         return await self._run(*(self._before if os.geteuid() == 0 else ()), *argv, env=env, log=log)
 
 
 @pytest.fixture
 def place(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A folder of the user nobody's, with the agents' own state in it."""
+    """Yield a temporary folder that the unprivileged user owns. It holds the resource agents' state
+    directory.
+    """
     folder = Path(tempfile.mkdtemp(prefix="kage-ocf-"))
     if os.geteuid() == 0:
         os.chown(folder, NOBODY, NOBODY)
@@ -51,14 +53,14 @@ def place(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 class Grouped:
-    """A resource's control group, in which nothing is root's."""
+    """A wrapper for a resource's control group that runs its commands unprivileged."""
 
     def __init__(self, inner: ResourceGroup) -> None:
         self.run, self.is_empty, self.end = AsNobody(inner.run), inner.is_empty, inner.end
 
 
 class Host:
-    """A node with agents."""
+    """A factory for `ocf` kits that run unprivileged and log to `lines`."""
 
     def __init__(self, run: Run) -> None:
         self.run, self.lines = AsNobody(run), list[str]()
@@ -72,7 +74,7 @@ class Host:
         group: Group | None = None,
         **others: object,
     ) -> OcfKit:
-        """The kit with these parameters."""
+        """Create a kit for the resource agent `agent` with the given OCF parameters."""
         tools = Tools(
             tag="res",
             node="db-01",
@@ -87,5 +89,5 @@ class Host:
 
 @pytest.fixture
 def host(real_run: Runner, place: Path) -> Host:
-    """This machine."""
+    """Return a factory for `ocf` kits that run real commands on the test host."""
     return Host(real_run)

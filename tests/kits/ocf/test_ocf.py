@@ -1,4 +1,4 @@
-"""What an agent answers, and what that means for its resource: with an agent that answers as it is told."""
+"""Tests of how the `ocf` kit calls a resource agent and interprets its exit codes, using a scripted agent."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.waiting import until
 
 __all__ = ["apps"]
 
-# It answers with what stands in ACTION.answers, one line for each call, the last one again and again.
+# Each call takes its exit code and stderr from the next line of .ACTION.answers. The last line repeats.
 AGENT = """#!/bin/sh
 here=$(dirname "$0")
 if [ "$1" = meta-data ]; then cat "$here/.metadata"; exit; fi
@@ -59,7 +59,7 @@ METADATA = """<?xml version="1.0"?>
 
 
 class Scripted:
-    """An agent called test:it."""
+    """A scripted OCF resource agent, installed as test:it."""
 
     def __init__(self, root: Path, host: Host) -> None:
         self.folder, self.host = root / "resource.d/test", host
@@ -71,28 +71,30 @@ class Scripted:
         self.describe()
 
     def describe(self, more: str = "") -> None:
-        """Have it describe itself so."""
+        """Write the resource agent's metadata, with `more` added to its list of actions."""
         (self.folder / ".metadata").write_text(METADATA.format(more=more))
 
     def answer(self, action: str, *answers: str) -> None:
-        """Have it answer each call in turn: a code, and what it prints."""
+        """Script the results of successive calls of `action`. Each is an exit code, optionally followed by
+        output.
+        """
         (self.folder / f".{action}.answers").write_text("".join(f"{each}\n" for each in answers))
         (self.folder / f".{action}.answers").chmod(0o666)
 
     def calls(self) -> list[str]:
-        """What it was asked since the last time."""
+        """Return the actions that were called since the previous call of this method."""
         path = self.folder / ".calls"
         calls = path.read_text().split() if path.exists() else []
         path.unlink(missing_ok=True)
         return calls
 
     def told(self, action: str) -> dict[str, str]:
-        """Its environment at the last call."""
+        """Return the OCF environment variables of the most recent call of `action`."""
         lines = (self.folder / f".{action}.env").read_text().splitlines()
         return dict(line.partition("=")[::2] for line in lines)
 
     def kit(self, **changes: object) -> OcfKit:
-        """The kit for it."""
+        """Create a kit for this resource agent."""
         return self.host.kit("test:it", {"port": 80, "quiet": True}, **changes)  # type: ignore[arg-type]
 
 
@@ -104,13 +106,13 @@ def agent(host: Host, place: Path, monkeypatch: pytest.MonkeyPatch) -> Scripted:
 
 
 def reason(kit: OcfKit, action: str) -> str:
-    """Why an action fails."""
+    """Run an action that must fail, and return the reason in its `KitError`."""
     with pytest.raises(KitError) as caught:
         asyncio.run(getattr(kit, action)())
     return caught.value.reason
 
 
-def test_an_agent_is_told_what_pacemaker_would_tell_it_of_a_single_resource(agent: Scripted) -> None:
+def test_agent_receives_pacemaker_environment_for_primitive(agent: Scripted) -> None:
     asyncio.run(agent.kit(check_level=10, limits=Limits(restore_ms=7_000, check_ms=3_000)).restore())
     assert agent.calls() == ["start", "monitor"]
     start, monitor = agent.told("start"), agent.told("monitor")
@@ -136,27 +138,27 @@ def test_an_agent_is_told_what_pacemaker_would_tell_it_of_a_single_resource(agen
     ("code", "health"),
     [(0, Health.OK), (1, Health.FAILED), (5, Health.FAILED), (7, Health.FAILED), (9, Health.FAILED)],
 )
-def test_a_check_is_what_monitor_answers(agent: Scripted, code: int, health: Health) -> None:
+def test_check_maps_monitor_exit_code_to_health(agent: Scripted, code: int, health: Health) -> None:
     agent.answer("monitor", f"{code} ocf-exit-reason:the file is gone")
     check = asyncio.run(agent.kit().quick_check())
     assert check.health is health
     assert ("the file is gone (monitor: " in check.why) is (code != 0)
 
 
-def test_a_degraded_server_serves_and_people_are_told(agent: Scripted) -> None:
+def test_degraded_exit_code_raises_works_in_part(agent: Scripted) -> None:
     agent.answer("monitor", "190 ocf-exit-reason:a disk of two")
     for action in ("quick_check", "restore"):
         with pytest.raises(WorksInPart, match="a disk of two"):
             asyncio.run(getattr(agent.kit(), action)())
 
 
-def test_an_agent_that_cannot_be_run_says_nothing_of_its_application(agent: Scripted) -> None:
+def test_check_is_unknown_when_agent_cannot_be_spawned(agent: Scripted) -> None:
     none_left = OSError(24, "Too many open files")
     check = asyncio.run(agent.kit(run=Faulty(agent.host.run, 0, none_left, after=False)).quick_check())
     assert check.health is Health.UNKNOWN
 
 
-def test_what_is_started_must_serve_and_what_is_stopped_must_be_gone(agent: Scripted) -> None:
+def test_start_and_stop_are_verified_by_monitor(agent: Scripted) -> None:
     agent.answer("monitor", "7")
     assert reason(agent.kit(), "restore") == "start succeeded, but monitor: 7, not running"
     agent.answer("monitor", "0")
@@ -174,15 +176,13 @@ def test_what_is_started_must_serve_and_what_is_stopped_must_be_gone(agent: Scri
         ("77", "start: 77, no code of OCF"),
     ],
 )
-def test_a_failed_start_gives_the_reason_in_the_agents_words(
-    agent: Scripted, said: str, expected: str
-) -> None:
+def test_failed_start_reports_agent_exit_reason(agent: Scripted, said: str, expected: str) -> None:
     agent.answer("start", said)
     assert reason(agent.kit(), "restore") == expected
     assert agent.calls() == ["start"]
 
 
-def test_an_agent_that_goes_on_waiting_after_an_error_is_ended_with_that_as_the_reason(
+def test_cancelled_action_reports_last_error_of_agent(
     agent: Scripted,
 ) -> None:
     agent.program.write_text(WAITS)
@@ -198,20 +198,20 @@ def test_an_agent_that_goes_on_waiting_after_an_error_is_ended_with_that_as_the_
     assert asyncio.run(cut_short())[-1] == "its last error: unknown word in it.conf"
 
 
-def test_on_a_node_without_its_files_it_is_stopped(agent: Scripted) -> None:
+def test_remove_succeeds_when_agent_reports_not_installed(agent: Scripted) -> None:
     agent.answer("stop", "5")
     agent.answer("monitor", "5")
     asyncio.run(agent.kit().remove())
 
 
-def test_a_forced_remove_believes_a_probe_and_not_a_stop_that_looked_too_soon(agent: Scripted) -> None:
+def test_force_remove_trusts_probe_over_failed_stop(agent: Scripted) -> None:
     agent.answer("stop", "1")
     agent.answer("monitor", "7")
     assert reason(agent.kit(), "remove") == "stop: 1, a failure"
     asyncio.run(agent.kit().force_remove())
 
 
-def test_what_a_stop_leaves_running_is_ended_and_named(agent: Scripted, apps: Path, real_run: Runner) -> None:
+def test_remove_kills_and_logs_leftover_processes(agent: Scripted, apps: Path, real_run: Runner) -> None:
     group = Grouped(ResourceGroup(apps, "res", real_run))
     agent.program.write_text(AGENT.replace("answers=", '[ "$1" = start ] && sleep 600 &\nanswers='))
     asyncio.run(agent.kit(group=group).restore())
@@ -222,7 +222,7 @@ def test_what_a_stop_leaves_running_is_ended_and_named(agent: Scripted, apps: Pa
     assert any(line.startswith("was left running, and is ended: sleep") for line in agent.host.lines)
 
 
-def test_it_is_repaired_by_a_stop_and_a_start(agent: Scripted) -> None:
+def test_recover_stops_then_starts(agent: Scripted) -> None:
     agent.answer("monitor", "7", "0")
     asyncio.run(agent.kit().recover())
     assert agent.calls() == ["stop", "monitor", "start", "monitor"]
@@ -231,7 +231,7 @@ def test_it_is_repaired_by_a_stop_and_a_start(agent: Scripted) -> None:
 @pytest.mark.parametrize("after", [False, True])
 @pytest.mark.parametrize("at", [0, 1])
 @pytest.mark.parametrize(("action", "found"), [("restore", "0"), ("remove", "7")])
-def test_an_action_that_was_cut_short_is_done_by_the_next(
+def test_retry_completes_interrupted_action(
     agent: Scripted, action: str, found: str, at: int, after: bool
 ) -> None:
     agent.answer("monitor", found)
@@ -241,11 +241,12 @@ def test_an_action_that_was_cut_short_is_done_by_the_next(
         asyncio.run(getattr(agent.kit(), action)())
 
 
-def test_validate_finds_what_the_agent_lacks_and_notes_what_it_advises(
+def test_validate_reports_parameter_errors_and_advised_timeouts(
     agent: Scripted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent.folder.chmod(0o755)
-    monkeypatch.setattr("recovery_kits.ocf.kit.script_findings", lambda _path, _key: [])  # root owns it not
+    # Root does not own it.
+    monkeypatch.setattr("recovery_kits.ocf.kit.script_findings", lambda _path, _key: [])
     kit = agent.host.kit("test:it", {"confg": "/none"}, limits=Limits(restore_ms=1_000))
     found = asyncio.run(kit.validate())
     assert [(each.problem, each.remedy, each.note) for each in found] == [
@@ -268,7 +269,7 @@ def test_validate_finds_what_the_agent_lacks_and_notes_what_it_advises(
     assert asyncio.run(kit.validate())[-1].problem.startswith("this machine has no cgroup v2")
 
 
-def test_an_agent_with_promoted_roles_is_refused_unless_it_serves_alone(
+def test_promotable_agent_is_rejected_unless_single_is_set(
     agent: Scripted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recovery_kits.ocf.kit.script_findings", lambda _path, _key: [])
@@ -282,7 +283,7 @@ def test_an_agent_with_promoted_roles_is_refused_unless_it_serves_alone(
     assert not any("needs a promoted role" in each for each in problems(single=True))
 
 
-def test_an_agent_that_others_can_write_to_is_not_run(agent: Scripted) -> None:
+def test_validate_reports_world_writable_or_missing_agent(agent: Scripted) -> None:
     agent.program.chmod(0o777)
     assert any("can be written to by others" in each.problem for each in asyncio.run(agent.kit().validate()))
     assert asyncio.run(agent.host.kit("test:none").validate())[0].problem.startswith("there is no ")
@@ -298,14 +299,14 @@ def test_an_agent_that_others_can_write_to_is_not_run(agent: Scripted) -> None:
         ("heartbeat:nginx", {"CRM_meta_clone": 1}, "no agent has a parameter"),
     ],
 )
-def test_what_can_work_nowhere_is_an_error_in_the_file(
+def test_unsupported_agent_or_parameter_is_configuration_error(
     agent: str, parameters: dict[str, str | int], why: str
 ) -> None:
     with pytest.raises(BadParameter, match=why):
         OcfParameters(agent=agent, parameters=parameters)
 
 
-def test_a_server_is_known_by_its_parameters_and_its_passwords_are_told_to_nobody() -> None:
+def test_managed_object_includes_parameters_but_not_passwords() -> None:
     one = OcfParameters(agent="ocf:heartbeat:mysql", parameters={"port": 1, "test_passwd": "x"})
     (thing,) = OcfKit.touches(one)
     assert (thing.name, thing.local) == ("ocf:heartbeat:mysql with port 1", True)
@@ -313,6 +314,6 @@ def test_a_server_is_known_by_its_parameters_and_its_passwords_are_told_to_nobod
     assert OcfKit.touches(OcfParameters(agent="heartbeat:mysql", parameters={"port": 2})) != (thing,)
 
 
-def test_where_a_kit_does_the_same_it_is_named() -> None:
+def test_note_recommends_equivalent_built_in_kit() -> None:
     assert 'kit = "ip"' in OcfKit.notes(OcfParameters(agent="heartbeat:IPaddr2"))[0]
     assert OcfKit.notes(OcfParameters(agent="heartbeat:nginx")) == ()

@@ -1,4 +1,4 @@
-"""Debian's own agents with the servers that they are for, on sockets of the tests' own."""
+"""Tests of the `ocf` kit with Debian's resource agents and real servers on private sockets."""
 
 from __future__ import annotations
 
@@ -39,13 +39,15 @@ SetHandler server-status
 
 
 def processes(place: Path) -> list[psutil.Process]:
-    """Those of a test's server: their commands or folders name the test's own."""
-    told = psutil.process_iter(["cmdline", "cwd"])
-    return [each for each in told if str(place) in f"{each.info['cmdline']} {each.info['cwd']}"]
+    """Return the processes whose command line or working directory contains the test's folder."""
+    candidates = psutil.process_iter(["cmdline", "cwd"])
+    return [
+        process for process in candidates if str(place) in f"{process.info['cmdline']} {process.info['cwd']}"
+    ]
 
 
 def kill(victims: list[psutil.Process]) -> None:
-    """End them at once, and see them gone."""
+    """Kill the processes and wait for them to exit."""
     for each in victims:
         with suppress(psutil.NoSuchProcess):
             each.kill()
@@ -54,13 +56,13 @@ def kill(victims: list[psutil.Process]) -> None:
 
 @pytest.fixture
 def running(place: Path) -> Iterator[Callable[[], list[psutil.Process]]]:
-    """What runs of the test's server; ended after the test, whatever became of it."""
+    """Yield a function that lists the processes of the test's server, and kill them after the test."""
     yield lambda: processes(place)
     kill(processes(place))
 
 
 def page(port: int) -> bytes:
-    """What a web server says."""
+    """Fetch /index.html from the local web server and return the raw response."""
     with closing(socket.create_connection(("127.0.0.1", port), timeout=5)) as client:
         client.sendall(b"GET /index.html HTTP/1.0\r\n\r\n")
         return b"".join(iter(lambda: client.recv(4_096), b""))
@@ -68,7 +70,7 @@ def page(port: int) -> bytes:
 
 @pytest.fixture
 def port() -> int:
-    """One that nobody listens on."""
+    """Return a free TCP port."""
     return free_port()
 
 
@@ -84,7 +86,7 @@ def apache(host: Host, place: Path, port: int) -> OcfKit:
     return host.kit("heartbeat:apache", settings)
 
 
-def test_apache_is_started_checked_repaired_and_stopped_by_debians_agent(
+def test_apache_agent_starts_checks_recovers_and_stops_server(
     apache: OcfKit, port: int, running: Callable[[], list[psutil.Process]]
 ) -> None:
     assert asyncio.run(apache.quick_check()).health is Health.FAILED
@@ -101,16 +103,14 @@ def test_apache_is_started_checked_repaired_and_stopped_by_debians_agent(
         assert running() == []
 
 
-def test_on_a_standby_without_the_configuration_nothing_runs_and_a_remove_succeeds(
-    apache: OcfKit, place: Path
-) -> None:
+def test_remove_succeeds_on_standby_without_configuration(apache: OcfKit, place: Path) -> None:
     (place / "apache.conf").unlink()
     asyncio.run(apache.remove())
     assert asyncio.run(apache.quick_check()).health is Health.FAILED
 
 
 def ping(path: Path) -> bytes:
-    """What Redis says on its socket."""
+    """Send PING to Redis on its Unix socket and return the reply."""
     with closing(socket.socket(socket.AF_UNIX)) as client:
         client.settimeout(5)
         client.connect(str(path))
@@ -124,7 +124,7 @@ def redis(host: Host, place: Path, real_run: Runner) -> OcfKit:
         pytest.skip("this agent changes to the server's user itself")
     (place / "redis.conf").write_text(f"port 0\nunixsocket {place}/redis.sock\ndir {place}\n")
     os.chown(place / "redis.conf", NOBODY, NOBODY)
-    (place / "redis-server").symlink_to("/usr/bin/redis-check-rdb")  # one program under several names
+    (place / "redis-server").symlink_to("/usr/bin/redis-check-rdb")  # A multi-call binary.
     parameters: dict[str, Value] = {
         "bin": f"{place}/redis-server",
         "config": f"{place}/redis.conf",
@@ -144,7 +144,7 @@ def test_redis_runs_as_a_single_server(
     assert running() == []
 
 
-def test_agents_of_this_node_are_found_and_describe_themselves(host: Host) -> None:
+def test_installed_agents_are_listed_with_metadata(host: Host) -> None:
     known = {str(each): each for each in installed()}
     told = asyncio.run(describe(host.run, known["heartbeat:apache"]))
     assert told.summary

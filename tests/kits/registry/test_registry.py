@@ -1,4 +1,4 @@
-"""Kits are found with and without installation; a broken one harms nobody but itself."""
+"""Tests of the kit registry: discovery with and without installation, and isolation of broken kits."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ ROOT = Path(__file__).parents[3]
 
 
 class NotAKit:
-    """What a third party might name by mistake."""
+    """A class that a third-party entry point could name by mistake."""
 
 
 class Nameless(IpKit):
-    """A kit that doesn't call itself what its entry point does."""
+    """A kit whose `kind` differs from the name of its entry point."""
 
 
 def point(name: str, value: str) -> EntryPoint:
-    """An entry point of our group."""
+    """Build an entry point in the group for recovery kits."""
     return EntryPoint(name, value, GROUP)
 
 
-def test_the_built_in_kits_are_those_of_their_page_and_no_entry_point_says_otherwise() -> None:
+def test_built_in_kits_match_documentation_and_entry_points() -> None:
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"][GROUP]
     assert declared.items() <= registry.BUILT_IN.items()
     listed = re.findall(r"^\| \[`([a-z0-9-]+)`\]", (ROOT / "docs/kits.md").read_text(), re.MULTILINE)
@@ -38,7 +38,7 @@ def test_the_built_in_kits_are_those_of_their_page_and_no_entry_point_says_other
 
 
 @pytest.mark.parametrize("kind", registry.BUILT_IN)
-def test_each_kit_loads_and_has_its_page(kind: str) -> None:
+def test_each_kit_loads_and_has_readme(kind: str) -> None:
     kit = kits()[kind]
     assert kit.kind == kind
     page = ROOT / "recovery_kits" / kind.replace("-", "_") / "README.md"
@@ -46,11 +46,11 @@ def test_each_kit_loads_and_has_its_page(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", registry.BUILT_IN)
-def test_each_example_is_a_right_configuration(kind: str) -> None:
+def test_each_kit_example_is_valid_configuration(kind: str) -> None:
     assert kind in {each.kit for each in read_example(kits()[kind]).resources.values()}
 
 
-def test_a_broken_kit_is_named_and_the_others_work(caplog: pytest.LogCaptureFixture) -> None:
+def test_broken_kit_is_logged_and_other_kits_load(caplog: pytest.LogCaptureFixture) -> None:
     found = Kits(
         {
             "gone": point("gone", "no_such_package:Kit"),
@@ -75,18 +75,18 @@ def test_a_broken_kit_is_named_and_the_others_work(caplog: pytest.LogCaptureFixt
         ("missing", "NoSuchName", "AttributeError"),
     ],
 )
-def test_why_it_is_broken(kind: str, value: str, why: str) -> None:
+def test_registry_records_reason_for_broken_kit(kind: str, value: str, why: str) -> None:
     found = Kits({kind: point(kind, f"{__name__}:{value}")})
     with pytest.raises(KeyError):
         found[kind]
     assert why in found.broken[kind]
 
 
-def test_a_kit_is_imported_only_when_asked_for() -> None:
+def test_listing_kits_does_not_import_them() -> None:
     assert "later" in list(Kits({"later": point("later", "no_such_package:Kit")}))
 
 
-def test_a_third_party_adds_a_kit_but_replaces_none(
+def test_entry_point_adds_kit_but_cannot_replace_built_in(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     brought = [point("ip", "theirs:IpKit"), point("extra", "recovery_kits.ip:IpKit")]
@@ -97,6 +97,6 @@ def test_a_third_party_adds_a_kit_but_replaces_none(
     assert "kit ip of theirs:IpKit is left out" in caplog.text
 
 
-def test_mounts_addresses_and_probes_are_no_applications() -> None:
+def test_mount_address_and_probe_kits_are_not_applications() -> None:
     others = [kind for kind in registry.BUILT_IN if not kits()[kind].is_application]
     assert others == ["filesystem", "ip", "lb-health", "link", "lvm"]

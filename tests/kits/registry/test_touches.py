@@ -1,4 +1,6 @@
-"""Each kit names what it changes, so that the same thing under two names is known for what it is."""
+"""Tests of `Kit.touches`, which lists a resource's managed objects so that duplicate resources are
+detected.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +36,8 @@ def example(kind: str) -> str:
     return (ROOT / "recovery_kits" / kind.replace("-", "_") / "example.toml").read_text()
 
 
-@pytest.mark.parametrize("kind", [each for each in BUILT_IN if each != "link"])  # which only looks
-def test_a_resource_under_another_name_is_known_by_what_it_touches(kind: str) -> None:
+@pytest.mark.parametrize("kind", [each for each in BUILT_IN if each != "link"])  # link manages nothing.
+def test_renamed_duplicate_resource_is_rejected(kind: str) -> None:
     text = example(kind)
     (name,) = tomllib.loads(text)["hierarchy"]
     again = text.partition("[pool.")[0].replace(f"hierarchy.{name}", "hierarchy.renamed")
@@ -49,7 +51,7 @@ def test_a_resource_under_another_name_is_known_by_what_it_touches(kind: str) ->
     assert len(clashing) == len(tomllib.loads(text)["hierarchy"][name]["resource"]), refused.value
 
 
-def test_a_kit_that_says_nothing_touches_its_kind_with_its_parameters() -> None:
+def test_default_managed_object_is_kind_with_parameters() -> None:
     assert OracleKit.touches(OracleParameters(sid="SHOP")) == (Thing("oracle with sid SHOP, home /u01"),)
 
 
@@ -63,7 +65,7 @@ def clashes(*resources: str) -> bool:
     return bool(parse(text, Path("cluster.toml"), kits(), None).borne)
 
 
-def test_two_services_may_need_the_same_server() -> None:
+def test_link_resources_may_share_target() -> None:
     needs = 'kit = "link"\nreach = ["10.0.3.21:5432"]\n'
     both = "".join(f"[hierarchy.shop.resource.{tag}]\n{needs}" for tag in ("one", "two"))
     assert not clashes(both)
@@ -73,13 +75,13 @@ def test_two_services_may_need_the_same_server() -> None:
     "name",
     ["UUID=0A3407DE", "/dev/disk/by-uuid/0A3407DE", "//dev/disk/by-uuid/0A3407DE", 'UUID=\\"0A3407DE\\"'],
 )
-def test_a_device_has_one_name_however_it_is_written(name: str) -> None:
+def test_different_spellings_of_one_device_conflict(name: str) -> None:
     mounted = resource("one", "filesystem", device="/dev/disk/by-uuid/0A3407DE", mount_point="/one")
     assert clashes(mounted, resource("two", "filesystem", device=name, mount_point="/two"))
     assert name.startswith("UUID") or clashes(mounted, resource("two", "mirror", disk=name))
 
 
-def test_an_application_is_its_script_with_its_id_and_not_what_else_the_script_is_told() -> None:
+def test_generic_resource_is_identified_by_script_and_id_only() -> None:
     def application(tag: str, **more: str) -> str:
         return resource(tag, "generic", restore="/opt/start", remove="/opt/stop", **more)
 

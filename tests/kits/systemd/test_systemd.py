@@ -1,4 +1,4 @@
-"""The `systemd` kit against a scripted systemctl that keeps a unit's state."""
+"""Tests of the `systemd` kit with a fake systemctl that tracks the state of one unit."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ NO_BUS = failed("systemctl", output="Failed to connect to bus: No such file or d
 
 @pytest.fixture(autouse=True)
 def _installed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """The kit looks for the program, which this machine may lack."""
+    """Put a dummy systemctl on the search path, because the test host may not have one."""
     (tmp_path / "systemctl").touch(0o755)
     monkeypatch.setattr("agent.system.programs.PATH", str(tmp_path))
 
 
 class Systemd:
-    """One unit, and the verbs given to it."""
+    """A fake systemctl for one unit. It records every subcommand except `show`."""
 
     def __init__(
         self,
@@ -45,7 +45,7 @@ class Systemd:
     async def __call__(
         self, *argv: str, env: Mapping[str, str] | None = None, log: Callable[[str], None] | None = None
     ) -> str:
-        """A few of systemctl's verbs."""
+        """Execute one of the systemctl subcommands that the kit uses."""
         assert argv[0] == "systemctl"
         assert argv[-2:] == ("--", UNIT)
         verb = argv[1] if argv[1] != "--no-ask-password" else argv[2]
@@ -71,7 +71,7 @@ class Systemd:
 
 
 def kit(run: Systemd | Table) -> SystemdKit:
-    """The kit for UNIT."""
+    """Create a kit for `UNIT`."""
     return SystemdKit(SystemdParameters(unit=UNIT), tools(run))
 
 
@@ -87,7 +87,7 @@ class TestSystemd(KitContract):
         return Systemd("failed")
 
 
-def test_a_unit_that_runs_is_not_started_again() -> None:
+def test_restore_does_not_start_running_unit() -> None:
     systemd = Systemd("inactive")
     for _ in range(2):
         asyncio.run(kit(systemd).restore())
@@ -108,31 +108,31 @@ def test_a_unit_that_runs_is_not_started_again() -> None:
         ("failed", "failed", Health.FAILED),
     ],
 )
-def test_what_each_state_means(active: str, sub: str, health: Health) -> None:
+def test_check_maps_unit_state_to_health(active: str, sub: str, health: Health) -> None:
     check = asyncio.run(kit(Systemd(active, sub=sub)).quick_check())
     assert check.health is health
     assert UNIT in check.why or health is Health.OK
 
 
-def test_a_failed_unit_names_its_journal() -> None:
+def test_check_of_failed_unit_suggests_journalctl() -> None:
     check = asyncio.run(kit(Systemd("failed", sub="failed")).quick_check())
     assert check.why.endswith(f"; journalctl -u {UNIT} shows why")
 
 
-def test_an_earlier_failure_does_not_refuse_a_takeover() -> None:
+def test_restore_resets_previously_failed_unit() -> None:
     systemd = Systemd("failed", result="exit-code")
     asyncio.run(kit(systemd).restore())
     assert systemd.active == "active"
 
 
-def test_a_unit_that_dies_at_once_is_not_restored() -> None:
+def test_restore_fails_when_unit_exits_immediately() -> None:
     systemd = Systemd("inactive", result="exit-code")
     systemd.dies_at_once = True
     with pytest.raises(KitError, match=r"res: restore: systemctl start succeeded, but web.service is failed"):
         asyncio.run(kit(systemd).restore())
 
 
-def test_remove_does_not_believe_a_stop_that_left_something() -> None:
+def test_remove_fails_when_unit_survives_stop() -> None:
     systemd = Systemd("active")
     systemd.survives_stop = True
     with pytest.raises(KitError, match=r"was stopped, but is deactivating"):
@@ -141,7 +141,7 @@ def test_remove_does_not_believe_a_stop_that_left_something() -> None:
     assert systemd.active == "inactive"
 
 
-def test_a_unit_that_does_not_exist_is_removed_but_cannot_be_restored() -> None:
+def test_missing_unit_can_be_removed_but_not_restored() -> None:
     nothing = kit(Systemd("inactive", load="not-found"))
     asyncio.run(nothing.remove())
     asyncio.run(nothing.force_remove())
@@ -151,7 +151,7 @@ def test_a_unit_that_does_not_exist_is_removed_but_cannot_be_restored() -> None:
 
 
 @pytest.mark.parametrize("problem", [NO_BUS, FileNotFoundError(2, "No such file", "systemctl")])
-def test_without_systemd_nothing_is_known(table: Table, problem: Exception) -> None:
+def test_unavailable_systemd_makes_check_unknown_and_actions_fail(table: Table, problem: Exception) -> None:
     table.answer("systemctl", by=problem)
     web = kit(table)
     assert asyncio.run(web.quick_check()).health is Health.UNKNOWN
@@ -161,7 +161,7 @@ def test_without_systemd_nothing_is_known(table: Table, problem: Exception) -> N
 
 
 @pytest.mark.parametrize("answer", ["", "LoadState=\nActiveState=\n", "nonsense"])
-def test_an_answer_without_states_is_unknown(table: Table, answer: str) -> None:
+def test_check_is_unknown_when_output_has_no_states(table: Table, answer: str) -> None:
     table.answer("systemctl", "show", by=answer)
     assert asyncio.run(kit(table).quick_check()).health is Health.UNKNOWN
 
@@ -175,13 +175,13 @@ def test_an_answer_without_states_is_unknown(table: Table, answer: str) -> None:
         (Systemd("active", file="enabled"), f"systemctl disable {UNIT}"),
     ],
 )
-def test_validate_says_what_to_do(systemd: Systemd, remedy: str) -> None:
+def test_validate_suggests_remedy_for_each_problem(systemd: Systemd, remedy: str) -> None:
     (finding,) = asyncio.run(kit(systemd).validate())
     assert remedy in finding.remedy
     assert systemd.verbs == []
 
 
-def test_an_enabled_socket_that_would_start_the_unit_on_a_standby_is_found() -> None:
+def test_validate_reports_enabled_socket_that_triggers_unit() -> None:
     files = {
         UNIT: "disabled\nTriggeredBy=web.socket web.timer",
         "web.socket": "enabled",
@@ -195,11 +195,11 @@ def test_an_enabled_socket_that_would_start_the_unit_on_a_standby_is_found() -> 
     assert finding.remedy == "systemctl disable --now web.socket"
 
 
-def test_a_fit_unit_has_no_findings() -> None:
+def test_validate_accepts_loaded_static_unit() -> None:
     assert asyncio.run(kit(Systemd("inactive", file="static")).validate()) == []
 
 
-def test_a_standby_needs_the_same_files_program_and_numbers() -> None:
+def test_relies_on_lists_unit_files_program_and_user() -> None:
     run = Table()
     run.answer(
         "systemctl",
