@@ -1,1 +1,3 @@
-"""`make demo`: the reference cluster loses networks and nodes, and nobody outside notices for long."""
+"""The demo behind `make demo`: fail networks and nodes of the reference cluster and measure the client's
+outage.
+"""

@@ -1,6 +1,7 @@
-"""Runs the demo, `lab` the one in virtual machines; exit code 0 only if everything held.
+"""Run the failover demo in namespaces, or in virtual machines with the argument `lab`.
 
-Figures go to build/demo.json or build/demo-lab.json.
+The exit code is 0 only if all checks pass. Measurements are written to build/demo.json or
+build/demo-lab.json.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ F = TypeVar("F", bound=Measured)
 
 @dataclass(frozen=True)
 class Demo(Generic[L, F]):
-    """A story, where it happens, and where its figures go."""
+    """A demo: factories for its lab and its metrics, the scenario to run, and the path of its JSON output."""
 
     lab: Callable[[], L]
     figures: Callable[[], F]
@@ -44,28 +45,33 @@ NAMESPACES = Demo(ClusterLab, story.Figures, story.tell, PROJECT / "build/demo.j
 MACHINES = Demo(
     lambda: Replicated(filesystem="xfs"), mirrored.Figures, mirrored.tell, PROJECT / "build/demo-lab.json"
 )
-KEPT = Demo(ClusterLab, story.Figures, kept.tell, NAMESPACES.output)  # it leaves no figures
+# The interactive demos run until Ctrl-C and write no metrics.
+KEPT = Demo(ClusterLab, story.Figures, kept.tell, NAMESPACES.output)
 SHOWN = Demo(ClusterLab, story.Figures, kept.show, NAMESPACES.output)
 BALANCED = Demo(balanced.lab, story.Figures, balanced.show, NAMESPACES.output)
 
 
 def main() -> int:
-    """Run the demo that is asked for."""
+    """Run the demo that the command line selects, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.demo", description=__doc__)
-    parser.add_argument("lab", nargs="?", choices=["lab"], help="in virtual machines, with data on a mirror")
+    parser.add_argument("lab", nargs="?", choices=["lab"], help="use virtual machines with mirrored data")
     parser.add_argument(
         "--keep",
         action="store_true",
-        help="start the cluster alone, and keep it until Ctrl-C, to try things; not with lab",
+        help="start the cluster without a scenario and keep it running until Ctrl-C; not available with lab",
     )
-    parser.add_argument("--console", action="store_true", help="the same, with the console's address")
-    parser.add_argument("--web", action="store_true", help="the same as load balancers for three web servers")
+    parser.add_argument("--console", action="store_true", help="like --keep, and also start the web console")
+    parser.add_argument(
+        "--web",
+        action="store_true",
+        help="like --console, with the nodes as load balancers for three servers",
+    )
     options = parser.parse_args()
     if (options.keep or options.console or options.web) and options.lab:
-        parser.error("--keep, --console and --web are for the nodes of this machine alone: leave out lab")
+        parser.error("--keep, --console and --web do not support virtual machines. Omit the argument lab.")
     if options.web:
         if os.geteuid() != 0 or shutil.which("haproxy", path=PATH) is None:
-            parser.error("--web needs root, and Debian's package haproxy: sudo make demo WEB=1")
+            parser.error("--web needs root and the Debian package haproxy. Run: sudo make demo WEB=1")
         return run(BALANCED)
     if options.console:
         return run(SHOWN)
@@ -75,45 +81,45 @@ def main() -> int:
 
 
 def run(demo: Demo[L, F]) -> int:
-    """Tell the story in a lab of its own, then make sure that the lab is gone."""
-    begun = time.monotonic()
+    """Run the demo's scenario in a new lab, verify that the lab leaks nothing, and return the exit code."""
+    started = time.monotonic()
     host = HostState.now()
-    for number in (signal.SIGINT, signal.SIGTERM):  # as a job in the background INT is ignored at first
+    for number in (signal.SIGINT, signal.SIGTERM):  # A background job starts with SIGINT ignored.
         signal.signal(number, signal.default_int_handler)
-    figures = demo.figures()
-    print("Making the networks, and a server that takes AWS's place …", flush=True)
+    metrics = demo.figures()
+    print("Creating the networks and a simulated AWS endpoint …", flush=True)
     try:
         with demo.lab() as lab:
             try:
-                demo.tell(lab, figures)
-            except (DemoFailed, CommandFailed, TimedOut, ApiError) as problem:
-                print(f"\nFAILED: {problem}\n\n{lab.log_tails()}", file=sys.stderr)
+                demo.tell(lab, metrics)
+            except (DemoFailed, CommandFailed, TimedOut, ApiError) as error:
+                print(f"\nFAILED: {error}\n\n{lab.log_tails()}", file=sys.stderr)
                 return 1
-            if figures.missed:
-                print(f"\nFAILED: {'; '.join(figures.missed)}", file=sys.stderr)
+            if metrics.missed:
+                print(f"\nFAILED: {'; '.join(metrics.missed)}", file=sys.stderr)
                 return 1
             pids, directory = lab.processes(), lab.directory
-    except NotBuilt as problem:
-        print(problem, file=sys.stderr)
+    except NotBuilt as error:
+        print(error, file=sys.stderr)
         return 1
-    except CommandFailed as problem:  # there is no lab at all
-        print(f"\nFAILED: {problem}", file=sys.stderr)
+    except CommandFailed as error:  # The lab could not be created.
+        print(f"\nFAILED: {error}", file=sys.stderr)
         if os.geteuid() != 0:
             print(
-                "This system may keep such namespaces for root, as Ubuntu does: sudo make demo",
+                "This system may restrict namespaces to root, as Ubuntu does. Run: sudo make demo",
                 file=sys.stderr,
             )
         return 1
     except KeyboardInterrupt:
-        print("\ninterrupted; everything was taken down", file=sys.stderr)
+        print("\nInterrupted. The lab has been removed.", file=sys.stderr)
         return 130
-    if left := host.left(pids, directory):
-        print(f"\nFAILED: left behind: {', '.join(left)}", file=sys.stderr)
+    if leaks := host.left(pids, directory):
+        print(f"\nFAILED: the lab was not removed completely: {', '.join(leaks)}", file=sys.stderr)
         return 1
-    _write(demo.output, figures)
+    _write(demo.output, metrics)
     print(
-        f"\nNothing is left behind. Figures: {demo.output.relative_to(PROJECT)}. "
-        f"{time.monotonic() - begun:.0f} s."
+        f"\nThe lab has been removed. Measurements are in {demo.output.relative_to(PROJECT)}. "
+        f"Total time: {time.monotonic() - started:.0f} s."
     )
     return 0
 

@@ -1,4 +1,4 @@
-"""Two load balancers, three web servers and one address, for as long as somebody wants to try things."""
+"""Interactive demo of two load balancers and three web servers behind one virtual IP address."""
 
 from __future__ import annotations
 
@@ -19,28 +19,30 @@ TELL_EVERY_S = 10.0
 
 
 def lab() -> ClusterLab:
-    """Its nodes are the balancers."""
+    """Create a lab whose two nodes are configured as load balancers."""
     return ClusterLab(BALANCED)
 
 
 def show(lab: ClusterLab, _figures: Measured) -> None:
-    """Start everything, say how to use it, and tell every while what visitors got."""
-    step("Two load balancers, three web servers, one address, and a console for each balancer")
-    members = Members(lab.vpc)
+    """Start the balancers, backends and load, print usage instructions, and report on requests until
+    Ctrl-C.
+    """
+    step("Starting two load balancers with web consoles, and three web servers behind one virtual address")
+    backends = Members(lab.vpc)
     lab.start()
     lab.begin_on("db-01")
     fully_up(lab, "db-01")
-    visitors = Visitors(lab.vpc, (VIRTUAL_ADDRESS, WEB_PORT), CLIENTS[0], RATE)
-    lab.wait_until(visitors.visits, WITHIN_S, "a visitor is answered")
+    generator = Visitors(lab.vpc, (VIRTUAL_ADDRESS, WEB_PORT), CLIENTS[0], RATE)
+    lab.wait_until(generator.visits, WITHIN_S, "the first request has completed")
     print(lab.kage_text("db-01", "pools"))
     with Consoles(lab) as consoles:
         tell_doors(lab, consoles)
         client = door(lab.directory / "as-client", lab.vpc, {"PATH": PATH})
-        say(f"as a client: {client} curl --interface {CLIENTS[0]} http://{VIRTUAL_ADDRESS}/")
-        say(f"Type {', '.join([*lab.nodes, *MEMBERS])} here to pull its plug, and again to switch it on.")
-        say(f"Visitors ask {RATE:.0f} times a second; what they got follows. Ctrl-C ends everything.")
-        servers = {name: partial(_switch, members, name) for name in MEMBERS}
-        play(lab, consoles, servers, _Teller(visitors).look)
+        say(f"Send a request as a client: {client} curl --interface {CLIENTS[0]} http://{VIRTUAL_ADDRESS}/")
+        say(f"Type a name ({', '.join([*lab.nodes, *MEMBERS])}) to power that host off or on.")
+        say(f"A client sends {RATE:.0f} requests per second; results follow. Press Ctrl-C to end the demo.")
+        servers = {name: partial(_switch, backends, name) for name in MEMBERS}
+        play(lab, consoles, servers, _Teller(generator).look)
 
 
 def _switch(members: Members, name: str, on: bool) -> None:
@@ -48,17 +50,17 @@ def _switch(members: Members, name: str, on: bool) -> None:
         members.start(name)
     else:
         members.kill(name)
-    say(f"{name} {'is on' if on else 'has no power'}")
+    say(f"{name} is {'powered on' if on else 'powered off'}.")
 
 
 class _Teller:
-    """Says what visitors got since it said so last."""
+    """Periodically prints a summary of the load generator's requests since the previous summary."""
 
     def __init__(self, visitors: Visitors) -> None:
         self._visitors, self._since_s = visitors, now_s()
 
     def look(self) -> None:
-        """If it is time again."""
+        """Print a summary if REPORT_INTERVAL_S has elapsed since the previous one."""
         if now_s() - self._since_s > TELL_EVERY_S:
             found = self._visitors.visits(self._since_s)
             self._since_s = now_s()

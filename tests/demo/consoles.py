@@ -1,4 +1,6 @@
-"""The nodes' consoles, run on this machine itself, where a browser reaches them. Each dies with its node."""
+"""Web consoles for the nodes of a lab. They run on the host, outside the lab's network, so a browser can
+connect.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ WITHIN_S = 30.0
 
 
 class Consoles:
-    """Use it as a context manager: at the end none is left."""
+    """A context manager that starts one web console per node on entry, and kills all of them on exit."""
 
     def __init__(self, lab: ClusterLab) -> None:
         self._lab = lab
@@ -29,24 +31,25 @@ class Consoles:
             self.end(node)
 
     def start(self, node: str) -> None:
-        """Once its agent answers there."""
+        """Wait until the node's agent has created its console socket, then start the node's web console."""
         path = self._lab.machines[node].path(f"{RUNTIME}-console/agent.sock")
         self._lab.wait_until(path.exists, WITHIN_S, f"{node}'s agent has a socket for the console")
-        argv = ("nice", "-n", "10", KAGE, "console", "serve", "--agent", path)  # as its unit
+        # The same priority as in the console's systemd unit.
+        argv = ("nice", "-n", "10", KAGE, "console", "serve", "--agent", path)
         with Path(self._lab.logs / f"{node}.console.log").open("ab") as log:
             self._running[node] = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def end(self, node: str) -> None:
-        """As when its machine dies."""
+        """Kill the node's web console, as a power cut of the node would."""
         process = self._running.pop(node)
         process.kill()
         process.wait(5)
 
     def signal(self, node: str, number: signal.Signals) -> None:
-        """STOP is a hang."""
+        """Send a signal to the node's web console. SIGSTOP simulates a hang."""
         self._running[node].send_signal(number)
 
     def address(self, node: str) -> str:
-        """Where a browser is let in, once."""
+        """Return a single-use login URL for the node's web console."""
         address: str = self._lab.kage(node, "console")["address"]
         return address

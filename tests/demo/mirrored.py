@@ -1,6 +1,7 @@
-"""The story of the mirror: two virtual machines whose disks hold the same, whatever loses its power.
+"""The mirror demo: two virtual machines keep identical data through a switchover and a power cut.
 
-They are emulated and many times slower than real ones, so what it measures has no limits to keep.
+The machines are emulated and many times slower than real hosts, so the measurements are not checked against
+limits.
 """
 
 from __future__ import annotations
@@ -20,18 +21,20 @@ from tests.machines.client import now_s
 from tests.machines.records import Records
 from tests.machines.reference import HIERARCHY, NODES, VIRTUAL_ADDRESS
 
-MORE = 50  # records after each part of the story
+MORE = 50  # Records to write after each step of the scenario.
 MB = 1_000_000
 
 
 @dataclass(kw_only=True)
 class Figures(Measured):
-    """What build/demo-lab.json holds; times are of emulated machines, at dead_after 10 s."""
+    """The contents of build/demo-lab.json. Times are measured on emulated machines with `dead_after` at
+    10 s.
+    """
 
     disk_bytes: int = 0
     first_copy: ResyncDetails | None = None
     start: TimelineReport | None = None
-    switchover_wait_s: float = 0.0  # the longest that the client waited for an answer
+    switchover_wait_s: float = 0.0  # The client's longest wait for an acknowledgement.
     switchover: TimelineReport | None = None
     failover_wait_s: float = 0.0
     failover: TimelineReport | None = None
@@ -42,11 +45,14 @@ class Figures(Measured):
 
 
 def tell(lab: Replicated, figures: Figures) -> None:
-    """From blank disks to equal ones. Raises DemoFailed, CommandFailed or TimedOut."""
+    """Run the mirror scenario, from two blank disks to the final comparison of both replicas.
+
+    Raise DemoFailedError, CommandFailedError or WaitTimeoutError if a step fails.
+    """
     first, second = NODES
     _begin(lab, figures, first)
     records = lab.start_records()
-    say(f"A client outside writes numbered records through {VIRTUAL_ADDRESS}, one after the other.")
+    say(f"An external client writes numbered records through {VIRTUAL_ADDRESS}, one at a time.")
     _switch_over(lab, figures, records, second)
     _lose_power(lab, figures, records, second, first)
     _rejoin(lab, figures, records, first, second)
@@ -54,15 +60,15 @@ def tell(lab: Replicated, figures: Figures) -> None:
 
 
 def _begin(lab: Replicated, figures: Figures, first: str) -> None:
-    step("Two virtual machines boot, each with a kernel and a blank disk of its own")
+    step("Booting two virtual machines, each with its own kernel and a blank disk")
     lab.start()
     lab.wait_connected(first)
-    step(f"An operator begins: kage mirror create mirror-dir1 {first} --mkfs {lab.filesystem}")
+    step(f"Creating the mirror: kage mirror create mirror-dir1 {first} --mkfs {lab.filesystem}")
     lab.create(first)
     lab.wait_in_service(first, WITHIN_S)
     figures.start = _timeline(lab, first, "start")
     show_routes(lab, lab.cloud.routes())
-    step("The other disk is filled while the service runs; its copy counts once it is whole")
+    step("Copying the data to the other node while the service runs, until its replica is in sync")
     lab.wait_whole(first)
     figures.disk_bytes = lab.disk_bytes(first)
     figures.first_copy = _resynced(lab, first, _other(first))
@@ -71,14 +77,14 @@ def _begin(lab: Replicated, figures: Figures, first: str) -> None:
 
 
 def _switch_over(lab: Replicated, figures: Figures, records: Records, target: str) -> None:
-    step(f"An operator moves it: kage in-service {HIERARCHY} --node {target}")
-    lab.wait_until(lambda: is_fit(lab, target), WITHIN_S, f"{target} is fit to take over")
+    step(f"Switching over: kage in-service {HIERARCHY} --node {target}")
+    lab.wait_until(lambda: is_fit(lab, target), WITHIN_S, f"{target} is eligible to take over")
     since = now_s()
     lab.switch_over(target)
     figures.switchover_wait_s = _waited(records, since)
     removed = lab.removed(_other(target))
-    say(f"{_other(target)} removed {', '.join(removed)}")
-    require(removed == [*reversed(ORDER)], "it wasn't removed from the top down")
+    say(f"{_other(target)} removed {', '.join(removed)}.")
+    require(removed == [*reversed(ORDER)], "the resources were not removed in top-down order")
     figures.switchover = _timeline(lab, target, "switchover")
     require_routes(lab, lab.cloud.routes(), target)
     _count(lab, figures, records, target)
@@ -86,7 +92,7 @@ def _switch_over(lab: Replicated, figures: Figures, records: Records, target: st
 
 
 def _lose_power(lab: Replicated, figures: Figures, records: Records, owner: str, heir: str) -> None:
-    step(f"{owner} loses its power, and half of what its disk hadn't flushed")
+    step(f"Cutting the power of {owner}, which also loses half of its unflushed disk writes")
     since = now_s()
     lab.power_cut(owner, some(seed=4))
     lab.wait_in_service(heir, WITHIN_S)
@@ -98,34 +104,34 @@ def _lose_power(lab: Replicated, figures: Figures, records: Records, owner: str,
 
 
 def _rejoin(lab: Replicated, figures: Figures, records: Records, source: str, returning: str) -> None:
-    step(f"{returning} is switched on again: it gets what it missed, and loses what only it had")
+    step(f"Powering on {returning}: a resync copies the writes it missed and discards those only it had")
     lab.start(returning)
     lab.wait_whole(source)
     figures.rejoin = _resynced(lab, source, returning)
-    require(figures.rejoin.kind == "union", "everything was copied, not what was written meanwhile")
-    require(lab.in_service(source), f"{HIERARCHY} left {source} unasked")
+    require(figures.rejoin.kind == "union", "the resync copied the whole disk instead of the changed blocks")
+    require(lab.in_service(source), f"{HIERARCHY} moved away from {source} without an operator command")
     records.wait_more(MORE, WITHIN_S)
 
 
 def _compare(lab: Replicated, figures: Figures, records: Records, owner: str) -> None:
-    step("The client stops, both machines are switched off, and their disks are compared from outside")
+    step("Stopping the client, powering off both machines, and comparing their disks from the host")
     records.stop()
     _count(lab, figures, records, owner)
     lab.end(owner)
     figures.differing_chunks = lab.differing_chunks()
-    require(not figures.differing_chunks, f"the copies differ in {len(figures.differing_chunks)} chunks")
-    say("The copies are the same, block for block.")
+    require(not figures.differing_chunks, f"the replicas differ in {len(figures.differing_chunks)} chunks")
+    say("The replicas are identical, block for block.")
 
 
 def _other(node: str) -> str:
-    return next(each for each in NODES if each != node)
+    return next(other for other in NODES if other != node)
 
 
 def _waited(records: Records, since: float) -> float:
-    """The longest wait since then, once records are acknowledged again and for a while."""
+    """Wait for more acknowledged records, then print and return the client's longest wait after `since`."""
     records.wait_more(MORE, WITHIN_S)
     waited_s = records.longest_wait_s(since)
-    say(f"longest that the client waited for an answer: {waited_s:.1f} s")
+    say(f"Longest wait of the client for an acknowledgement: {waited_s:.1f} s")
     return waited_s
 
 
@@ -133,20 +139,22 @@ def _count(lab: Replicated, figures: Figures, records: Records, owner: str) -> N
     acknowledged = len(records.acknowledged())
     figures.records_missing = lab.missing(records, owner)
     figures.records_acknowledged = acknowledged
-    say(f"records acknowledged so far: {acknowledged}; missing on {owner}: {len(figures.records_missing)}")
+    say(f"Records acknowledged so far: {acknowledged}; missing on {owner}: {len(figures.records_missing)}")
     require(not figures.records_missing, f"acknowledged records are missing: {figures.records_missing}")
 
 
 def _resynced(lab: Replicated, source: str, target: str) -> ResyncDetails:
     resync, size = lab.last_resync(source, target), lab.disk_bytes(target)
-    what = f"{target} got {resync.bytes / MB:.1f} MB of a disk of {size / MB:.1f} MB"
-    say(f"{what}, in {resync.seconds:.0f} s ({resync.kind} copy)")
+    copied = f"{target} received {resync.bytes / MB:.1f} MB of its {size / MB:.1f} MB disk"
+    say(f"{copied} in {resync.seconds:.0f} s ({resync.kind} resync).")
     return resync
 
 
 def _timeline(lab: Replicated, node: str, cause: str) -> TimelineReport:
-    """The newest one of the node, shown; its resources were restored from the bottom up."""
-    newest = next((each for each in lab.timelines(node) if each.cause == cause), None)
+    """Print and return the node's latest timeline with the given cause, and verify the bottom-up restore
+    order.
+    """
+    newest = next((report for report in lab.timelines(node) if report.cause == cause), None)
     require(newest is not None and newest.complete, f"{node} has no complete timeline of a {cause}")
     assert newest is not None
     screen = Screen.of_stdout()
@@ -154,13 +162,19 @@ def _timeline(lab: Replicated, node: str, cause: str) -> TimelineReport:
     screen.show(timelines_page([newest], width=screen.width, bar="█" if screen.terminal else "#"))
     print()
     restored = lab.restored(node)
-    say(f"{node} restored {', '.join(restored)}")
-    require(restored == [each for each in ORDER if each in restored], "it wasn't restored from the bottom up")
+    say(f"{node} restored {', '.join(restored)}.")
+    require(
+        restored == [tag for tag in ORDER if tag in restored],
+        "the resources were not restored in bottom-up order",
+    )
     return newest
 
 
 def _show(lab: Replicated, node: str) -> None:
-    """`kage status` and `kage mirror status`; made here, since a guest would take a quarter of a minute."""
+    """Print the output of `kage status` and `kage mirror status`.
+
+    The output is rendered on the host, because `kage` takes about 15 s in an emulated guest.
+    """
     screen = Screen.of_stdout()
     print()
     screen.show(status_page(lab.status(node), terminal=screen.terminal))

@@ -1,4 +1,4 @@
-"""Two parts of the demo: the nodes lose sight of each other, and the owner is cut off from everything."""
+"""The demo's two network failures: a partition between the nodes, and complete isolation of the owner."""
 
 from __future__ import annotations
 
@@ -7,61 +7,70 @@ from tests.demo.stage import WITHIN_S, chronicle, fully_up, measured, require, r
 from tests.machines.client import Client, now_s
 from tests.machines.lab import HIERARCHY, NODES, ClusterLab
 
-PARTED_S = 5.0  # more than two grants long
+PARTED_S = 5.0  # Longer than two lease periods.
 
 
 def part(lab: ClusterLab, client: Client) -> tuple[float, list[str]]:
-    """Cut both paths between the nodes, which both reach AWS, and heal them: the outage, what they did."""
+    """Cut both comm paths between the nodes while both still reach AWS, verify the outcome, and heal the
+    paths.
+
+    Return the client's outage in seconds, and the nodes' events as lines of text.
+    """
     since, before = now_s(), len(_votes(lab))
     lab.network.part(*NODES)
     lab.wait_until(
         lambda: now_s() > since + PARTED_S and all(_lost(lab, node) for node in NODES),
         WITHIN_S,
-        "both nodes have lost sight of each other",
+        "each node has declared the other lost",
     )
     outage_s = measured(lab, client, since)
     votes = [call.key.removeprefix("AKIA").lower() for call in _votes(lab)[before:]]
-    require(lab.in_service("db-02"), f"{HIERARCHY} is not in service on db-02, which may run it")
-    states = {each.nodes["db-01"].state for each in lab.hierarchy("db-01").resources}
-    require(states == {"OSU"}, f"db-01 runs some of {HIERARCHY}")
-    require("db-02" in votes, "db-02 didn't ask the arbiter")
-    told = chronicle(lab, since, *NODES)
-    for each in told:
-        say(each)
-    say(f"asked the arbiter for a vote: db-02 {votes.count('db-02')} times, db-01 {votes.count('db-01')}")
+    require(lab.in_service("db-02"), f"{HIERARCHY} is no longer in service on its owner db-02")
+    states = {resource.nodes["db-01"].state for resource in lab.hierarchy("db-01").resources}
+    require(states == {"OSU"}, f"db-01 runs resources of {HIERARCHY}, although it is not the owner")
+    require("db-02" in votes, "db-02 did not request the arbiter's vote")
+    lines = chronicle(lab, since, *NODES)
+    for line in lines:
+        say(line)
+    say(f"Vote requests to the arbiter: {votes.count('db-02')} by db-02, {votes.count('db-01')} by db-01")
     for node in NODES:
         print("\n" + lab.kage_text(node, "status"))
 
     lab.network.heal()
     fully_up(lab, "db-02")
     require_routes(lab, lab.cloud.routes(), "db-02")
-    return outage_s, told
+    return outage_s, lines
 
 
 def cut_off(lab: ClusterLab, client: Client) -> tuple[float, float, list[str]]:
-    """Cut db-01 off from everything: the outage, when db-01 was harmless (both in s), and what was done."""
+    """Isolate the owner db-01 from all networks, and verify that it self-fences before db-02 starts any
+    resource.
+
+    Return the client's outage, the time from the cut until db-01 self-fenced (both in seconds), and the
+    events as lines of text.
+    """
     lab.start_pulse("db-01")
     since = now_s()
     lab.network.cut("db-01")
     lab.wait_in_service("db-02", WITHIN_S)
     outage_s = measured(lab, client, since)
     lab.wait_until(lambda: not lab.machines["db-01"].on, WITHIN_S, "db-01 has fenced itself")
-    harmless_s = lab.last_pulse_ms("db-01") / 1_000 - since
+    fenced_s = lab.last_pulse_ms("db-01") / 1_000 - since
     started_s = lab.first_restore_ms(round(since * 1_000), "db-02") / 1_000 - since
-    told = [
+    lines = [
         *chronicle(lab, since, "db-02"),
-        f"+{harmless_s:5.2f} s  db-01 has cut its own power: nothing runs there",
-        f"+{started_s:5.2f} s  db-02 begins to restore",
+        f"+{fenced_s:5.2f} s  db-01 has self-fenced; none of its processes is running",
+        f"+{started_s:5.2f} s  db-02 starts to restore resources",
     ]
-    for each in sorted(told):
-        say(each)
-    require(harmless_s < started_s, "db-02 began while something still ran on db-01")
+    for line in sorted(lines):
+        say(line)
+    require(fenced_s < started_s, "db-02 started to restore resources while db-01 was still running")
     require_routes(lab, lab.cloud.routes(), "db-02")
-    return outage_s, harmless_s, sorted(told)
+    return outage_s, fenced_s, sorted(lines)
 
 
 def _lost(lab: ClusterLab, node: str) -> bool:
-    return all(each.standing in {"self", "lost"} for each in lab.status(node).nodes)
+    return all(peer.standing in {"self", "lost"} for peer in lab.status(node).nodes)
 
 
 def _votes(lab: ClusterLab) -> list[Call]:

@@ -1,4 +1,4 @@
-"""What every part of the demo's story needs: to say, to wait, to measure, and to insist."""
+"""Helpers that the demo scenarios share for printing, waiting, measuring and checking results."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from tests.machines.client import Client, now_s
 from tests.machines.lab import ClusterLab
 from tests.machines.reference import HIERARCHY, ReferenceCluster
 
-CALM_S = 0.5  # how long the client must have been served before a measurement ends
+CALM_S = 0.5  # A measurement ends only after the client has been served for this long.
 WITHIN_S = 20.0
 _TOLD = {
-    "peer-lost": "lost {peer}",
-    "peer-alive": "hears {peer} again",
-    "ownership-sought": "asks for the hierarchy: {text}",
-    "ownership-denied": "doesn't get it: {text}",
-    "ownership-taken": "owns it: {text}",
-    "ownership-lost": "lost it: {text}",
-    "in-service": "in service",
+    "peer-lost": "lost contact with {peer}",
+    "peer-alive": "receives heartbeats from {peer} again",
+    "ownership-sought": "requests ownership: {text}",
+    "ownership-denied": "is denied ownership: {text}",
+    "ownership-taken": "takes ownership: {text}",
+    "ownership-lost": "lost ownership: {text}",
+    "in-service": "has the hierarchy in service",
 }
 
 Cluster = ReferenceCluster[Any]
@@ -30,60 +30,66 @@ Routes = dict[str, dict[str, str]]
 
 
 class DemoFailed(Exception):
-    """Something didn't hold."""
+    """A check in a demo scenario failed."""
 
 
 @dataclass(kw_only=True)
 class Measured:
-    """What a demo leaves in a file, and which of its limits were missed."""
+    """Base class for the measurements that a demo writes as JSON. `missed` lists the limits that were
+    exceeded.
+    """
 
     missed: list[str] = field(default_factory=list)
 
     def judge(self, what: str, measured_s: float, limit_s: float) -> None:
-        """Say what was measured; the story goes on where it is over its limit."""
-        say(f"{what}: {measured_s:.3f} s (at most {limit_s} s)")
+        """Print a measured duration, and add it to `missed` if it exceeds `limit_s`. The scenario
+        continues.
+        """
+        say(f"{what}: {measured_s:.3f} s (limit: {limit_s} s)")
         if measured_s > limit_s:
-            self.missed.append(f"{what}: {measured_s:.3f} s is more than {limit_s} s")
+            self.missed.append(f"{what}: {measured_s:.3f} s exceeds the limit of {limit_s} s")
 
     def as_json(self) -> dict[str, Any]:
-        """Plain values, seconds rounded to milliseconds."""
+        """Return the measurements as JSON-compatible values, with top-level floats rounded to three
+        decimals.
+        """
         plain: dict[str, Any] = msgspec.to_builtins(self)
         return {name: round(value, 3) if isinstance(value, float) else value for name, value in plain.items()}
 
 
 def step(text: str) -> None:
-    """A part of the story begins."""
+    """Print the timestamped heading of a demo step."""
     bold, plain = ("\033[1m", "\033[0m") if sys.stdout.isatty() else ("", "")
     print(f"\n{bold}== {time.strftime('%H:%M:%S')}  {text}{plain}\n", flush=True)
 
 
 def say(text: str) -> None:
-    """One line of it."""
+    """Print one indented line below the current step's heading."""
     print(f"   {text}", flush=True)
 
 
 def require(holds: bool, otherwise: str) -> None:
-    """Raises DemoFailed, saying `otherwise`, unless it holds."""
+    """Raise DemoFailedError with `failure` as its message unless `condition` is true."""
     if not holds:
         raise DemoFailed(otherwise)
 
 
 def measured(lab: ClusterLab, client: Client, since: float) -> float:
-    """The longest gap from `since` until the client has been served for a while."""
-    calm = now_s() + CALM_S
-    lab.wait_until(lambda: client.working_since(calm), WITHIN_S, "the client is served again")
-    return client.outage_s(since, calm)
+    """Wait until the client is served again, and return its longest outage after `since`, in seconds."""
+    settled_at = now_s() + CALM_S
+    lab.wait_until(lambda: client.working_since(settled_at), WITHIN_S, "the client is served again")
+    return client.outage_s(since, settled_at)
 
 
 def is_fit(lab: Cluster, node: str) -> bool:
-    """Whether both nodes know that the node could take the hierarchy."""
+    """Return whether both nodes report `node` as eligible to take over the hierarchy."""
     return all(lab.hierarchy(seen_by).nodes[node].eligible for seen_by in lab.nodes)
 
 
 def fully_up(lab: ClusterLab, node: str) -> None:
-    """Every comm path of every peer is up, as `node` sees it, and the hierarchy is in service there."""
+    """Wait until `node` reports all comm paths as up, and require that the hierarchy is in service on it."""
     lab.wait_until(
-        lambda: all(each.standing == "self" or each.comm == "up" for each in lab.status(node).nodes),
+        lambda: all(peer.standing == "self" or peer.comm == "up" for peer in lab.status(node).nodes),
         WITHIN_S,
         "every comm path is up",
     )
@@ -91,7 +97,9 @@ def fully_up(lab: ClusterLab, node: str) -> None:
 
 
 def require_routes(lab: Cluster, routes: Routes, node: str) -> None:
-    """Both tables send the virtual address to that node."""
+    """Require that every route table sends the virtual IP address to the first network interface of
+    `node`.
+    """
     wanted = lab.world.node(node).interfaces[0].id
     for table in lab.world.route_tables:
         target = routes[table].get(lab.world.destination)
@@ -99,7 +107,7 @@ def require_routes(lab: Cluster, routes: Routes, node: str) -> None:
 
 
 def show_routes(lab: Cluster, routes: Routes) -> None:
-    """Where each table sends it."""
+    """Print the target of the virtual IP address in each route table."""
     owners = {eni.id: f"{node.name} {eni.device}" for node in lab.world.nodes for eni in node.interfaces}
     for table in lab.world.route_tables:
         target = routes[table].get(lab.world.destination, "")
@@ -107,11 +115,17 @@ def show_routes(lab: Cluster, routes: Routes) -> None:
 
 
 def chronicle(lab: ClusterLab, since: float, *nodes: str) -> list[str]:
-    """Who decided what since then, as those nodes' events have it, e.g. "+ 2.01 s  db-02 lost db-01"."""
-    told = sorted(
-        (each.at_ms / 1_000 - since, f"{each.node} {_TOLD[each.kind].format(peer=each.peer, text=each.text)}")
+    """Return the nodes' liveness and ownership events after `since`, as lines of text in time order.
+
+    An example line is "+ 2.01 s  db-02 lost contact with db-01".
+    """
+    entries = sorted(
+        (
+            event.at_ms / 1_000 - since,
+            f"{event.node} {_TOLD[event.kind].format(peer=event.peer, text=event.text)}",
+        )
         for node in nodes
-        for each in lab.events(node)
-        if each.at_ms / 1_000 >= since and each.kind in _TOLD
+        for event in lab.events(node)
+        if event.at_ms / 1_000 >= since and event.kind in _TOLD
     )
-    return [f"+{after_s:5.2f} s  {text}" for after_s, text in told]
+    return [f"+{after_s:5.2f} s  {text}" for after_s, text in entries]

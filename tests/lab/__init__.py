@@ -1,7 +1,7 @@
-"""A laboratory of virtual machines: the reference cluster with a kernel of its own in every node.
+"""Test lab of virtual machines, in which every node of the reference cluster has its own kernel.
 
-What `tests.machines` does with namespaces, this does with guests, for what only a kernel and a disk
-can show: md, nbd, a power cut that loses what was not flushed. It needs root, /dev/net/tun, and what
-`make lab` builds. It leaves nothing behind however its user ends: every process of it runs inside the
-outer machine of `tests.machines`.
+This lab is the counterpart of `tests.machines` for tests that need a separate kernel and disk: md, NBD, and
+power cuts that lose unflushed writes. It needs root, /dev/net/tun, and the images that `make lab` builds. No
+process survives the program that uses the lab, because all of them run inside the outer namespace machine of
+`tests.machines`.
 """

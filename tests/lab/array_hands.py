@@ -1,8 +1,8 @@
-"""Does in a guest what a test of md arrays asks: `python -m tests.lab.array_hands CALLS`.
+"""Test driver that runs md array operations inside a guest: `python -m tests.lab.array_hands CALLS`.
 
-CALLS is JSON: {"device": "/dev/md/r0", "disk": "/dev/loop1", "calls": [["create"], ["add", "loop2"]]}.
-Prints one line of JSON: for each call {"s": seconds, "answer": …} or {"s": seconds, "error": …}; the first
-error ends it.
+CALLS is JSON: {"device": "/dev/md/r0", "disk": "/dev/loop1", "calls": [["create"], ["add", "loop2"]]}. The
+driver prints one line of JSON with an entry per call, either {"verb": …, "s": seconds, "answer": …} or
+{"verb": …, "s": seconds, "error": …}. It stops at the first error.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from recovery_kits.mirror.md.superblock import NoLeg
 
 UUID_OF_LAB = array_uuid("lab", "mirror-r0")
 CHUNK = 65536
-LIMIT_S = 60.0  # the guests are emulated
+LIMIT_S = 60.0  # Emulated guests are slow.
 
 
 class Hands:
-    """One method for each verb, besides the array's own."""
+    """The operations that md tests can call by name. Other names are looked up on the `Array` itself."""
 
     def __init__(self, device: str, disk: str) -> None:
         self._device, self._disk = device, disk
@@ -40,22 +40,26 @@ class Hands:
         self.array = Array(device, UUID_OF_LAB, disk, run=self._run, blocking=self._blocking)
 
     async def on(self, disk: str) -> None:
-        """From now on this is the node's disk: play another node."""
+        """Use `disk` as the local disk from now on, in order to act as a different node."""
         self._disk = disk
         self.array = Array(self._device, UUID_OF_LAB, disk, run=self._run, blocking=self._blocking)
 
     async def write(self, at: int, chunks: int, device: str = "") -> None:
-        """Random chunks to the array, or to another device, past the page cache, durable."""
+        """Write random chunks, starting at chunk `at`, to the array or to `device`, with O_DIRECT and
+        fsync.
+        """
         to = f"of={device or self._device}"
         place = (f"bs={CHUNK}", f"seek={at}", f"count={chunks}", "oflag=direct", "conv=fsync,nocreat,notrunc")
         await self._run("dd", "if=/dev/urandom", to, *place)
 
     async def shell(self, text: str) -> str:
-        """Lines of bash."""
+        """Run a bash script and return its output."""
         return await self._run("bash", "-euc", text)
 
     async def rejoin(self, device: str) -> str | int:
-        """Copy what is needed: how many chunks, or why everything."""
+        """Add a leg back to the array. Return the number of chunks to resync, or the reason for a full
+        resync.
+        """
         needed = await self.union(f"/dev/{device}")
         if isinstance(needed, FullCopy):
             await self.array.add(device)
@@ -64,11 +68,11 @@ class Hands:
         return len(needed)
 
     async def re_add(self, device: str, ranges: list[list[int]]) -> None:
-        """The array's, for these chunks."""
+        """Re-add a leg to the array, and resync the given ranges of chunks."""
         await self.array.re_add(device, Chunks.of((first, last) for first, last in ranges))
 
     async def needed(self, device: str) -> str | list[tuple[int, int]]:
-        """What `rejoin` would copy."""
+        """Return the chunk ranges that `rejoin` would resync, or the reason why it needs a full resync."""
         needed = await self.union(device)
         return needed.reason if isinstance(needed, FullCopy) else list(needed.ranges)
 
@@ -78,25 +82,27 @@ class Hands:
         return union(running, await self._read(device))
 
     async def idle(self) -> int:
-        """Wait until nothing is copied; how many legs are missing then."""
+        """Wait until no resync is running, and return the number of missing legs."""
         state = await self._until(self.array.state, is_idle)
         return int(state.degraded)
 
     async def settled(self, device: str) -> None:
-        """Wait until md has cleared this leg's bits."""
+        """Wait until md has cleared all bits in the leg's write-intent bitmap."""
         await self._until(lambda: self.leg(device), lambda leg: leg.get("dirty") == ())
 
     async def differing(self, one: str, other: str, data_at: int) -> list[int]:
-        """Chunks of 64 KiB in which two legs differ, read from what is below them."""
+        """Return the numbers of the 64 KiB chunks that differ between the backing files of two legs."""
         return await asyncio.to_thread(differing, Path(one), Path(other), data_at)
 
     async def hanging(self, name: str) -> dict[str, Any]:
-        """Wait until this leg has writes that it doesn't answer; the array's state then."""
+        """Wait until the named leg has writes in flight, and return the array's state."""
         state: ArrayState = await self._until(self.array.state, lambda state: has_writes(state, name))
         return asdict(state)
 
     async def leg(self, device: str) -> dict[str, Any]:
-        """What a leg knows."""
+        """Return the leg's superblock and bitmap as a dictionary, or the reason why the device is not a
+        leg.
+        """
         found = await self._read(device)
         if isinstance(found, NoLeg):
             return {"no": found.what.value, "why": found.why}
@@ -107,10 +113,12 @@ class Hands:
         return known
 
     async def _until(self, look: Callable[[], Awaitable[Any]], holds: Callable[[Any], bool]) -> Any:
-        """What was seen when it held; whoever calls limits the time."""
-        while not holds(seen := await look()):  # noqa: ASYNC110 (the kernel tells nobody)
+        """Call `poll` until its result satisfies `predicate`, and return that result. The caller sets the
+        timeout.
+        """
+        while not holds(result := await look()):  # noqa: ASYNC110 (the kernel sends no notification)
             await asyncio.sleep(0.1)
-        return seen
+        return result
 
     async def _read(self, device: str) -> Leg | NoLeg:
         return await read_leg(DeviceReader(Path(device), self._blocking))
@@ -121,7 +129,7 @@ class Hands:
 
 
 def differing(one: Path, other: Path, data_at: int) -> list[int]:
-    """See `Hands.differing`."""
+    """Return the numbers of the 64 KiB chunks that differ between two files, counted from byte `data_at`."""
     with one.open("rb") as first, other.open("rb") as second:
         first.seek(data_at)
         second.seek(data_at)
@@ -130,32 +138,35 @@ def differing(one: Path, other: Path, data_at: int) -> list[int]:
 
 
 def has_writes(state: ArrayState, name: str) -> bool:
-    """Some are outstanding on that leg."""
+    """Return whether the named leg of the array has writes in flight."""
     member = state.member(name)
     return member is not None and member.in_flight.writes > 0
 
 
 def is_idle(state: ArrayState) -> bool:
-    """Nothing is copied or compared, no leg waits for it, and md has counted those that are missing."""
+    """Return whether no resync or check is running or pending, and md's count of missing legs is up to
+    date.
+    """
     in_sync = sum(member.in_sync for member in state.members)
-    counted = state.degraded == state.raid_disks - in_sync  # a copied leg is in sync a moment before
+    # md marks a leg as in sync just before it updates `degraded`.
+    counted = state.degraded == state.raid_disks - in_sync
     return state.sync_action == "idle" and counted and not any(m.is_recovering for m in state.members)
 
 
 async def main(text: str) -> None:
-    """Do it."""
-    wanted = json.loads(text)
-    calls = wanted.pop("calls")
-    hands, done = Hands(**wanted), list[dict[str, Any]]()
+    """Run the calls in the JSON request `text`, and print their results as JSON."""
+    request = json.loads(text)
+    calls = request.pop("calls")
+    driver, done = Hands(**request), list[dict[str, Any]]()
     for verb, *arguments in calls:
-        began = time.monotonic()
-        what = getattr(hands, verb, None) or getattr(hands.array, verb)
+        started = time.monotonic()
+        operation = getattr(driver, verb, None) or getattr(driver.array, verb)
         try:
             async with asyncio.timeout(LIMIT_S):
-                answer = {"answer": await what(*arguments)}
+                answer = {"answer": await operation(*arguments)}
         except (OSError, CommandFailed) as error:
             answer = {"error": str(error)}
-        done.append({"verb": verb, "s": round(time.monotonic() - began, 2), **answer})
+        done.append({"verb": verb, "s": round(time.monotonic() - started, 2), **answer})
         if "error" in answer:
             break
     print(json.dumps(done, default=str))

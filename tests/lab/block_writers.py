@@ -23,11 +23,11 @@ from itertools import count
 from pathlib import Path
 
 BLOCK_BYTES = 4_096
-UNWRITTEN, CORRUPT = 0, -1  # in place of an id
+UNWRITTEN, CORRUPT = 0, -1  # Sentinel values for a write id.
 WRITERS = 8
-_HOT_BLOCKS = 32  # a third of all writes go here, so that writes in flight overlap
+_HOT_BLOCKS = 32  # A third of all writes go to these blocks, so that concurrent writes overlap.
 _LENGTHS = (1, 1, 1, 2, 4, 16)  # in blocks
-_PAUSE_S = 0.01  # at most; leaves the guest's only processor to the kit, too
+_PAUSE_S = 0.01  # Maximum pause between writes. It leaves CPU time for the kit on the guest's single core.
 _SIGNAL_POLL_S = 0.1
 _STAMP = struct.Struct("<QQ")  # the block's number and the write's id, repeated throughout the block
 
@@ -67,18 +67,18 @@ class Writers:
         with ThreadPoolExecutor(WRITERS) as pool:
             writers = [pool.submit(self._write, number) for number in range(WRITERS)]
             while not wait(writers, _SIGNAL_POLL_S, FIRST_COMPLETED).done:
-                pass  # Python runs a signal handler only when the main thread wakes up
+                pass  # Python runs a signal handler only when the main thread wakes up.
             self._stopping.set()
         for writer in writers:
             writer.result()
 
     def _write(self, number: int) -> None:
-        chance, dsync = random.Random(self._first + number), number % 2 == 0
+        rng, dsync = random.Random(self._first + number), number % 2 == 0
         file = os.open(self._device, os.O_WRONLY | os.O_DIRECT | (os.O_DSYNC if dsync else 0))
         aligned = memoryview(mmap.mmap(-1, max(_LENGTHS) * BLOCK_BYTES))
         while not self._stopping.is_set():
-            length = chance.choice(_LENGTHS)
-            first = chance.randrange((_HOT_BLOCKS if chance.random() < 1 / 3 else self._blocks) - length + 1)
+            length = rng.choice(_LENGTHS)
+            first = rng.randrange((_HOT_BLOCKS if rng.random() < 1 / 3 else self._blocks) - length + 1)
             with self._lock:
                 start = next(self._clock)
             data = aligned[: length * BLOCK_BYTES]
@@ -88,7 +88,7 @@ class Writers:
                 os.fdatasync(file)
             with self._lock:
                 os.write(sys.stdout.fileno(), f"{start} {next(self._clock)} {first} {length}\n".encode())
-            time.sleep(chance.uniform(0, _PAUSE_S))
+            time.sleep(rng.uniform(0, _PAUSE_S))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The host's side of a guest's control port: requests go out, answers and output come back in any order."""
+"""The host side of a guest's control channel, which multiplexes requests, responses and process output."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ Message = dict[str, Any]
 
 
 class Silent(Exception):
-    """The guest didn't answer in time, or is off."""
+    """The guest is powered off, or did not respond on its control channel before the timeout."""
 
 
 def listen(path: Path) -> socket.socket:
-    """A socket at `path` that QEMU will connect to."""
+    """Return a listening Unix socket at `path`, to which the guest's hypervisor process will connect."""
     path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(path))
@@ -32,7 +32,10 @@ def listen(path: Path) -> socket.socket:
 
 
 class Channel:
-    """One boot's channel, ended by the end of QEMU. Messages without an id go to `on_message`."""
+    """The control connection to a guest for one boot. It ends when the guest's hypervisor process exits.
+
+    Responses are matched to requests by id. Messages without an id are passed to `on_message`.
+    """
 
     def __init__(self, name: str, listener: socket.socket, on_message: Callable[[Message], None]) -> None:
         self._name, self._on_message = name, on_message
@@ -41,36 +44,37 @@ class Channel:
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", SEND_LIMIT_S, 0))
         self._numbers = itertools.count(1)
         self._sending = threading.Lock()
-        self._lock = threading.Lock()  # of both below
+        self._lock = threading.Lock()  # Protects `_waiting` and `_closed`.
         self._waiting: dict[int, queue.Queue[Message]] = {}
         self._ended = False
         self._thread = threading.Thread(target=self._read, name=f"{name}: channel", daemon=True)
         self._thread.start()
 
     def ask(self, do: str, limit_s: float, **what: Any) -> Message:
-        """The guest's answer to one request (see `inside`); raises PeerUnavailableError after `limit_s`
-        seconds.
+        """Send a request to the guest's control server (`tests.lab.inside`) and return its response.
+
+        Raise GuestUnresponsiveError if the guest is off or does not respond within `timeout_s` seconds.
         """
-        number, answer = next(self._numbers), queue.Queue[Message](1)
+        number, responses = next(self._numbers), queue.Queue[Message](1)
         line = json.dumps({"id": number, "do": do, **what}) + "\n"
         with self._lock:
             if self._ended:
                 raise Silent(f"{self._name} is off")
-            self._waiting[number] = answer
+            self._waiting[number] = responses
         try:
             self._send(line.encode())
-            found = answer.get(timeout=limit_s)
+            response = responses.get(timeout=limit_s)
         except (BlockingIOError, queue.Empty):
-            raise Silent(f"{self._name}: {do}: no answer within {limit_s:g} s") from None
+            raise Silent(f"{self._name} did not respond to a {do} request within {limit_s:g} s") from None
         finally:
             with self._lock:
                 self._waiting.pop(number, None)
-        if not found:
-            raise Silent(f"{self._name} went off")
-        return found
+        if not response:
+            raise Silent(f"{self._name} powered off before it responded")
+        return response
 
     def close(self) -> None:
-        """QEMU has ended: so does everyone who waits."""
+        """Close the connection, which makes all pending requests fail."""
         self._socket.shutdown(socket.SHUT_RDWR)
         self._thread.join()
         self._socket.close()
@@ -80,18 +84,18 @@ class Channel:
             with self._sending:
                 self._socket.sendall(line)
         except (BrokenPipeError, ConnectionResetError):
-            return  # it ended: the reader says so to all that wait
+            return  # The guest has exited. The reader thread fails all pending requests.
 
     def _read(self) -> None:
-        begun = b""
+        partial_line = b""
         while data := self._receive():
-            *lines, begun = (begun + data).split(b"\n")
+            *lines, partial_line = (partial_line + data).split(b"\n")
             for line in lines:
                 self._take(json.loads(line))
         with self._lock:
             self._ended = True
-            for each in self._waiting.values():
-                each.put_nowait({})
+            for responses in self._waiting.values():
+                responses.put_nowait({})
 
     def _receive(self) -> bytes:
         try:
@@ -105,5 +109,5 @@ class Channel:
             return
         with self._lock:
             waiting = self._waiting.get(message.pop("id"))
-        if waiting is not None:  # else nobody waits any more
+        if waiting is not None:  # Otherwise the request has already timed out.
             waiting.put_nowait(message)

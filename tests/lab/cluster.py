@@ -1,4 +1,4 @@
-"""The reference cluster with virtual machines as nodes: `tests.machines.lab.ClusterLab`'s interface.
+"""The reference cluster on virtual machines, with the same interface as `tests.machines.lab.ClusterLab`.
 
     with VmCluster() as lab:
         lab.start()
@@ -6,7 +6,7 @@
         lab.power_off("db-01")
         lab.wait_in_service("db-02", 120)
 
-Guests don't share the host's clock: times that two nodes tell can't be compared.
+Each guest has its own clock, so timestamps from different nodes cannot be compared.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ from tests.machines.reference import NODES, RESOURCE, RUNTIME, ReferenceCluster
 from tests.machines.settings import Settings
 
 API_LIMIT_S = 20.0
-# An emulated machine needs half a minute for what takes a second on a real one, such as loading boto3.
+# An emulated machine needs 30 s for work that takes 1 s on real hardware, such as importing boto3.
 SETTINGS: Settings = {
     "cluster.preset": "conservative",
     "cluster.startup_grace": "120s",
-    "self_fence": None,  # a guest has a kernel of its own: as in production
+    "self_fence": None,  # A guest has its own kernel, so it can self-fence as in production.
     **{f"{RESOURCE}.{tag}.check_interval": "10s" for tag in ("cyde_5_0", "cyss_cbgrn")},
 }
-FOLDERS = ("DIR1", "etc", "state")  # of /mnt/disk, as every node has them
+FOLDERS = ("DIR1", "etc", "state")  # Subdirectories of /mnt/disk on every node.
 
 
 class GuestClient(AgentClient):
-    """A client of the API of a guest's agent, by the guest's control channel."""
+    """An API client for the agent in a guest, which tunnels its HTTP requests through the control channel."""
 
     def __init__(self, guest: Guest) -> None:
         self._socket = f"{RUNTIME}/agent.sock"
@@ -48,20 +48,22 @@ class GuestClient(AgentClient):
     def _exchange(self, method: str, target: str, body: bytes | None) -> tuple[int, bytes]:
         text = None if body is None else body.decode()
         try:
-            answer = self._guest.http(self._socket, method, target, text, API_LIMIT_S)
+            response = self._guest.http(self._socket, method, target, text, API_LIMIT_S)
         except Silent as exc:
             raise Unreachable(str(exc), "") from exc
-        if "error" in answer:
-            why = "its agent doesn't answer questions, which one that starts begins with last"
-            raise Unreachable(f"{self._guest.name}: {why}: {answer['error']}", "")
-        return answer["status"], answer["text"].encode()
+        if "error" in response:
+            reason = "the agent's API does not respond (a starting agent opens it last)"
+            raise Unreachable(f"{self._guest.name}: {reason}: {response['error']}", "")
+        return response["status"], response["text"].encode()
 
 
 class VmCluster(ReferenceCluster[Guest]):
-    """Its nodes are guests; /mnt/disk is their second disk, and /dev/vda is empty at first."""
+    """The reference cluster with a virtual machine per node. /dev/vda starts blank; /mnt/disk is the second
+    disk.
+    """
 
     LOOK_EVERY_S = LOOK_S
-    BEFORE_AN_AGENT = ()  # a guest may reset its own kernel
+    BEFORE_AN_AGENT = ()  # No check is needed, because a guest can reset only its own kernel.
 
     def __init__(
         self, settings: Settings | None = None, disk_mb: int = DISK_MB, kind: type[Guest] = Guest
@@ -85,33 +87,40 @@ class VmCluster(ReferenceCluster[Guest]):
             self.machines[node].write(f"/mnt/disk/{path}", text, mode)
 
     def boot(self, *nodes: str) -> None:
-        """Power on and connect, all if none is named; no agent yet."""
+        """Power on the given nodes (default: all) and connect them to the network, without starting
+        agents.
+        """
         for name in nodes or NODES:
             self.machines[name].boot(self._cards[name])
         for name in nodes or NODES:
             guest = self.machines[name]
             guest.wait_up(BOOT_LIMIT_S)
             self.network.set_up(guest)
-            guest.run("mkdir", "-p", *(f"/mnt/disk/{each}" for each in FOLDERS))
+            guest.run("mkdir", "-p", *(f"/mnt/disk/{folder}" for folder in FOLDERS))
             for path, (text, mode) in self._files[name].items():
                 guest.write(f"/mnt/disk/{path}", text, mode)
 
     def wait_until(self, condition: Callable[[], object], within_s: float, what: str) -> None:
-        """The same, but after each look a guest has as much time for itself as the look took."""
+        """Poll `condition` until it is true, and sleep after each poll for as long as the poll took.
+
+        The extra sleep leaves a slow guest at least half of its time for its own work.
+        """
 
         def gently() -> object:
-            began = time.monotonic()
+            started = time.monotonic()
             found = condition()
             if not found:
-                time.sleep(time.monotonic() - began)
+                time.sleep(time.monotonic() - started)
             return found
 
         super().wait_until(gently, within_s, what)
 
     def power_cut(self, node: str, keep: Keep = disk.nothing) -> None:
-        """As `Guest.power_cut`: what of its unflushed writes survives is for `keep` to say."""
+        """Cut a node's power. `keep` selects which of its unflushed disk writes survive."""
         self.machines[node].power_cut(keep)
 
     def api(self, node: str) -> AgentClient:
-        """The API of a node's agent, asked directly: cheap enough to poll."""
+        """Return an API client for the node's agent. It starts no process in the guest, so polling is
+        cheap.
+        """
         return GuestClient(self.machines[node])

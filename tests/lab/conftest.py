@@ -1,4 +1,6 @@
-"""Guests for the tests that need some; a machine that can't have any skips these, and says why."""
+"""Fixtures that provide virtual machines. They skip the test, with the reason, if the host cannot run
+guests.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ from tests.support.logs import LOGS, tails
 
 @pytest.fixture(scope="session")
 def built() -> None:
-    """The lab can run here."""
+    """Skip the test unless the host can run guests and the lab's images are built."""
     try:
         image.require()
     except image.NotBuilt as exc:
@@ -25,7 +27,7 @@ def built() -> None:
 
 @pytest.fixture(scope="module")
 def lab(built: None) -> Iterator[VmLab]:
-    """Two guests that are up, the same for every test of a module: each leaves them so."""
+    """Provide two running guests that all tests of a module share. Each test must leave them running."""
     with VmLab() as lab:
         lab.start()
         yield lab
@@ -33,7 +35,7 @@ def lab(built: None) -> Iterator[VmLab]:
 
 @pytest.fixture(scope="module")
 def mirror(built: None, request: pytest.FixtureRequest) -> Iterator[MirrorLab]:
-    """In service on db-01, whole on both, mounted."""
+    """Provide a two-node mirror that is in service and mounted on db-01, with both replicas in sync."""
     with VmLab(pair.NODES, pair.DISK_MB, kind=QUICK) as lab:
         request.node.stash[LOGS] = lambda: tails(lab.logs)
         lab.start()
@@ -44,7 +46,7 @@ def mirror(built: None, request: pytest.FixtureRequest) -> Iterator[MirrorLab]:
 
 @pytest.fixture
 def calm(mirror: MirrorLab) -> Iterator[MirrorLab]:
-    """The same, with both copies counted; and both networks work again afterwards."""
+    """Provide `mirror` once both replicas are in the in-sync set, and heal the network after the test."""
     mirror.wait_leg(pair.SOURCE, "in-sync")
     mirror.wait_asked(pair.SOURCE, pair.BOTH)
     yield mirror
@@ -53,13 +55,16 @@ def calm(mirror: MirrorLab) -> Iterator[MirrorLab]:
 
 @pytest.fixture(scope="module")
 def settings() -> Settings:
-    """What a module wants its `cluster` to have beside the usual."""
+    """Provide extra settings for the `cluster` fixture. A test module overrides this fixture to add some."""
     return {}
 
 
 @pytest.fixture(scope="module")
 def cluster(built: None, settings: Settings, request: pytest.FixtureRequest) -> Iterator[Replicated]:
-    """The reference cluster on a mirror: in service, both copies whole. Each test leaves it so."""
+    """Provide the reference cluster in service on a mirror with both replicas in sync.
+
+    All tests of a module share the cluster, so each must leave it in that state.
+    """
     with Replicated(settings, kind=QUICK) as cluster:
         request.node.stash[LOGS] = cluster.log_tails
         cluster.begin()

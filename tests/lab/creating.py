@@ -1,4 +1,4 @@
-"""What `kage mirror create` does, asked of the API: the command itself takes a while in a guest."""
+"""The steps of `kage mirror create` as direct API calls, because the command is slow to start in a guest."""
 
 from __future__ import annotations
 
@@ -7,11 +7,14 @@ from collections.abc import Callable
 from agent.api.client import AgentClient
 from tests.machines.machine import TimedOut
 
-Wait = Callable[[Callable[[], object], str], None]  # until it holds; and what is waited for
+# Waits for a condition; the string describes it in a timeout error.
+Wait = Callable[[Callable[[], object], str], None]
 
 
 def create(api: AgentClient, tag: str, node: str, mkfs: str, wait: Wait) -> None:
-    """Make the first copy there with a filesystem, and have it counted; `api` is that of its agent."""
+    """Create a mirror with a filesystem on `node`, and bring it in service. `api` is a client of that
+    node.
+    """
     create_disk(api, tag, node, mkfs, wait)
     begin(api, tag, node, wait)
 
@@ -23,14 +26,16 @@ def create_disk(api: AgentClient, tag: str, node: str, mkfs: str, wait: Wait) ->
         details = api.mirror(tag).nodes[node].details
         job = details.job if details is not None else None
         if job is not None and job.state == "failed":
-            raise TimedOut(f"{tag} can't be created on {node}: {job.text}")
+            raise TimedOut(f"cannot create mirror {tag} on {node}: {job.text}")
         return job is not None and job.state == "done"
 
-    wait(lambda: api.ask_mirror(tag, "create", {"node": node, "mkfs": mkfs}).accepted, "it may be created")
-    wait(made, "the filesystem is made")
+    wait(lambda: api.ask_mirror(tag, "create", {"node": node, "mkfs": mkfs}).accepted, "create is accepted")
+    wait(made, "the filesystem is created")
 
 
 def begin(api: AgentClient, tag: str, node: str, wait: Wait) -> None:
-    """Declare the node's disk the first copy, which brings the hierarchy in service there."""
-    # Refused as long as it finds out what runs there.
-    wait(lambda: api.ask_mirror(tag, "begin", {"node": node}).accepted, "it may begin")
+    """Declare the node's disk the first in-sync replica, which brings the hierarchy in service on that
+    node.
+    """
+    # The agent rejects the request until it has probed which resources are running on the node.
+    wait(lambda: api.ask_mirror(tag, "begin", {"node": node}).accepted, "begin is accepted")

@@ -1,9 +1,9 @@
-"""Debian 12 on disk images of their own, for guests of `uml.py`: build/lab/NAME.img.
+"""Build Debian 12 root images (build/lab/NAME.img) for the User-Mode Linux guests of `uml.py`.
 
-`python -m tests.lab.debian [NAME]` makes one by mmdebstrap from Debian's mirror; again only when this file or
-the lab's hands changed. BARE (`make lab`) holds what a fresh machine has that its owner reaches by ssh, and
-Python; beyond that only the lab's hands, as a unit. Its name and networks are given to it at each boot, as a
-cloud gives them. DATABASE (`make test-long`) has further packages, since guests reach no mirror of Debian's.
+`python -m tests.lab.debian [NAME]` builds an image with mmdebstrap, unless it is up to date with this file
+and `inside.py`. BARE (`make lab`) is a fresh system with ssh and Python, plus the lab's control server as a
+systemd unit. A guest receives its hostname and network settings at each boot, as in a cloud. DATABASE (`make
+test-long`) has additional packages preinstalled, because guests cannot reach a Debian mirror.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ Restart=always
 [Install]
 WantedBy=multi-user.target
 """
-# A login from one node to the other, as root; $1 is the tree. Without what takes long to start and nobody
-# needs here.
+# Allows ssh logins as root between the nodes, and masks slow units that the tests do not need. $1 is the root
+# of the image's tree.
 PREPARE = """
 echo 127.0.0.1 localhost >"$1/etc/hosts"
 mkdir -p -m 700 "$1/root/.ssh"
@@ -37,7 +37,7 @@ echo "StrictHostKeyChecking accept-new" >"$1/root/.ssh/config"
 systemctl --root="$1" --quiet enable lab
 systemctl --root="$1" --quiet mask serial-getty@ttyS0 e2scrub_reap systemd-logind getty@tty0 getty@tty1
 """
-# With udev, which would give the network cards other names, and its kernel's modules.
+# This image has udev, which must not rename the network interfaces, and needs the guest kernel's modules.
 PREPARE_DATABASE = f"""
 ln -s /dev/null "$1/etc/systemd/network/99-default.link"
 mkdir -p "$1/etc/systemd/system.conf.d"
@@ -49,20 +49,22 @@ chroot "$1" depmod "$(ls {image.UML_MODULES})"
 
 @dataclass(frozen=True)
 class Root:
-    """One image, and what makes it."""
+    """A Debian root image and the recipe that builds it."""
 
     name: str
-    size_mb: int  # sparse; half of it is used at most
+    size_mb: int  # The image is sparse, and at most half full.
     packages: tuple[str, ...] = ()
     prepare: str = ""
 
     @property
     def image(self) -> Path:
-        """Where it lies; nobody writes to it."""
+        """Return the path of the built image, which callers must not modify."""
         return image.BUILD / f"{self.name}.img"
 
     def require(self) -> None:
-        """Return if guests with this root can be started here; raises image.NotBuilt."""
+        """Raise `image.LabUnavailableError` unless this host can boot guests from an up-to-date build of the
+        image.
+        """
         image.require()
         if why := why_not():
             raise image.NotBuilt(why)
@@ -70,7 +72,7 @@ class Root:
             raise image.NotBuilt(f"run `make lab` and `python -m tests.lab.debian {self.name}`")
 
     def build(self) -> None:
-        """Make it, unless it is there; one at a time."""
+        """Build the image under the build lock, unless it is up to date."""
         with image.building():
             if self._is_fresh():
                 return
@@ -86,8 +88,8 @@ class Root:
         packages = ",".join((*PACKAGES, *self.packages))
         options = ("--mode=root", "--variant=minbase", f"--include={packages}", "--quiet")
         left_out = ("/usr/share/doc/*", "/usr/share/locale/*", "/usr/share/man/*")
-        slim = (f"--dpkgopt=path-exclude={each}" for each in left_out)
-        # In a mount namespace of its own: what it mounts in the tree is gone with it, also when it is killed.
+        slim = (f"--dpkgopt=path-exclude={pattern}" for pattern in left_out)
+        # A private mount namespace removes mmdebstrap's mounts when it exits, even if it is killed.
         _run("unshare", "--mount", "mmdebstrap", *options, *slim, "bookworm", str(tree))
         shutil.copyfile(HANDS, tree / "usr/local/lib/inside.py")
         (tree / "etc/systemd/system/lab.service").write_text(UNIT)
@@ -97,7 +99,7 @@ class Root:
         return self._stamp.exists() and self._stamp.read_text() == self._wanted()
 
     def _wanted(self) -> str:
-        kernel = image.UML.read_bytes() if self.prepare else b""  # whose modules it has
+        kernel = image.UML.read_bytes() if self.prepare else b""  # The image contains this kernel's modules.
         return hashlib.sha256(Path(__file__).read_bytes() + HANDS.read_bytes() + kernel).hexdigest()
 
     @property
@@ -106,29 +108,32 @@ class Root:
 
 
 BARE = Root("debian", 1024)
-# What examples/postgresql has people install, and what an instance of Debian's has already.
+# The packages that examples/postgresql installs, and those that a Debian EC2 instance already has.
 DATABASE = Root(
     "database",
     2048,
     ("initramfs-tools", "kmod", "mdadm", "postgresql", "procps", "udev", "xfsprogs"),
     PREPARE_DATABASE,
 )
-ROOTS = {each.name: each for each in (BARE, DATABASE)}
+ROOTS = {root.name: root for root in (BARE, DATABASE)}
 
 
 def why_not() -> str:
-    """Why they can't be built here; "" if they can."""
-    missing = [each for each in PROGRAMS if not shutil.which(each)]
+    """Return the reason why this host cannot build Debian images, or "" if it can."""
+    missing = [program for program in PROGRAMS if not shutil.which(program)]
     return f"a bare Debian needs {', '.join(missing)}: run requirements/bootstrap.sh" if missing else ""
 
 
 def put(root: Path, files: dict[str, Path]) -> None:
-    """Copy files into an image that nobody uses: path in it -> file; their folders are there."""
+    """Copy host files into an unmounted image. `files` maps a path in the image to a file on the host.
+
+    The target directories must already exist in the image.
+    """
     commands = "".join(f"write {source} {path}\n" for path, source in files.items())
     argv = ("debugfs", "-w", "-f", "-", str(root))
     done = subprocess.run(argv, input=commands, capture_output=True, text=True, timeout=120, check=True)
-    said = done.stderr.splitlines()[1:]  # its version comes first
-    assert not said, said
+    errors = done.stderr.splitlines()[1:]  # The first line is the version of debugfs.
+    assert not errors, errors
 
 
 def _run(*argv: str) -> None:

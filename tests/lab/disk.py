@@ -1,13 +1,14 @@
-"""A guest's disk: a raw image behind a volatile write cache, as a real disk has one.
+"""A guest's simulated disk: a raw image behind a volatile write cache, with fault injection.
 
 Invariants:
-- what a guest wrote before a flush that was answered is durable, whatever happens then;
-- what was written since can be lost by a power cut, whole writes each, the newest CACHE_BYTES at most;
-- no answer is given while the disk hangs, a late one while it is slow, none but an error while it fails, and
-  none but that to a write while it is full.
+- A write is durable once a later flush has been acknowledged.
+- A power cut can lose the writes since the last flush, up to the most recent CACHE_BYTES. Each write is kept
+  or lost as a whole.
+- A hanging disk does not reply, a slow disk replies late, a failing disk returns an error for every request,
+  and a full disk returns an error for every write.
 
-QEMU reaches it by NBD over a Unix socket, in this program, so that the test decides what a power cut
-loses: killing QEMU alone loses nothing, since the host's page cache keeps every write.
+The test process serves the disk to QEMU by NBD over a Unix socket, so that the test controls what a power cut
+loses. Killing QEMU alone would lose nothing, because the host's page cache holds every write.
 """
 
 from __future__ import annotations
@@ -31,43 +32,46 @@ SLOW_S = 0.5
 
 
 class Trouble(Enum):
-    """What the disk does with requests."""
+    """A fault that can be injected into a simulated disk."""
 
     NONE = auto()
-    FAIL = auto()  # answers EIO and changes nothing
-    FULL = auto()  # writes alone get an error, as where storage is promised that isn't there
-    HANG = auto()  # takes them, and answers once it is mended
-    SLOW = auto()  # answers each `slow_s` after the one before
+    FAIL = auto()  # Every request fails with EIO and changes nothing.
+    FULL = auto()  # Writes fail with ENOSPC, as on exhausted thin-provisioned storage.
+    HANG = auto()  # Requests are held until the fault is cleared.
+    SLOW = auto()  # Each request is delayed by `slow_s`, one after the other.
 
 
-Keep = Callable[[int], bool]  # whether the unflushed write of that index, 0 the oldest, survives
+# Returns whether the unflushed write with this index (0 is the oldest) survives a power cut.
+Keep = Callable[[int], bool]
 
 
 def nothing(_index: int) -> bool:
-    """Every unflushed write is lost."""
+    """Keep no unflushed write in a power cut."""
     return False
 
 
 def everything(_index: int) -> bool:
-    """None is lost: the guest ended, not its power."""
+    """Keep every unflushed write, as when the guest crashes but its disk stays powered."""
     return True
 
 
 def some(seed: int) -> Keep:
-    """About half of them are lost; the same seed chooses the same."""
-    chance = random.Random(seed)
-    return lambda _index: chance.random() < 0.5
+    """Return a policy that keeps a random half of the unflushed writes in a power cut, determined by
+    `seed`.
+    """
+    rng = random.Random(seed)
+    return lambda _index: rng.random() < 0.5
 
 
 @dataclass(frozen=True)
 class _Write:
     offset: int
-    before: bytes  # what it replaced
+    before: bytes  # The data that the write overwrote.
     after: bytes
 
 
 class Disk:
-    """One image; connected to at most one QEMU at a time."""
+    """A disk image that is served over NBD to at most one QEMU process at a time."""
 
     def __init__(self, image: Path, size_mb: int) -> None:
         self.image = image
@@ -84,7 +88,7 @@ class Disk:
         self._listener: socket.socket | None = None
 
     def replace(self, size_bytes: int) -> None:
-        """Put another one in its place, an empty one; the guest is off."""
+        """Replace the disk with a blank one of the given size. The guest must be powered off."""
         assert self._thread is None, f"{self.image} is plugged in"
         self._size_bytes = size_bytes
         self.image.write_bytes(b"")
@@ -92,7 +96,9 @@ class Disk:
             file.truncate(size_bytes)
 
     def plug_in(self, path: Path) -> None:
-        """Let one client connect to this socket."""
+        """Start serving the disk to a single client on the Unix socket `path`, and clear any injected
+        fault.
+        """
         assert self._thread is None, f"{self.image} is plugged in"
         self._trouble, self._ending = Trouble.NONE, False
         path.unlink(missing_ok=True)
@@ -105,13 +111,15 @@ class Disk:
         self._thread.start()
 
     def unplug(self, keep: Keep = everything) -> None:
-        """The client is dead: forget of its unflushed writes those that `keep` doesn't name."""
+        """Stop serving after the client has exited, and roll back the unflushed writes that `keep`
+        rejects.
+        """
         if self._thread is None or self._listener is None:
             return
         with self._changed:
             self._ending = True
             self._changed.notify_all()
-        self._listener.shutdown(socket.SHUT_RDWR)  # if it never connected
+        self._listener.shutdown(socket.SHUT_RDWR)  # Interrupts accept() if no client ever connected.
         self._thread.join(END_LIMIT_S)
         assert not self._thread.is_alive(), f"{self.image} is still in use"
         self._listener.close()
@@ -119,7 +127,7 @@ class Disk:
         self._lose(keep)
 
     def trouble(self, trouble: Trouble) -> None:
-        """From now on; `Trouble.NONE` mends it."""
+        """Inject a fault for all further requests, or clear it with `DiskFault.NONE`."""
         with self._changed:
             self._trouble = trouble
             self._changed.notify_all()
@@ -128,7 +136,7 @@ class Disk:
         try:
             client, _ = listener.accept()
         except OSError:
-            return  # unplugged before anyone came
+            return  # The disk was unplugged before a client connected.
         file = os.open(self.image, os.O_RDWR | os.O_CLOEXEC)
         try:
             with client:
@@ -136,7 +144,7 @@ class Disk:
                 if connection.negotiate():
                     self._answer_all(connection, file)
         except (EOFError, ConnectionError):
-            return  # QEMU ended, as with a power cut
+            return  # QEMU has exited, for example in a power cut.
         finally:
             os.close(file)
 
@@ -147,10 +155,10 @@ class Disk:
                 self._changed.wait_for(lambda: self._ending or self._trouble is not Trouble.HANG)
                 if self._ending:
                     return
-                trouble = self._trouble
-            if trouble is Trouble.FAIL:
+                fault = self._trouble
+            if fault is Trouble.FAIL:
                 connection.reply(request, error=errno.EIO)
-            elif trouble is Trouble.FULL and request.command is Command.WRITE:
+            elif fault is Trouble.FULL and request.command is Command.WRITE:
                 connection.reply(request, error=errno.ENOSPC)
             else:
                 connection.reply(request, self._do(request, file))
@@ -172,7 +180,7 @@ class Disk:
         assert written == request.length, f"{self.image}: the host's disk is full"
         self._unflushed.append(_Write(request.offset, before, request.data))
         self._unflushed_bytes += request.length
-        while self._unflushed_bytes > CACHE_BYTES:  # the oldest go to the medium to make room
+        while self._unflushed_bytes > CACHE_BYTES:  # Evict the oldest writes, which makes them durable.
             self._unflushed_bytes -= len(self._unflushed.popleft().after)
 
     def _lose(self, keep: Keep) -> None:

@@ -1,7 +1,7 @@
-"""examples/nfs with virtual machines: two servers with agents, and a client machine of an app subnet.
+"""The cluster of examples/nfs on virtual machines: two NFS servers with agents, and a client guest.
 
-The servers' agents live below a root of their own (`tests.lab.own_root`). The client reaches them by the
-VPC's route table of its subnet, as every app server does.
+Each server's agent runs in a chroot (`tests.lab.own_root`). The client is in an application subnet, and
+reaches the servers through that subnet's VPC route table, as an application server does.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from tests.machines.supervisor import Supervised
 
 EXAMPLE = PROJECT / "examples/nfs/cluster.toml"
 NFS = "nfs-dir1"
-ORDER = (TAG, "fs-dir1", NFS, "route-files", "ip-files")  # children first
+ORDER = (TAG, "fs-dir1", NFS, "route-files", "ip-files")  # Dependencies first.
 CLIENT = "app-01"
-# What the lab calls otherwise.
+# Replacements that adapt the example's names and addresses to the lab.
 _NAMES = {
     "hierarchy.files": f"hierarchy.{HIERARCHY}",
     "files-01": NODES[0],
@@ -34,13 +34,16 @@ _NAMES = {
     "10.0.6.5": "10.0.6.4",
     "10.0.14.5": "10.0.14.4",
     "10.1.0.20": VIRTUAL_ADDRESS,
-    "(rw)": "(rw,no_root_squash)",  # the client's programs are root's
+    "(rw)": "(rw,no_root_squash)",  # The client's programs run as root.
 }
 _SETTINGS: Settings = {f"{RESOURCE}.{tag}": None for tag in ("cyde_5_0", "cyss_cbgrn")}
 
 
 class FileServers(Replicated):
-    """Use it as a context manager; `begin` puts the data on the mirror, `client` is a machine that is up."""
+    """Two NFS servers that export a mirrored filesystem, and a booted guest `client` that can mount it.
+
+    Enter it as a context manager, then call `set_up` to create the mirror.
+    """
 
     order = ORDER
 
@@ -50,13 +53,13 @@ class FileServers(Replicated):
 
     def _original(self) -> str:
         text = EXAMPLE.read_text()
-        for theirs, ours in _NAMES.items():
-            text = text.replace(theirs, ours)
-        here: Settings = {
+        for original, replacement in _NAMES.items():
+            text = text.replace(original, replacement)
+        overrides: Settings = {
             f"{RESOURCE}.route-files.route_tables": self.world.route_tables,
-            f"{RESOURCE}.{TAG}.tls": False,  # emulated machines encrypt slowly
+            f"{RESOURCE}.{TAG}.tls": False,  # Encryption is slow on emulated machines.
         }
-        return overlay(text, here)
+        return overlay(text, overrides)
 
     def _supervised(self, name: str, **env: str) -> Supervised:
         return Supervised(self.machines[name], ("chroot", ROOT, *agent_argv(name)), environment(name) | env)
@@ -71,17 +74,19 @@ class FileServers(Replicated):
         self.network.set_up(self.client)
 
     def boot(self, *nodes: str) -> None:
-        """Each with its root, which doesn't outlive its power."""
+        """Boot the given nodes (default: all), and set up their chroots, whose mounts do not survive a power
+        cut.
+        """
         super().boot(*nodes)
         for name in nodes or NODES:
             own_root.make(self.machines[name])
 
     def close(self) -> None:
-        """The client as well."""
+        """Power off the NFS client and close the cluster."""
         if "client" in vars(self):
             self.client.power_off()
         super().close()
 
     def exported(self, version_file: str) -> str:
-        """Where a server has a file of the exported directory."""
+        """Return the path that a file in the exported directory has on a server, outside the chroot."""
         return f"{ROOT}{SHARE}/{version_file}"

@@ -1,8 +1,9 @@
-"""A guest: a virtual machine with the interface of `tests.machines.machine.Machine` where both have one.
+"""A virtual machine (guest) for tests, with the same interface as `tests.machines.machine.Machine` where
+possible.
 
 Invariants:
-- a power cut loses what the guest kept in memory, and of its disks' unflushed writes what `keep` says;
-- /mnt/disk, its second disk, outlives a power cut, as /dev/vda does; nothing else that it wrote does.
+- A power cut loses the guest's memory, and those unflushed disk writes that `keep` rejects.
+- Only /dev/vda and the second disk, which is mounted on /mnt/disk, survive a power cut.
 """
 
 from __future__ import annotations
@@ -21,19 +22,21 @@ from tests.machines.machine import CommandFailed, Machine, Process, wait_until
 
 STATE_MB = 64
 BUSYBOX = "/run/busybox"
-BOOT_LIMIT_S = 120.0  # five seconds on an idle machine
-ANSWER_MARGIN_S = 20.0  # beyond a command's own limit: an emulated machine is slow to say so
+BOOT_LIMIT_S = 120.0  # A boot takes five seconds on an idle host.
+ANSWER_MARGIN_S = 20.0  # Added to a command's own timeout, because an emulated guest responds slowly.
 END_LIMIT_S = 20.0
 LOOK_S = 0.5
 
 
 def look_until(condition: Callable[[], object], within_s: float, what: str) -> None:
-    """`wait_until` for what a guest is asked: each look takes an emulated one from its work for a while."""
+    """Poll a condition that queries a guest, at a long interval because each query slows an emulated
+    guest.
+    """
     wait_until(condition, within_s, what, LOOK_S)
 
 
 class Spawned:
-    """A program that was spawned in a guest; its output goes to a file of the host's."""
+    """A background process in a guest. Its output is forwarded to a log file on the host."""
 
     def __init__(self, guest: Guest, pid: int, log: Path) -> None:
         self.pid, self.log = pid, log
@@ -44,28 +47,31 @@ class Spawned:
 
     @property
     def running(self) -> bool:
-        """Whether it still runs."""
+        """Return whether the process is still running."""
         return not self._ended.is_set()
 
     @property
     def said(self) -> str:
-        """What it has printed, whole lines only."""
+        """Return the process's output so far, without an incomplete last line."""
         text = self.log.read_text()
         return text[: text.rfind("\n") + 1]
 
     def send(self, number: signal.Signals) -> None:
-        """Send the program a signal; none if it has ended."""
+        """Send a signal to the process. Do nothing if it has exited."""
         if self.running:
             self._guest.run("kill", f"-{number.value}", str(self.pid), check=False)
 
     def wait(self, within_s: float) -> int | None:
-        """Its exit code, None if its machine ended first; raises subprocess.TimeoutExpired."""
+        """Wait for the process to exit, and return its exit code, or None if the guest was powered off first.
+
+        Raise subprocess.TimeoutExpired after `timeout_s` seconds.
+        """
         if not self._ended.wait(within_s):
             raise subprocess.TimeoutExpired(str(self.pid), within_s)
         return self._code
 
     def stop(self, within_s: float = 20.0) -> None:
-        """TERM, and KILL if that doesn't end it within `within_s` seconds."""
+        """Send SIGTERM, then SIGKILL if the process has not exited within `timeout_s` seconds."""
         self.send(signal.SIGTERM)
         try:
             self.wait(within_s)
@@ -74,23 +80,25 @@ class Spawned:
             self.wait(within_s)
 
     def write(self, text: str) -> None:
-        """Its output goes on."""
+        """Append output that was received from the guest to the process's log file."""
         with self.log.open("a") as log:
             log.write(text)
 
     def end(self, code: int | None) -> None:
-        """It ended, or its machine did."""
+        """Record that the process has exited with `code`, or with None because the guest was powered off."""
         self._code = code
         self._ended.set()
 
 
 class Guest:
-    """One guest, emulated by QEMU; off until `boot`."""
+    """A virtual machine emulated by QEMU. It is powered off until `boot` is called."""
 
-    user = 0  # who its network cards belong to
+    user = 0  # The uid that owns the guest's tap devices.
 
     def __init__(self, name: str, vpc: Machine, directory: Path, disk_mb: int) -> None:
-        """Its disks and sockets lie in `directory`, named after it; both disks are new."""
+        """Create the guest's two disks in `directory`, which also holds its sockets. File names start with
+        `name`.
+        """
         self.name, self.logs = name, vpc.logs
         self._vpc, self._directory = vpc, directory
         self.data = Disk(directory / f"{name}.data.img", disk_mb)
@@ -99,26 +107,29 @@ class Guest:
         self._spawned: dict[int, Spawned] = {}
         self._up = threading.Event()
         self._process: Process | None = None
-        self._server: Process | None = None  # of its root, or of its disks
+        # Serves the root filesystem (QEMU) or the disks (User-Mode Linux).
+        self._server: Process | None = None
         self._channel: Channel | None = None
         self._monitor: qemu.Monitor | None = None
 
     @property
     def console(self) -> Path:
-        """What its kernel has said since it booted."""
+        """Return the path of the log file with the guest's kernel console output."""
         return self.logs / f"{self.name}.console.log"
 
     # Power
 
     @property
     def on(self) -> bool:
-        """Whether it has power; false soon after its kernel rebooted or ended."""
+        """Return whether the guest is powered on. This becomes false soon after its kernel reboots or
+        halts.
+        """
         return self._process is not None and self._process.running
 
     def boot(self, cards: tuple[qemu.Card, ...]) -> None:
-        """Power on, with these network cards; returns before it is up."""
+        """Power on with the given network cards, without waiting for the boot to finish."""
         assert not self.on, f"{self.name} is on"
-        self.power_cut()  # after a restart by itself: its old processes' other ends
+        self.power_cut()  # Clean up the host-side processes and sockets in case the guest reset itself.
         self._up.clear()
         disks = {"data": self._path("data.sock"), "state": self._path("state.sock")}
         sockets = qemu.Sockets(self._path("root"), self._path("control"), self._path("monitor"), disks)
@@ -134,61 +145,72 @@ class Guest:
             self._monitor = qemu.Monitor(monitor)
 
     def wait_up(self, within_s: float = BOOT_LIMIT_S) -> None:
-        """Return once it runs commands; raises TimedOut, or Silent if it went off instead."""
+        """Wait until the guest accepts commands.
+
+        Raise WaitTimeoutError on timeout, or GuestUnresponsiveError if the guest powers off while it boots.
+        """
         wait_until(lambda: self._up.is_set() or not self.on, within_s, f"{self.name} is up")
         if not self.on:
             logs = sorted(self.logs.glob(f"{self.name}.*.log"))
-            ends = [log.read_text(errors="replace")[-2000:] for log in logs]
-            raise Silent("\n".join([f"{self.name} went off while it booted", *ends]))
+            tails = [log.read_text(errors="replace")[-2000:] for log in logs]
+            raise Silent("\n".join([f"{self.name} powered off during boot", *tails]))
 
     def power_cut(self, keep: Keep = disk.nothing) -> None:
-        """Every process is dead when this returns. A guest that is off already loses nothing more."""
+        """Kill the guest, wait for it to exit, and roll back the unflushed disk writes that `keep` rejects.
+
+        A guest that is already off keeps all its writes.
+        """
         keep = keep if self.on else disk.everything
         if self._process is not None:
             self._send(signal.SIGKILL)
-            wait_until(self._has_ended, END_LIMIT_S, f"{self.name}: it has ended")
+            wait_until(self._has_ended, END_LIMIT_S, f"{self.name} has exited")
         if self._server is not None:
             self._server.stop()
-        for end in (self._channel, self._monitor):
-            if end is not None:
-                end.close()
+        for connection in (self._channel, self._monitor):
+            if connection is not None:
+                connection.close()
         self._process = self._server = self._channel = self._monitor = None
         self.data.unplug(keep)
         self.state.unplug(keep)
-        for each in self._spawned.values():
-            each.end(None)
+        for process in self._spawned.values():
+            process.end(None)
         self._spawned.clear()
 
     def _send(self, number: signal.Signals) -> None:
-        """To what the guest runs in."""
+        """Send a signal to the host process that runs the guest."""
         assert self._process
         self._process.send(number)
 
     def power_off(self) -> None:
-        """Cut the power."""
+        """Cut the power, which loses all unflushed disk writes."""
         self.power_cut()
 
     def everything(self) -> list[int]:
-        """The host's numbers of its processes: none. What it runs in is one of the VPC's."""
+        """Return an empty list of host pids, because the guest's hypervisor process belongs to the VPC
+        machine.
+        """
         return []
 
     def restart(self) -> None:
-        """Have the kernel restart at once, without writing anything down first; returns when it is off."""
+        """Reboot the guest's kernel immediately, without a sync, and wait until the guest is off.
+
+        The guest stays off until the next call to `boot`.
+        """
         self.spawn(BUSYBOX, "reboot", "-f", log=f"{self.name}.reboot.log")
         wait_until(lambda: not self.on, END_LIMIT_S, f"{self.name} is off")
 
     def freeze(self) -> None:
-        """Stop it between two instructions, as a hypervisor that pauses it does."""
+        """Pause the guest with SIGSTOP, as a hypervisor would."""
         self._send(signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """Let it go on; its clocks have gone on meanwhile."""
+        """Resume a frozen guest. Its clocks have advanced during the pause."""
         assert self._process
         self._send(signal.SIGCONT)
         self._process.resume()
 
     def carrier(self, device: str, *, up: bool) -> None:
-        """Pull a network card's cable, or plug it in again."""
+        """Set the link state of a network card, as if its cable were plugged in or pulled."""
         assert self._monitor
         self._monitor.set_link(device, up=up)
 
@@ -197,7 +219,7 @@ class Guest:
         self._process.resume()
         return not self.on
 
-    # What runs in it
+    # Commands and files
 
     def run(
         self,
@@ -207,10 +229,11 @@ class Guest:
         within_s: float = 60.0,
         check: bool = True,
     ) -> str:
-        """Run a command to its end; its standard output. Raises CommandFailed unless it exits with 0.
+        """Run a command in the guest and return its standard output.
 
-        After `within_s` seconds it is killed, and subprocess.TimeoutExpired raised, even if it hangs in
-        the kernel; Silent if the guest itself hangs.
+        If `check` is true, raise CommandFailedError for a nonzero exit status. After `timeout_s` seconds,
+        kill the command and raise subprocess.TimeoutExpired, even if the command is blocked in the kernel.
+        Raise GuestUnresponsiveError if the guest itself hangs.
         """
         request = {"argv": argv, "env": dict(env or {}), "stdin": stdin, "within_s": within_s}
         done = self._ask("run", within_s + ANSWER_MARGIN_S, **request)
@@ -222,29 +245,36 @@ class Guest:
         return output
 
     def shell(self, text: str, within_s: float = 60.0) -> str:
-        """The same for lines of bash, which end at the first command that fails."""
+        """Run a bash script in the guest and return its standard output. The script stops at the first
+        failure.
+        """
         return self.run("bash", "-euc", text, within_s=within_s)
 
     def spawn(self, *argv: str, log: str, env: Mapping[str, str] | None = None) -> Spawned:
-        """Start a command; its output goes to `<log>` in the log directory. It ends with the machine."""
-        answer = self._ask("spawn", ANSWER_MARGIN_S, argv=argv, env=dict(env or {}), log=log)
-        if "error" in answer:
-            raise CommandFailed(self.name, argv, 127, answer["error"])
-        return self._spawned[answer["pid"]]
+        """Start a background command in the guest, with its output in the file `log` in the host's log
+        directory.
+        """
+        response = self._ask("spawn", ANSWER_MARGIN_S, argv=argv, env=dict(env or {}), log=log)
+        if "error" in response:
+            raise CommandFailed(self.name, argv, 127, response["error"])
+        return self._spawned[response["pid"]]
 
     def write(self, path: str, text: str, mode: int = 0o644) -> None:
-        """Put a file there, in one step; its folders are made."""
+        """Atomically write a file in the guest, and create its parent directories if necessary."""
         script = 'mkdir -p "${1%/*}"; cat >"$1.new"; chmod "$2" "$1.new"; mv "$1.new" "$1"'
         self.run("sh", "-ec", script, "write", path, f"{mode:o}", stdin=text)
 
     def read(self, path: str) -> str:
-        """What a file holds."""
+        """Return the contents of a file in the guest."""
         return self.run("cat", path)
 
     def http(self, socket: str, method: str, target: str, body: str | None, within_s: float) -> Message:
-        """One request over a Unix socket of the guest's: {"status", "text"}, or {"error"}, a name."""
-        what = {"socket": socket, "method": method, "target": target, "body": body, "within_s": within_s}
-        return self._ask("http", within_s + ANSWER_MARGIN_S, **what)
+        """Send an HTTP request to a Unix socket in the guest.
+
+        Return {"status": …, "text": …}, or {"error": …} with the name of the exception.
+        """
+        request = {"socket": socket, "method": method, "target": target, "body": body, "within_s": within_s}
+        return self._ask("http", within_s + ANSWER_MARGIN_S, **request)
 
     def _ask(self, do: str, limit_s: float, **what: Any) -> Message:
         if self._channel is None:

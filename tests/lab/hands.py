@@ -1,8 +1,9 @@
-"""What runs kits in a guest without an agent: answers requests over HTTP on SOCKET, one JSON body each.
+"""A minimal RPC protocol with which a test calls recovery kits that run in a guest without an agent.
+
+A driver process in the guest serves HTTP on the Unix socket SOCKET, and prints "ready" once it listens.
+Requests and responses are JSON:
 
     {"do": "restore", …} -> {"answer": …}, or {"error": "the reason of a KitError"}
-
-Prints "ready" once it listens.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ Do = Callable[[dict[str, Any]], Awaitable[Any]]
 
 
 async def answer(do: Do, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """One request."""
+    """Read one HTTP request, pass its JSON body to `handler`, and send back the result or the KitError."""
     head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
     length = int(head.partition("content-length:")[2].split("\r\n")[0])
     request = json.loads(await reader.readexactly(length))
@@ -37,7 +38,7 @@ async def answer(do: Do, reader: asyncio.StreamReader, writer: asyncio.StreamWri
 
 
 async def serve(do: Do) -> None:
-    """Serve until the machine, or a signal, ends it."""
+    """Serve requests on SOCKET with `handler` until the process is terminated."""
     Path(SOCKET).parent.mkdir(parents=True, exist_ok=True)
     Path(SOCKET).unlink(missing_ok=True)  # noqa: ASYNC240
     server = await asyncio.start_unix_server(lambda r, w: answer(do, r, w), SOCKET)
@@ -47,8 +48,10 @@ async def serve(do: Do) -> None:
 
 
 def ask(guest: Guest, within_s: float, do: str, **what: Any) -> Any:
-    """Asked from outside: what they answer; an error of a kit is an AssertionError."""
-    got = guest.http(SOCKET, "POST", "/", json.dumps({"do": do, **what}), within_s)
-    answer = json.loads(got["text"])
-    assert "answer" in answer, answer
-    return answer["answer"]
+    """Call the kit driver in `guest` from the host and return its result. A kit error raises
+    AssertionError.
+    """
+    response = guest.http(SOCKET, "POST", "/", json.dumps({"do": do, **what}), within_s)
+    body = json.loads(response["text"])
+    assert "answer" in body, body
+    return body["answer"]

@@ -1,7 +1,7 @@
-"""What guests boot: a kernel, an initramfs, and an image of the packages that only guests need.
+"""Build the files that guests boot from: a kernel, an initramfs, and a disk image with guest-only packages.
 
-`python -m tests.lab.image` (`make lab`) makes them under build/lab; again only when their sources changed.
-The packages are downloaded and unpacked, never installed: no service of theirs can start on the host.
+`python -m tests.lab.image` (`make lab`) builds them in build/lab, unless they are up to date with their
+sources. The packages are unpacked rather than installed, so none of their services can start on the host.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ KERNEL, INITRAMFS, TOOLS = BUILD / "vmlinuz", BUILD / "initramfs", BUILD / "tool
 UML, UML_MODULES = Path("/usr/bin/linux.uml"), Path("/usr/lib/uml/modules")  # Debian's user-mode-linux
 UML_INITRAMFS, UML_PRELOAD = BUILD / "initramfs.uml", BUILD / "one_event.so"
 PACKAGES = (
-    "linux-image-cloud-amd64",  # the family that EC2 instances run
+    "linux-image-cloud-amd64",  # The kernel flavour that EC2 instances run.
     "busybox-static",
     "kmod",
     "mdadm",
@@ -38,37 +38,39 @@ PACKAGES = (
 )
 VIRTIOFSD = "/usr/lib/qemu/virtiofsd"
 PROGRAMS = ("qemu-system-x86_64", VIRTIOFSD, str(UML), "mke2fs", "depmod", "gcc")
-MERGED = ("bin", "lib", "lib64", "sbin")  # links into /usr, on the host and so in the image as well
+MERGED = ("bin", "lib", "lib64", "sbin")  # Symlinks into /usr on the host, and therefore also in the image.
 LIMIT_S = 600.0
 
 
 class NotBuilt(Exception):
-    """Why this machine can't run the lab; what to do about it is in the text."""
+    """This host cannot run the VM lab, or its images are not built. The message gives the reason and the
+    fix.
+    """
 
 
 def require() -> None:
-    """Return if guests can be started here; raises NotBuilt."""
+    """Raise LabUnavailableError unless this host can run guests and their images are up to date."""
     if why := why_not():
         raise NotBuilt(why)
     if not _is_fresh():
-        raise NotBuilt("the VM lab isn't built: run `make lab`")
+        raise NotBuilt("the VM lab is not built or is out of date: run `make lab`")
 
 
 def why_not() -> str:
-    """Why this machine can't run guests at all; "" if it can."""
+    """Return the reason why this host cannot run guests, or "" if it can."""
     if os.geteuid() != 0:
         return "the VM lab needs root"
     if not Path("/dev/net/tun").exists():
         return "the VM lab needs /dev/net/tun: modprobe tun"
     if platform.machine() != "x86_64" or "ID=debian\n" not in Path("/etc/os-release").read_text():
-        return "the VM lab needs Debian on x86-64, whose packages its guests are made of"
-    missing = [each for each in PROGRAMS if not shutil.which(each)]
+        return "the VM lab needs Debian on x86-64, because its guests are built from the host's packages"
+    missing = [program for program in PROGRAMS if not shutil.which(program)]
     return f"the VM lab needs {', '.join(missing)}: run requirements/bootstrap.sh" if missing else ""
 
 
 @contextmanager
 def building() -> Iterator[None]:
-    """Alone with BUILD."""
+    """Hold an exclusive lock on the build directory for the duration of the `with` block."""
     BUILD.mkdir(parents=True, exist_ok=True)
     with (BUILD / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -76,7 +78,7 @@ def building() -> Iterator[None]:
 
 
 def build() -> None:
-    """Make everything, unless it is there; one at a time."""
+    """Build the kernel, initramfs and package image under the build lock, unless they are up to date."""
     with building():
         if _is_fresh():
             return
@@ -89,9 +91,9 @@ def build() -> None:
         _run("depmod", "-b", str(tree / "usr"), modules.name)
         shutil.copyfile(tree / f"boot/vmlinuz-{modules.name}", KERNEL)
         INITRAMFS.write_bytes(initramfs(modules, tree / "usr/bin/busybox"))
-        (theirs,) = UML_MODULES.iterdir()
-        UML_INITRAMFS.write_bytes(initramfs(theirs, tree / "usr/bin/busybox"))
-        (modules.parent / theirs.name).symlink_to(theirs)
+        (uml_modules,) = UML_MODULES.iterdir()
+        UML_INITRAMFS.write_bytes(initramfs(uml_modules, tree / "usr/bin/busybox"))
+        (modules.parent / uml_modules.name).symlink_to(uml_modules)
         source = Path(__file__).with_name("one_event.c")
         _run("gcc", "-shared", "-fPIC", "-O2", "-Wl,-z,now", "-o", str(UML_PRELOAD), str(source))
         _make_image(tree)
@@ -101,13 +103,15 @@ def build() -> None:
 
 
 def _download(to: Path) -> None:
-    """The packages with all that they need and the host doesn't have."""
+    """Download PACKAGES, and those of their dependencies that the host does not have, into the directory
+    `to`.
+    """
     (to / "partial").mkdir(parents=True)
     options = ("-o", f"Dir::Cache::archives={to}", "-o", "Debug::NoLocking=1")
     argv = ("apt-get", "-y", "-qq", *options, "--no-install-recommends", "--download-only", "--reinstall")
     try:
         _run(*argv, "install", *PACKAGES)
-    except subprocess.CalledProcessError:  # the list of packages may be missing or old
+    except subprocess.CalledProcessError:  # The package index may be missing or stale.
         _run("apt-get", "-qq", "update")
         _run(*argv, "install", *PACKAGES)
 
@@ -152,7 +156,7 @@ def _wanted() -> str:
 
 
 def build_if_possible(why_not: str, build: Callable[[], None]) -> None:
-    """A machine that can't is told so, and isn't an error."""
+    """Call `build`, or print `reason` if it is not empty. A host that cannot run guests is not an error."""
     if why_not:
         print(f"lab: {why_not}; its tests will be skipped", file=sys.stderr)
     else:

@@ -1,8 +1,8 @@
 #!/bin/busybox sh
-# A guest's first process. Its root: the host's tree, over it the image of packages, both read
-# only, and over those a tmpfs. /mnt/disk is its own second disk, which outlives a power cut.
-# On the kernel's command line: lab.name=HOSTNAME lab.project=FOLDER; with User-Mode Linux lab.line=DEVICE,
-# for the lab's hands.
+# The init script of a guest. The root filesystem is an overlay of the host's tree and the package image, both
+# read-only, under a tmpfs. /mnt/disk is the guest's second disk, which survives a power cut.
+# Kernel parameters: lab.name=HOSTNAME and lab.project=DIRECTORY. User-Mode Linux also has lab.line=DEVICE,
+# the serial line for the lab's control server.
 /bin/busybox --install -s /bin
 mount -t devtmpfs dev /dev
 mount -t proc proc /proc
@@ -42,7 +42,7 @@ echo "$name" >etc/hostname
 echo "127.0.0.1 localhost $name" >etc/hosts
 ip link set lo up
 mkdir -p etc/mdadm
-echo 'AUTO -all' >etc/mdadm/mdadm.conf # no array comes up by itself
+echo 'AUTO -all' >etc/mdadm/mdadm.conf # Never assemble an array automatically.
 cp /bin/busybox run/busybox
 cat >etc/inittab <<END
 ::respawn:/usr/bin/env -i PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8 MDADM_NO_UDEV=1 /usr/bin/python3 -I -S -B $project/tests/lab/inside.py $line

@@ -1,6 +1,7 @@
-"""The archive that a guest's kernel unpacks first: busybox, the modules that find the root, `init.sh`.
+"""Build a guest's initramfs, which contains busybox, `init.sh` and the modules needed to mount the root.
 
-Format: "newc" of the kernel's Documentation/driver-api/early-userspace/buffer-format.rst.
+The format is cpio "newc", as described in the kernel's
+Documentation/driver-api/early-userspace/buffer-format.rst.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
-# What finds the root and the disks; every other module comes from the image.
+# The modules needed to reach the root filesystem and the disks. All others are loaded from the package image.
 MODULES = ("virtio_pci", "virtio_console", "virtiofs", "overlay", "virtio_blk", "virtio_net")
 FOLDERS = ("bin", "dev", "new", "proc", "ro", "rw", "state", "sys", "tools")
 
@@ -23,7 +24,9 @@ class _Entry:
 
 
 def initramfs(modules: Path, busybox: Path) -> bytes:
-    """The archive, for the kernel whose folder /lib/modules/VERSION is `modules`; depmod has run there."""
+    """Return the initramfs for the kernel whose /lib/modules/VERSION is `modules`. depmod must have run
+    there.
+    """
     entries = {name: _Entry(name, stat.S_IFDIR | 0o755) for name in FOLDERS}
     init = Path(__file__).with_name("init.sh")
     for name, source in (("init", init), ("bin/busybox", busybox)):
@@ -37,18 +40,21 @@ def initramfs(modules: Path, busybox: Path) -> bytes:
             entries.setdefault(str(folder), _Entry(str(folder), stat.S_IFDIR | 0o755))
         entries[name] = _Entry(name, stat.S_IFREG | 0o644, data)
     trailer = _Entry("TRAILER!!!", 0)
-    return b"".join(_packed(number, each) for number, each in enumerate([*entries.values(), trailer], 1))
+    return b"".join(_packed(number, entry) for number, entry in enumerate([*entries.values(), trailer], 1))
 
 
 def _needs(modules: Path) -> Mapping[str, list[str]]:
-    """Path -> paths of the modules it depends on, for MODULES and all those."""
+    """Map the path of each module in MODULES, and of each of their dependencies, to the paths it depends
+    on.
+    """
     depends = {}
     for line in (modules / "modules.dep").read_text().splitlines():
         path, _, others = line.partition(":")
         depends[path] = others.split()
     named = {Path(path).stem.replace("-", "_"): path for path in depends}
-    wanted = [named[name] for name in MODULES if name in named]  # else it is part of the kernel
-    # modules.dep names what is needed indirectly as well
+    # A module that is not listed is built into the kernel.
+    wanted = [named[name] for name in MODULES if name in named]
+    # modules.dep also lists transitive dependencies.
     paths = {path for name in wanted for path in (name, *depends[name])}
     return {path: depends[path] for path in sorted(paths)}
 

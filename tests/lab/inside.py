@@ -1,17 +1,18 @@
-"""The lab's hands in a guest: does what one-line JSON requests ask.
+"""The lab's control server, which runs inside each guest and executes requests sent as lines of JSON.
 
-They come on a virtio-serial port, or on the serial line that is named.
+Requests arrive on a virtio-serial port, or on the serial device that is given as an argument.
 
     {"id": 1, "do": "run", "argv": […], "env": {…}, "stdin": "…", "within_s": 20}
-        -> {"id": 1, "code": 0, "out": "…", "err": "…"}; code null: still running after `within_s`
+        -> {"id": 1, "code": 0, "out": "…", "err": "…"}; code is null after a timeout of `within_s`
     {"id": 2, "do": "spawn", "argv": […], "env": {…}, "log": "x.log"}
         -> {"began": 345, "log": "x.log"}, {"id": 2, "pid": 345}, then {"output": 345, "text": "…"}…
         and {"ended": 345, "code": 0}; or just {"id": 2, "error": "…"}
     {"id": 3, "do": "http", "socket": "/run/…", "method": "GET", "target": "/", "body": null}
         -> {"id": 3, "status": 200, "text": "…"}, or {"id": 3, "error": "ConnectionRefusedError"}
 
-Each request has a thread, so one that hangs delays no other. A command's output goes to files, not
-pipes: a process in D state, or a daemon that it left behind, can't hold the answer back.
+Each request runs in its own thread, so a request that hangs does not delay the others. The output of "run"
+goes to files instead of pipes, so that neither a process in D state nor a daemon that it started can block
+the response.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ CHUNK_BYTES = 32768
 
 
 class Port:
-    """The port's guest side; may be written by any thread."""
+    """The guest side of the serial control channel. Any thread may send messages on it."""
 
     def __init__(self, device: str) -> None:
         self._file = os.open(device, os.O_RDWR | os.O_NOCTTY)
@@ -42,21 +43,21 @@ class Port:
         self._lock = threading.Lock()
 
     def say(self, message: dict[str, Any]) -> None:
-        """Write one line."""
-        left = memoryview((json.dumps(message) + "\n").encode())
+        """Send a message to the host as one line of JSON."""
+        remaining = memoryview((json.dumps(message) + "\n").encode())
         with self._lock:
-            while left:
-                left = left[os.write(self._file, left[:CHUNK_BYTES]) :]
+            while remaining:
+                remaining = remaining[os.write(self._file, remaining[:CHUNK_BYTES]) :]
 
     def listen(self) -> None:
-        """Do what each line asks, until the machine ends."""
-        begun = b""
+        """Read requests forever, and handle each in a new thread."""
+        partial_line = b""
         while True:
             data = os.read(self._file, CHUNK_BYTES)
-            if not data:  # the host's side isn't connected
+            if not data:  # The host side is not connected.
                 time.sleep(0.05)
                 continue
-            *lines, begun = (begun + data).split(b"\n")
+            *lines, partial_line = (partial_line + data).split(b"\n")
             for line in lines:
                 threading.Thread(target=self._answer, args=(json.loads(line),), daemon=True).start()
 
@@ -92,7 +93,9 @@ class Port:
 
 
 def run(argv: list[str], env: dict[str, str], stdin: str, within_s: float) -> dict[str, Any]:
-    """Run a command to its end, or kill it."""
+    """Run a command and return its exit code and output. After `within_s` seconds, kill it; the code is
+    None.
+    """
     with tempfile.TemporaryFile() as given, tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
         given.write(stdin.encode())
         given.seek(0)
@@ -111,7 +114,8 @@ def run(argv: list[str], env: dict[str, str], stdin: str, within_s: float) -> di
         try:
             code = process.wait(within_s)
         except subprocess.TimeoutExpired:
-            os.killpg(process.pid, signal.SIGKILL)  # not yet reaped, so the number is its own
+            # The process has not been reaped, so its pid cannot have been reused.
+            os.killpg(process.pid, signal.SIGKILL)
             code = None
         texts = []
         for file in (out, err):
@@ -121,7 +125,7 @@ def run(argv: list[str], env: dict[str, str], stdin: str, within_s: float) -> di
 
 
 def exchange(socket: str, method: str, target: str, body: str | None, within_s: float) -> dict[str, Any]:
-    """One request over a Unix socket."""
+    """Send an HTTP request to a Unix socket, and return the status and body, or the name of the exception."""
     import http.client
     from socket import AF_UNIX, SOCK_STREAM
     from socket import socket as make_socket
@@ -132,8 +136,8 @@ def exchange(socket: str, method: str, target: str, body: str | None, within_s: 
         connection.sock.settimeout(within_s)
         connection.sock.connect(socket)
         connection.request(method, target, body, {"Connection": "close"})
-        answer = connection.getresponse()
-        return {"status": answer.status, "text": answer.read().decode()}
+        response = connection.getresponse()
+        return {"status": response.status, "text": response.read().decode()}
     except (OSError, http.client.HTTPException) as exc:
         return {"error": type(exc).__name__}
     finally:
@@ -141,7 +145,7 @@ def exchange(socket: str, method: str, target: str, body: str | None, within_s: 
 
 
 def _device() -> str:
-    while True:  # the driver makes the device in its own time
+    while True:  # The driver creates the device asynchronously.
         for port in Path("/sys/class/virtio-ports").iterdir():
             if (port / "name").read_text().strip() == PORT:
                 return f"/dev/{port.name}"
@@ -149,7 +153,7 @@ def _device() -> str:
 
 
 def main() -> None:
-    """Say who is there, and serve."""
+    """Announce the guest's boot id to the host, then serve requests."""
     port = Port(sys.argv[1] if sys.argv[1:] else _device())
     port.say({"up": Path("/proc/sys/kernel/random/boot_id").read_text().strip()})
     port.listen()

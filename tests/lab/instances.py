@@ -1,7 +1,7 @@
-"""Two instances with Debian in a VPC with AWS, as docs/aws.md leaves them, each with an empty disk.
+"""Two simulated EC2 instances with Debian and a blank data disk each, in a VPC set up as in docs/aws.md.
 
-Their root is `debian.DATABASE`. What they run finds the test's AWS server by systemd's default environment,
-which a login has here as well.
+They boot from `debian.DATABASE`. Their services and login shells find the AWS test server through systemd's
+default environment.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ DISK = "/dev/disk/by-id/virtio-vhost_user_blk"
 
 
 class Instances(VmLab):
-    """Use it as a context manager."""
+    """A context manager that provides two Debian guests and fake AWS, which lists them as EC2 instances."""
 
     def __init__(self, disk_mb: int, files: dict[str, Path]) -> None:
-        """`files` are on both from the beginning: path there -> file."""
+        """Configure the instances. `files` maps a path in the guests to a host file that is copied there."""
         debian.DATABASE.require()
         super().__init__(root=debian.DATABASE.image)
         self.cloud = cloud.Cloud(self.directory / "aws.sock")
@@ -44,15 +44,17 @@ class Instances(VmLab):
         guest.state.replace(self._empty_mb << 20)
         with TemporaryDirectory() as folder:
             settings = Path(folder) / "aws.conf"
-            words = " ".join(f"{key}={value}" for key, value in environment(guest.name).items())
-            settings.write_text(f"[Manager]\nDefaultEnvironment={words}\n")
+            assignments = " ".join(f"{key}={value}" for key, value in environment(guest.name).items())
+            settings.write_text(f"[Manager]\nDefaultEnvironment={assignments}\n")
             files = {**self._files, "/etc/systemd/system.conf.d/aws.conf": settings}
             debian.put(guest.data.image, files)
 
     def launch(self, node: str, further: int) -> None:
-        """A new instance in the place of one that is off, with addresses so much further on; off as well."""
+        """Replace a powered-off node with a new instance whose addresses are higher by `offset`, without
+        booting it.
+        """
         assert not self.guests[node].on
-        addresses = [str(each.address.ip) for each in self.network.readdress(node, further)]
+        addresses = [str(interface.address.ip) for interface in self.network.readdress(node, further)]
         self.world = self.cloud.launch(node, addresses)
         wires = zip(self._cards[node], self._devices(node), strict=True)
         self._cards[node] = tuple(Card(card.device, card.tap, device.mac) for card, device in wires)
@@ -67,4 +69,7 @@ class Instances(VmLab):
 
     def _devices(self, node: str) -> tuple[Device, ...]:
         found = self.world.node(node).interfaces
-        return tuple(Device(each.device, IPv4Interface(f"{each.address}/24"), each.mac) for each in found)
+        return tuple(
+            Device(interface.device, IPv4Interface(f"{interface.address}/24"), interface.mac)
+            for interface in found
+        )

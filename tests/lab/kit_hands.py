@@ -1,9 +1,12 @@
-"""A chain of resources in a guest without an agent: `python -m tests.lab.kit_hands JSON`.
+"""Test driver that runs a chain of resources in a guest without an agent: `python -m tests.lab.kit_hands
+JSON`.
 
-JSON is {"node": …, "cluster": …, "resources": [[tag, {"kit": …, its keys as in the TOML}], …]}, the lowest
-first. It answers requests (`tests.lab.hands`): {"do": "restore"}, bottom up; {"do": "remove"}, top down;
-{"do": "quick_check"}: tag -> "" or what is wrong; {"do": "validate"}: tag -> problems; {"do": "recover",
-"tag": …}.
+JSON is {"node": …, "cluster": …, "resources": [[tag, {"kit": …, other TOML keys}], …]}, with dependencies
+first. The driver serves these requests (see `tests.lab.kit_rpc`):
+- {"do": "restore"} restores all resources bottom-up, and {"do": "remove"} removes them top-down.
+- {"do": "quick_check"} maps each tag to its failure, or to "" if the resource is healthy.
+- {"do": "validate"} maps each tag to its list of problems.
+- {"do": "recover", "tag": …} recovers one resource.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from tests.lab.hands import serve
 
 
 class Chain:
-    """The kits, by tag, the lowest first."""
+    """The kit instances of a chain of resources, by tag, with dependencies first."""
 
     def __init__(self, node: str, cluster: str, resources: list[tuple[str, dict[str, Any]]]) -> None:
         run = Runner(Path("/run/kagemusha/output"))
@@ -45,7 +48,7 @@ class Chain:
             self._kits[tag] = kind(parameters, tools)
 
     async def do(self, request: dict[str, Any]) -> Any:
-        """What a request asks."""
+        """Run the kit action that a request from the test names, and return its result."""
         match request:
             case {"do": "restore"}:
                 for kit in self._kits.values():
@@ -59,7 +62,8 @@ class Chain:
                 return {tag: (await kit.quick_check()).why for tag, kit in self._kits.items()}
             case {"do": "validate"}:
                 return {
-                    tag: [each.problem for each in await kit.validate()] for tag, kit in self._kits.items()
+                    tag: [finding.problem for finding in await kit.validate()]
+                    for tag, kit in self._kits.items()
                 }
             case _:
                 raise AssertionError(request)

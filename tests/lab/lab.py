@@ -1,4 +1,4 @@
-"""The lab: a VPC, and guests in it with the reference cluster's addresses.
+"""A simulated VPC with virtual machines that have the addresses of the reference cluster's nodes.
 
     with VmLab() as lab:
         lab.start()
@@ -6,8 +6,8 @@
         lab.power_cut("db-01", keep=some(seed=7))
         lab.start("db-01")
 
-Networks are cut between the guests and the VPC (`cut`, `part`, `mend`), so that a guest sees its carrier
-up; `Guest.carrier` takes that away as well.
+Network faults (`cut`, `partition`, `heal`) drop packets on the VPC's side, so a guest still sees its carrier
+up. `Guest.set_carrier` takes the link itself down.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tests.machines.lifetime import Lifetime
 from tests.machines.machine import Machine
 from tests.machines.network import Device, Network
 
-DISK_MB = 320  # xfs wants 300 at least; the image is sparse
+DISK_MB = 320  # xfs needs at least 300 MB. The image is sparse.
 NODES = ("db-01", "db-02")
 ADDRESSES = {
     "db-01": ("10.0.3.4", "10.0.12.4"),
@@ -36,12 +36,12 @@ ADDRESSES = {
     "db-03": ("10.0.7.4", "10.0.15.4"),
 }
 
-# For the tests of each change. `make test-long` has them emulated, with the kernel that EC2 instances run.
+# Routine runs use the faster User-Mode Linux. `make test-long` uses QEMU, with the kernel of EC2 instances.
 QUICK = Guest if os.environ.get("KAGE_GUESTS") == "emulated" else UmlGuest
 
 
 def devices(node: str) -> tuple[Device, ...]:
-    """The network devices of a node of the reference cluster."""
+    """Return the network devices of a node of the reference cluster."""
     number = list(ADDRESSES).index(node) + 1
     return tuple(
         Device(f"eth{index}", IPv4Interface(f"{address}/24"), f"02:00:00:00:{number:02x}:{index:02x}")
@@ -50,12 +50,17 @@ def devices(node: str) -> tuple[Device, ...]:
 
 
 def cards(network: Network, node: str, user: int = 0) -> tuple[Card, ...]:
-    """Network cards for the devices that `network` has for this node, each with a new tap of this user's."""
-    return tuple(Card(each.name, tap, each.mac) for each, tap in network.add_taps(node, user))
+    """Create a tap device owned by `user` for each network device of the node, and return the network
+    cards.
+    """
+    return tuple(Card(device.name, tap, device.mac) for device, tap in network.add_taps(node, user))
 
 
 class VmLab(Lifetime):
-    """Guests and their network. Use it as a context manager; raises image.NotBuilt."""
+    """A context manager that provides virtual machines and their network, without agents or AWS.
+
+    The constructor raises `image.LabUnavailableError` if the host cannot run guests.
+    """
 
     def __init__(
         self,
@@ -64,7 +69,7 @@ class VmLab(Lifetime):
         root: Path | None = None,
         kind: type[Guest] = Guest,
     ) -> None:
-        """With `root`, an image, each node boots a copy of that."""
+        """Configure the lab. If `root` is given, each node boots from its own copy of that disk image."""
         image.require()
         self.nodes = nodes
         self.directory = Path(tempfile.mkdtemp(prefix="kage-vm-lab-"))
@@ -89,22 +94,24 @@ class VmLab(Lifetime):
         return self._kind(name, self.vpc, self.directory, self._disk_mb)
 
     def _furnish(self) -> Network:
-        """The network, and what else there is in the VPC before any guest."""
+        """Create the network. A subclass also starts any services that the VPC needs before the guests
+        boot.
+        """
         return Network(self.vpc, ())
 
     def _devices(self, node: str) -> tuple[Device, ...]:
         return devices(node)
 
     def close(self) -> None:
-        """Cut all power and forget everything."""
-        with ExitStack() as ends:  # each of them, whatever the others raise
-            ends.callback(shutil.rmtree, self.directory, ignore_errors=True)
-            ends.callback(self.vpc.power_off)
+        """Power off all guests and the VPC, and delete the lab's temporary directory."""
+        with ExitStack() as cleanup:  # Runs every cleanup step, even if another one raises.
+            cleanup.callback(shutil.rmtree, self.directory, ignore_errors=True)
+            cleanup.callback(self.vpc.power_off)
             for guest in self.guests.values():
-                ends.callback(guest.power_off)
+                cleanup.callback(guest.power_off)
 
     def start(self, *nodes: str, within_s: float = BOOT_LIMIT_S) -> None:
-        """Boot guests, all if none is named, and return once they are up and connected."""
+        """Boot the given guests (default: all), and wait until they are up and connected to the network."""
         for name in nodes or self.nodes:
             self.guests[name].boot(self._cards[name])
         for name in nodes or self.nodes:
@@ -112,26 +119,26 @@ class VmLab(Lifetime):
             self.network.set_up(self.guests[name])
 
     def power_cut(self, node: str, keep: Keep = disk.nothing) -> None:
-        """As `Guest.power_cut`."""
+        """Cut a guest's power. `keep` selects which of its unflushed disk writes survive."""
         self.guests[node].power_cut(keep)
 
     def reboot(self, node: str) -> None:
-        """Let the kernel restart, at once, and return once it is up again; the disks lose nothing."""
+        """Reboot a guest without a sync, and wait until it is up. Writes that reached its disks are kept."""
         self.guests[node].restart()
         self.start(node)
 
     def cut(self, node: str, *device_names: str) -> None:
-        """Lose everything that a node sends or gets by these devices; by all if none is named."""
+        """Drop all packets to and from the named devices of a node (default: all of its devices)."""
         self.network.cut(node, *device_names)
 
     def part(self, *nodes: str) -> None:
-        """Lose everything between these nodes; the host still reaches them."""
+        """Drop all packets between the given nodes. They can still reach the VPC."""
         self.network.part(*nodes)
 
     def mend(self, node: str | None = None) -> None:
-        """End what cut off one node, or any, and every parting."""
+        """Remove any partition, and the network faults of `node` (default: of all nodes)."""
         self.network.heal(node)
 
     def disk(self, node: str) -> Path:
-        """The raw image of a node's /dev/vda, to look at while the guest is off."""
+        """Return the path of the raw image behind a node's /dev/vda, for inspection from the host."""
         return self.guests[node].data.image

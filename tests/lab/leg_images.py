@@ -50,7 +50,7 @@ def clone_leg(source: Path, target: Path) -> None:
                 os.pwrite(second, os.pread(first, min(_COPY_BYTES, end - offset), offset), offset)
 
         superblock = bytearray(os.pread(first, SUPERBLOCK_BYTES, SUPERBLOCK_AT))
-        struct.pack_into("<H", superblock, _DEV_ROLES + 2, 1)  # device 1 has slot 1
+        struct.pack_into("<H", superblock, _DEV_ROLES + 2, 1)  # Device 1 has slot 1.
         _write_superblock(first, superblock)
         struct.pack_into("<I", superblock, _DEV_NUMBER, 1)
         struct.pack_into("16s", superblock, _DEVICE_UUID, uuid.uuid4().bytes)

@@ -1,7 +1,7 @@
-"""Does in a guest what a test of the nbd links asks: `python -m tests.lab.link_hands VERB [JSON]`.
+"""Test driver that runs NBD operations inside a guest: `python -m tests.lab.link_hands VERB [JSON]`.
 
-Prints the answer as one line of JSON, {"error": …, "errno": …} for an NbdError; `watch` prints one line
-when it listens and one for each dead link.
+It prints the result as one line of JSON, or {"error": …, "errno": …} for an NbdError. The operation `watch`
+prints one line when it starts listening, and then one line for each dead link.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from recovery_kits.mirror.nbd.protocol import NbdError
 from recovery_kits.mirror.server.export import Export
 from recovery_kits.mirror.server.leg_server import Server
 
-USER_TIMEOUT_MS = 600_000  # so long that only nbd's own limit for a request ends a link
+USER_TIMEOUT_MS = 600_000  # Long enough that only the NBD request timeout can end a link.
 NEGOTIATION_S, STOP_S = 60.0, 10.0
 
 
 class Hands:
-    """One method for each verb; what it returns is printed."""
+    """The NBD operations that tests can call by name. Each return value is printed as JSON."""
 
     async def serve(self, **export: Any) -> None:
         await self._server(export).start()
@@ -51,9 +51,9 @@ class Hands:
             await reconfigure(index, sock, identifier=identifier)
 
     async def disconnect(self, index: int) -> float:
-        began = time.monotonic()
+        started = time.monotonic()
         await disconnect(index)
-        return time.monotonic() - began
+        return time.monotonic() - started
 
     async def connected(self, index: int) -> bool | None:
         return await connected(index)
@@ -73,7 +73,7 @@ class Hands:
 
 
 async def main(verb: str, arguments: str = "{}") -> None:
-    """Do it."""
+    """Run the NBD operation `verb` with keyword arguments given as JSON, and print its result."""
     try:
         answer = await getattr(Hands(), verb)(**json.loads(arguments))
     except NbdError as error:

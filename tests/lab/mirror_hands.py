@@ -1,10 +1,14 @@
-"""A mirror's kit in a guest, without an agent: `python -m tests.lab.mirror_hands JSON`.
+"""Test driver that runs the mirror kit in a guest without an agent: `python -m tests.lab.mirror_hands JSON`.
 
-JSON is {"node": …, "parameters": {…}, "dead_after_ms": …, "nodes": {NAME: its addresses}}. It answers
-requests (`tests.lab.hands`): {"do": "restore"} and the kit's other actions, {"do": "attend"}, {"do":
-"stand_by"} and {"do": "idle"} for the duty from then on, {"do": "control", "verb": …, "arguments": {…}},
-{"do": "details"}, {"do": "voters", "open": false, "in_sync": […]}: what the voters do from then on; their
-answer tells what they were asked. {"do": "reload", "nodes": {…}} makes another kit, which has no duty yet.
+JSON is {"node": …, "parameters": {…}, "dead_after_ms": …, "nodes": {NAME: addresses}}. The driver serves
+these requests (see `tests.lab.kit_rpc`):
+- {"do": "restore"} and the kit's other actions, {"do": "details"}, and {"do": "control", "verb": …,
+  "arguments": {…}} call the kit.
+- {"do": "attend"} and {"do": "stand_by"} start the kit's background task for a source or a target, and {"do":
+  "idle"} stops it.
+- {"do": "voters", "open": false, "in_sync": […]} configures the fake voters, and returns the in-sync sets
+  that the kit has requested from them.
+- {"do": "reload", "nodes": {…}} replaces the kit with a new instance that has no background task yet.
 """
 
 from __future__ import annotations
@@ -31,7 +35,9 @@ CLUSTER, TAG = "lab", "mirror-dir1"
 
 
 class Voters:
-    """A `Replicas` whose majority answers while it is `open`."""
+    """A fake `Replicas` that agrees to every requested in-sync set, but only while the event `available` is
+    set.
+    """
 
     def __init__(self) -> None:
         self.open = asyncio.Event()
@@ -40,24 +46,24 @@ class Voters:
         self.asked: list[list[str]] = []
 
     def in_sync(self) -> tuple[str, ...]:
-        """What was agreed last."""
+        """Return the most recently agreed in-sync set."""
         return self.listed
 
     async def agree(self, nodes: Collection[str]) -> None:
-        """Returns once they answer."""
+        """Record the request for a new in-sync set, wait until the voters are available, and accept it."""
         self.asked.append(sorted(nodes))
-        print(f"{time.monotonic():.2f} asked to agree on {sorted(nodes)}", flush=True)
+        print(f"{time.monotonic():.2f} requested in-sync set {sorted(nodes)}", flush=True)
         await self.open.wait()
         self.listed = tuple(sorted(nodes))
         print(f"{time.monotonic():.2f} agreed on {sorted(nodes)}", flush=True)
 
     def found(self, holds: Holds, as_of_s: int = 0) -> None:
-        """Only told."""
+        """Log the state of the local disk that the kit reports."""
         print(f"{time.monotonic():.2f} this disk: {holds.value} {as_of_s or ''}", flush=True)
 
 
 class Hands:
-    """The kit, and the duty that it has now."""
+    """A mirror kit instance with fake voters, and the background task that the kit is currently running."""
 
     def __init__(
         self, node: str, parameters: dict[str, Any], dead_after_ms: int, nodes: dict[str, list[str]]
@@ -85,7 +91,7 @@ class Hands:
         self._broken = ""
 
     async def do(self, request: dict[str, Any]) -> Any:
-        """What a request asks."""
+        """Run the operation that a request from the test names, and return its result."""
         match request:
             case {"do": "attend" | "stand_by" | "idle" as duty}:
                 return await self._change_duty(duty)
@@ -95,7 +101,7 @@ class Hands:
             case {"do": "quick_check"}:
                 return dataclasses.asdict(await self.kit.quick_check()) | {"health": None}
             case {"do": "validate"}:
-                return [dataclasses.asdict(each) for each in await self.kit.validate()]
+                return [dataclasses.asdict(finding) for finding in await self.kit.validate()]
             case {"do": "control", "verb": verb, "arguments": arguments}:
                 return await self.kit.control(verb, arguments)
             case {"do": "details"}:
@@ -109,7 +115,9 @@ class Hands:
     async def _reload(self, nodes: dict[str, list[str]]) -> None:
         await self._change_duty("idle")
         tools = self.kit.tools
-        site = dataclasses.replace(tools.site, nodes={name: tuple(each) for name, each in nodes.items()})
+        site = dataclasses.replace(
+            tools.site, nodes={name: tuple(addresses) for name, addresses in nodes.items()}
+        )
         self.kit = MirrorKit(self.kit.parameters, dataclasses.replace(tools, site=site))
 
     async def _change_duty(self, duty: str) -> None:
@@ -126,7 +134,7 @@ class Hands:
     def _ended(self, duty: asyncio.Task[None]) -> None:
         if not duty.cancelled() and (error := duty.exception()) is not None:
             self._broken = "".join(traceback.format_exception(error))
-            print("the duty broke:", file=sys.stderr)
+            print("The kit's background task failed:", file=sys.stderr)
             sys.excepthook(type(error), error, error.__traceback__)
 
     def _set_voters(self, request: dict[str, Any]) -> dict[str, Any]:

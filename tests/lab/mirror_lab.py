@@ -1,4 +1,4 @@
-"""A mirror between guests, each with a kit and no agent: what the mirror's tests do with it."""
+"""Harness for testing the mirror kit between virtual machines, with a test driver in place of each agent."""
 
 from __future__ import annotations
 
@@ -19,29 +19,35 @@ from tests.lab.leg_images import clone_leg, read_image
 from tests.lab.writes import LIMIT_S, MOUNT, Writes, writing
 from tests.machines.machine import PROJECT, wait_until
 
-DEAD_AFTER_MS = 10_000  # the guests are slow; what is promised is counted in this
-SERVING = (LISTENER_NAME, CONNECTION_NAME)  # the process names of a leg's server
+# Long, because guests are slow. Tests express their time bounds relative to this value.
+DEAD_AFTER_MS = 10_000
+SERVING = (LISTENER_NAME, CONNECTION_NAME)  # The process names of a disk server.
 _BLOCK = 1 << 20
-_DM = "DM_DISABLE_UDEV=1 dmsetup"  # it makes its device nodes itself
+_DM = "DM_DISABLE_UDEV=1 dmsetup"  # Makes dmsetup create its device nodes without udev.
 
 
 class MirrorLab:
-    """Guests with hands (`tests.lab.mirror_hands`)."""
+    """A mirror between guests, each of which runs the mirror kit in a test driver
+    (`tests.lab.mirror_hands`).
+    """
 
     def __init__(
         self, lab: VmLab, disk: str = "/dev/vda", leg_mb: int | None = None, **parameters: Any
     ) -> None:
-        """`parameters` are the kit's beside the disk; emulated machines encrypt slowly, so `tls` is false.
+        """Configure the mirror. `parameters` are further kit parameters; `tls` defaults to false for speed.
 
-        With `leg_mb` there is /dev/dm-0, that much of the node's disk at first: it can `enlarge`.
+        If `leg_mb` is given, each node gets a device /dev/dm-0 that maps that many MiB of its disk and that
+        `enlarge` can grow.
         """
         self.lab, self.parameters = lab, {"disk": disk, "name": "dir1", "tls": False, **parameters}
         self._leg_mb, self.dead_after_ms = leg_mb, DEAD_AFTER_MS
         self.hands: dict[str, Spawned] = {}
-        self.nodes: Sequence[str] = lab.nodes  # those of the hierarchy
+        self.nodes: Sequence[str] = lab.nodes  # The nodes of the hierarchy.
 
     def begin(self) -> None:
-        """Make it: in service on the first node, whole on all, mounted."""
+        """Create the mirror with ext4, bring it in service on the first node, sync all replicas, and mount
+        it.
+        """
         first, *others = self.nodes
         for node in self.nodes:
             self.start_hands(node)
@@ -68,36 +74,38 @@ class MirrorLab:
         self.wait_asked(source, self.nodes)
 
     def start_hands(self, node: str) -> None:
-        """Start them; the module of softdog and the like are no part of it."""
+        """Start the mirror driver on a node and wait until it is ready. Create /dev/dm-0 first if it is
+        configured.
+        """
         if self._leg_mb is not None:
             self.lab.guests[node].shell(f"modprobe dm-mod; {_DM} info leg || {_DM} create leg {self._table}")
         settings = {
             "node": node,
             "parameters": self.parameters,
             "dead_after_ms": self.dead_after_ms,
-            "nodes": {each: ADDRESSES[each] for each in self.nodes},
+            "nodes": {name: ADDRESSES[name] for name in self.nodes},
         }
         argv = (sys.executable, "-m", "tests.lab.mirror_hands", json.dumps(settings))
         number = len(list(self.lab.guests[node].logs.glob(f"{node}.hands.*")))
-        hands = self.lab.guests[node].spawn(
+        driver = self.lab.guests[node].spawn(
             *argv, log=f"{node}.hands.{number}", env={"PYTHONPATH": str(PROJECT)}
         )
-        wait_until(lambda: "ready" in hands.said, LIMIT_S, f"{node}'s hands are ready")
-        self.hands[node] = hands
+        wait_until(lambda: "ready" in driver.said, LIMIT_S, f"the mirror driver on {node} is ready")
+        self.hands[node] = driver
 
     def reload(self, source: str, *targets: str) -> None:
-        """From now on the hierarchy has these nodes; the source hears of it last."""
+        """Reconfigure the hierarchy to consist of `source` and `targets`. The source is reloaded last."""
         self.nodes = (source, *targets)
         for node in (*targets, source):
             if node not in self.hands:
                 self.start_hands(node)
-            self.ask(node, "reload", nodes={each: ADDRESSES[each] for each in self.nodes})
+            self.ask(node, "reload", nodes={name: ADDRESSES[name] for name in self.nodes})
             self.ask(node, "attend" if node == source else "stand_by")
             if node != source:
                 self.wait_serving(node)
 
     def wait_serving(self, node: str) -> None:
-        """Until its kit says that the leg is served."""
+        """Wait until the node's kit reports the role "target", which means that it serves its disk."""
         look_until(lambda: self.ask(node, "details")["role"] == "target", LIMIT_S, f"{node} serves its leg")
 
     @property
@@ -105,23 +113,28 @@ class MirrorLab:
         return f"--table '0 {(self._leg_mb or 0) << 11} linear /dev/vda 0'"
 
     def enlarge(self, leg_mb: int) -> None:
-        """Every node's leg, in use or not."""
+        """Grow /dev/dm-0 to `leg_mb` MiB on every node, even while the device is in use."""
         self._leg_mb = leg_mb
         for node in self.lab.nodes:
             self.lab.guests[node].shell(f"{_DM} reload leg {self._table}; {_DM} resume leg")
 
     def kill_hands(self, node: str) -> None:
-        """As a killed agent: nothing of what it began is ended."""
+        """Kill the node's mirror driver, to simulate an agent crash. Its array and disk server keep
+        running.
+        """
         self.hands[node].send(signal.SIGKILL)
         self.hands[node].wait(LIMIT_S)
 
     def kill_serving(self, node: str) -> None:
-        """The same, and its leg's server is killed as well; the kernel goes on."""
+        """Kill the node's mirror driver and its disk server. The guest's kernel keeps running."""
         self.kill_hands(node)
         kill_server(self.lab.guests[node])
 
     def make_clear(self, source: str) -> None:
-        """Have it as the first release makes a mirror: in service on `source`, whole on all nodes."""
+        """Turn the mirror into an unencrypted one, as the first release created it, and restart all drivers.
+
+        The mirror stays in service on `source`, with all replicas in sync.
+        """
         self.kill_hands(source)
         for node in sorted(self.lab.nodes, key=lambda node: node == source):
             if node != source:
@@ -132,115 +145,138 @@ class MirrorLab:
             self.ask(node, "attend" if node == source else "stand_by")
 
     def in_use(self) -> dict[str, list[int]]:
-        """For each node: how many nbd devices it has, how many are connected, and what serves its leg."""
+        """Return four counts per node: NBD devices, connected NBD devices, listeners and connection
+        processes.
+        """
         devices = "ls -d /sys/block/nbd* 2>/dev/null | wc -l; ls /sys/block/nbd*/pid 2>/dev/null | wc -l"
         return {
             node: [
-                *(int(each) for each in guest.shell(devices).split()),
+                *(int(number) for number in guest.shell(devices).split()),
                 *(len(live_pids(guest, name)) for name in SERVING),
             ]
             for node, guest in self.lab.guests.items()
         }
 
     def ask(self, node: str, do: str, **what: Any) -> Any:
-        """What the hands answer; an error of the kit is an AssertionError."""
+        """Send a request to the node's mirror driver and return its result. A kit error raises
+        AssertionError.
+        """
         return ask(self.lab.guests[node], LIMIT_S, do, **what)
 
     def refusal(self, node: str, do: str, **what: Any) -> str:
-        """The error that the kit answers with."""
-        got = self.lab.guests[node].http(SOCKET, "POST", "/", json.dumps({"do": do, **what}), LIMIT_S)
-        error: str = json.loads(got["text"])["error"]
+        """Send a request that must fail to the node's mirror driver, and return the kit's error message."""
+        response = self.lab.guests[node].http(SOCKET, "POST", "/", json.dumps({"do": do, **what}), LIMIT_S)
+        error: str = json.loads(response["text"])["error"]
         return error
 
     def control(self, where: str, verb: str, /, **arguments: str) -> str:
-        """What an operator asks; the answer."""
+        """Send an operator command (a `kage mirror` subcommand) to the node's kit, and return its reply."""
         text: str = self.ask(where, "control", verb=verb, arguments=arguments)
         return text
 
     def refused_job(self, node: str, verb: str, **arguments: str) -> str:
-        """Why it wasn't done: said at once, or by the job where the look at the disk took long."""
+        """Send an operator command that must fail, and return the error message.
+
+        The kit rejects the command immediately, or through its background job if inspecting the disk is slow.
+        """
         request = {"do": "control", "verb": verb, "arguments": arguments}
-        answer = json.loads(
+        response = json.loads(
             self.lab.guests[node].http(SOCKET, "POST", "/", json.dumps(request), LIMIT_S)["text"]
         )
-        if "error" in answer:
-            return str(answer["error"])
+        if "error" in response:
+            return str(response["error"])
         job = self.job(node)
         assert job["state"] == "failed", job
         return str(job["text"])
 
     def job(self, node: str) -> dict[str, Any]:
-        """How the job ended that was begun last."""
+        """Wait until the kit's most recent background job has finished, and return the job's details."""
 
         def ended() -> bool:
             return bool(self.ask(node, "details")["job"]["state"] != "running")
 
-        look_until(ended, LIMIT_S, "the job ends")
+        look_until(ended, LIMIT_S, "the job has finished")
         job: dict[str, Any] = self.ask(node, "details")["job"]
         return job
 
     def leg(self, source: str, node: str | None = None) -> dict[str, Any]:
-        """A node's leg, as the source tells it; of two nodes the other's."""
+        """Return the source's report on the leg of `node` (default: its first target)."""
         details = self.ask(source, "details")
         assert not details["broken"], details["broken"]
         legs: dict[str, dict[str, Any]] = {leg["node"]: leg for leg in details["legs"]}
-        not_yet: dict[str, Any] = {"state": "not looked at yet"}  # the duty has just begun
+        # The source's background task has just started.
+        not_yet: dict[str, Any] = {"state": "not looked at yet"}
         return legs.get(node or next(iter(legs), ""), not_yet)
 
     def wait_leg(self, source: str, *states: str, node: str | None = None) -> dict[str, Any]:
-        """Until the leg is in one of these states; what is told of it then."""
-        what = f"the leg of {node or 'the other node'} is {' or '.join(states)}"
-        look_until(lambda: self.leg(source, node)["state"] in states, LIMIT_S, what)
+        """Wait until the source reports the leg of `node` in one of `states`, and return that report."""
+        description = f"the leg of {node or 'the other node'} is {' or '.join(states)}"
+        look_until(lambda: self.leg(source, node)["state"] in states, LIMIT_S, description)
         return self.leg(source, node)
 
     def wait_settled(self, most_bytes: int) -> None:
-        """As the function; the first node is the source."""
+        """Wait until each leg's bitmap marks at most `max_bytes` as dirty. The first node must be the
+        source.
+        """
         wait_settled([self.lab.disk(node) for node in self.lab.nodes], most_bytes)
 
     def promote(self, node: str, *, in_sync: tuple[str, ...]) -> None:
-        """Bring the mirror in service, where the voters know these copies as whole."""
+        """Bring the mirror in service on `node`, with `in_sync` as the in-sync set that the fake voters
+        report.
+        """
         self.ask(node, "voters", in_sync=in_sync)
         self.ask(node, "restore")
         self.ask(node, "attend")
 
     def asked(self, node: str) -> list[list[str]]:
-        """Which sets of copies the voters were asked to agree on."""
+        """Return the in-sync sets that the node's kit has requested from the fake voters, oldest first."""
         asked: list[list[str]] = self.ask(node, "voters")["asked"]
         return asked
 
     def wait_asked(self, node: str, copies: Sequence[str]) -> None:
-        """Until these are the last that the voters were asked about: that follows what is told of a leg."""
-        what = f"the voters are asked about {' and '.join(copies)}"
-        look_until(lambda: self.asked(node)[-1:] == [list(copies)], LIMIT_S, what)
+        """Wait until `replicas` is the last in-sync set that the node's kit has requested from the fake
+        voters.
+
+        The request can come slightly after the kit reports the corresponding state of a leg.
+        """
+        description = f"the kit has requested the in-sync set {' and '.join(copies)}"
+        look_until(lambda: self.asked(node)[-1:] == [list(copies)], LIMIT_S, description)
 
     def expect_writes_to_wait_for_the_voters(self, source: str, writes: Writes) -> None:
-        """The only target is in trouble, and the voters don't answer: md keeps the leg, and writes wait."""
+        """Assert that writes block, and md keeps the leg, while the only target fails and the voters do not
+        respond.
+        """
         self.wait_asked(source, [source])
         before, long_ms = writes.count(), 2 * self.dead_after_ms
-        look_until(lambda: self.leg(source)["stalled_ms"] > long_ms, LIMIT_S, "a while has passed")
-        assert writes.count() <= before + 1  # one may have been answered as the voters were asked
-        # /proc/mdstat was seen to hang for a minute while md waits for a leg; sysfs doesn't.
+        look_until(lambda: self.leg(source)["stalled_ms"] > long_ms, LIMIT_S, "the stall is long enough")
+        assert writes.count() <= before + 1  # One write may have completed while the kit sent its request.
+        # Use sysfs, because reading /proc/mdstat can block for a minute while md waits for a leg.
         assert self.lab.guests[source].shell("cat /sys/block/md*/md/degraded") == "0\n"
 
     def attend_again(self, node: str) -> None:
-        """Returns when the new duty has looked at the legs: until then the one before is told of."""
+        """Restart the source's background task, and wait until the new task has checked the legs.
+
+        Until then, the kit's details still show the previous task's state.
+        """
         self.ask(node, "idle")
         before = len(self.asked(node))
         self.ask(node, "attend")
-        look_until(lambda: len(self.asked(node)) > before, LIMIT_S, "the new duty asks the voters")
+        look_until(lambda: len(self.asked(node)) > before, LIMIT_S, "the new task has contacted the voters")
 
     def power_cut(self, node: str, keep: Keep) -> None:
-        """And its hands are gone."""
+        """Cut a node's power, which also kills its driver. `keep` selects the unflushed writes that
+        survive.
+        """
         self.lab.power_cut(node, keep)
 
     def start(self, node: str) -> None:
-        """Power on, with hands that stand by."""
+        """Boot a node, and start its mirror driver as a target."""
         self.lab.start(node)
         self.start_hands(node)
         self.ask(node, "stand_by")
 
     def writing(self, node: str, name: str = "writes") -> AbstractContextManager[Writes]:
-        """Somebody writes a file on the mounted mirror, and syncs, all the time; or until power is cut."""
+        """Return a context manager that continuously writes and syncs a file on the node's mounted mirror."""
         return writing(self.lab.guests[node], name)
 
 
@@ -261,22 +297,26 @@ def kill_server(guest: Guest) -> None:
             guest.run("kill", "-KILL", *pids, check=False)
         return not pids
 
-    look_until(killed, LIMIT_S, "the leg's server has exited")
+    look_until(killed, LIMIT_S, "the disk server has exited")
 
 
 def differences(lab: VmLab) -> int:
-    """How many MiB of the mirrored data differ between the nodes' disks; the guests are off."""
+    """Return the number of 1 MiB blocks of mirrored data that differ between the nodes' disk images.
+
+    The guests must be powered off, or must not be writing.
+    """
     legs = (_data(lab.disk(node)) for node in lab.nodes)
     return sum(len(set(blocks)) > 1 for blocks in zip(*legs, strict=True))
 
 
 def wait_settled(images: Sequence[Path], most_bytes: int) -> None:
-    """Until every leg tells that at most this much may differ, and knows of all that the first has seen.
+    """Wait until every leg's bitmap marks at most `max_bytes` as dirty and is up to date with the first leg.
 
-    md writes both down some seconds after a write. A leg that takes over before is behind: what the others
-    lack can't be told from its bitmap, or the bits of the first copy are still set in it.
+    md updates both a few seconds after a write. A leg that takes over earlier causes a larger resync, because
+    its bitmap cannot show what the other legs lack, or still has the bits of the initial resync set.
     """
-    before = read_image(images[0]).superblock.events - 1  # md counts one back when it falls idle
+    # md decrements its event count by one when it becomes idle.
+    before = read_image(images[0]).superblock.events - 1
 
     def settled() -> bool:
         return all(
@@ -290,7 +330,7 @@ def wait_settled(images: Sequence[Path], most_bytes: int) -> None:
 
 
 def holds(image: Path, pattern: bytes) -> bool:
-    """Whether a disk has these bytes anywhere."""
+    """Return whether the disk image contains `pattern` at any offset."""
     return pattern in image.read_bytes()
 
 
@@ -303,6 +343,6 @@ def _data(image: Path) -> Iterator[bytes]:
 
 
 def shut_down(lab: VmLab) -> None:
-    """All guests, and nothing is lost."""
+    """Power off all guests without losing any unflushed disk writes."""
     for node in lab.nodes:
         lab.power_cut(node, everything)

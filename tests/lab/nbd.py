@@ -1,7 +1,8 @@
-"""The server's side of the NBD protocol, as much of it as QEMU's client needs for one disk.
+"""A minimal NBD server: the part of the protocol that QEMU's client needs for a single disk.
 
-Source: https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md (fixed newstyle negotiation,
-simple replies). Raises EOFError when the client has gone, ValueError for what no client should say.
+It implements fixed newstyle negotiation and simple replies, as specified in
+https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md. It raises EOFError when the client
+disconnects, and ValueError for a protocol violation.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ _OPT_ABORT, _OPT_GO = 2, 7
 _REP_ACK, _REP_INFO, _REP_ERR_UNSUP = 1, 3, (1 << 31) + 1
 _INFO_EXPORT = 0
 _HAS_FLAGS, _SEND_FLUSH = 1, 4
-LARGEST_BYTES = 32 * 1024 * 1024  # the protocol's own limit unless another one is agreed
+LARGEST_BYTES = 32 * 1024 * 1024  # The protocol's default maximum request size.
 
 
 class Command(IntEnum):
-    """What a client may ask of this server."""
+    """The NBD commands that this server supports."""
 
     READ = 0
     WRITE = 1
@@ -32,7 +33,7 @@ class Command(IntEnum):
 
 @dataclass(frozen=True)
 class Request:
-    """One request; `data` is what a WRITE brings."""
+    """An NBD request. `data` is the payload of a WRITE."""
 
     command: Command
     cookie: int
@@ -42,21 +43,21 @@ class Request:
 
 
 class Connection:
-    """One client, from its first byte on."""
+    """The server side of one NBD connection, from the handshake through the transmission phase."""
 
     def __init__(self, client: socket.socket, size_bytes: int) -> None:
         self._client = client
         self._size_bytes = size_bytes
 
     def negotiate(self) -> bool:
-        """Agree on the export; False if the client went away cleanly."""
+        """Perform the NBD handshake. Return True if the client opened the export, or False if it aborted."""
         self._client.sendall(struct.pack(">QQH", _NBDMAGIC, _IHAVEOPT, _FIXED_NEWSTYLE | _NO_ZEROES))
-        self._exactly(4)  # the client's flags: both of ours are known to every client since 2013
+        self._exactly(4)  # Ignore the client's flags; all clients since 2013 support both of the server's.
         while True:
             magic, option, length = struct.unpack(">QII", self._exactly(16))
             if magic != _IHAVEOPT or length > 4096:
                 raise ValueError(f"not an option: {magic:#x}, {length} bytes")
-            self._exactly(length)  # the export's name: there is one disk
+            self._exactly(length)  # Ignore the export name, because there is only one disk.
             if option == _OPT_GO:
                 flags = _HAS_FLAGS | _SEND_FLUSH
                 info = struct.pack(">HQH", _INFO_EXPORT, self._size_bytes, flags)
@@ -69,7 +70,7 @@ class Connection:
             self._reply_to_option(option, _REP_ERR_UNSUP)
 
     def receive(self) -> Request:
-        """The next request."""
+        """Read, validate and return the client's next NBD request."""
         head = struct.unpack(">IHHQQI", self._exactly(28))
         magic, _flags, command, cookie, offset, length = head
         if magic != _REQUEST or length > LARGEST_BYTES or offset + length > self._size_bytes:
@@ -78,7 +79,7 @@ class Connection:
         return Request(Command(command), cookie, offset, length, data)
 
     def reply(self, request: Request, data: bytes = b"", *, error: int = 0) -> None:
-        """Answer it, with what a READ read; `error` as in errno."""
+        """Send the reply to `request`, with the data of a READ or an errno value in `error`."""
         self._client.sendall(struct.pack(">IIQ", _SIMPLE_REPLY, error, request.cookie) + data)
 
     def _reply_to_option(self, option: int, kind: int, data: bytes = b"") -> None:
@@ -86,10 +87,10 @@ class Connection:
 
     def _exactly(self, length: int) -> bytes:
         data = bytearray(length)
-        left = memoryview(data)
-        while left:
-            got = self._client.recv_into(left)
-            if not got:
+        remaining = memoryview(data)
+        while remaining:
+            received = self._client.recv_into(remaining)
+            if not received:
                 raise EOFError
-            left = left[got:]
+            remaining = remaining[received:]
         return bytes(data)

@@ -1,4 +1,6 @@
-"""What clients of an exported filesystem do in a guest: mount it by the virtual address, lock, write."""
+"""NFS client operations in a guest: mount the export through the virtual IP address, lock files, and
+write.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from tests.machines.reference import VIRTUAL_ADDRESS
 SHARE = "/mnt/DIR1/share"
 VERSIONS = ("4.2", "4.1")
 LIMIT_S = 180.0
-# Locks a file and writes numbered lines, each synced; it never opens the file again.
+# Locks a file and appends numbered lines, with an fsync after each. It never reopens the file.
 _WRITER = """
 import fcntl, os, sys, time
 file = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT | os.O_TRUNC)
@@ -37,7 +39,7 @@ except BlockingIOError:
 
 
 def mount(guest: Guest, version: str, what: str = SHARE) -> str:
-    """Mount by the virtual address; where."""
+    """Mount an NFS export in the guest through the virtual IP address, and return the mount point."""
     point = f"/mnt/nfs-{version}{what.replace('/', '-')}"
     guest.run("mkdir", "-p", point)
     source, options = f"{VIRTUAL_ADDRESS}:{what}", f"vers={version},hard"
@@ -46,18 +48,23 @@ def mount(guest: Guest, version: str, what: str = SHARE) -> str:
 
 
 def try_lock(guest: Guest, path: str) -> str:
-    """ "locked", or "refused" since somebody else has the lock."""
+    """Try to lock a file without blocking. Return "locked", or "refused" if another process holds the
+    lock.
+    """
     argv = (sys.executable, "-I", "-S", "-c", _TRY_LOCK, path)
     return guest.run(*argv, within_s=LIMIT_S).strip()
 
 
 def wait_unlocked(guest: Guest, path: str) -> None:
-    """Until nobody has the lock."""
+    """Wait until no process holds a lock on the file."""
     look_until(lambda: try_lock(guest, path) == "locked", LIMIT_S, "the lock is free")
 
 
 def write(guest: Guest, version: str) -> Writer:
-    """Have a guest lock a file and write it, by this version of NFS; returns once it does."""
+    """Start a process in the guest that locks and writes a file over the given NFS version.
+
+    Return once its first writes have been acknowledged.
+    """
     path = f"{mount(guest, version)}/{name_of(version)}"
     argv = (sys.executable, "-I", "-S", "-c", _WRITER, path)
     writer = Writer(version, guest.spawn(*argv, log=f"writer-{version}.log"))
@@ -66,34 +73,34 @@ def write(guest: Guest, version: str) -> Writer:
 
 
 def name_of(version: str) -> str:
-    """The file that its writer locks."""
+    """Return the name of the file that the writer for this NFS version locks."""
     return f"locked-{version}"
 
 
 class Writer:
-    """A program that holds a lock and writes, and what it has said."""
+    """Handle to a guest process that holds a lock on an NFS file and continuously appends to the file."""
 
     def __init__(self, version: str, process: Spawned) -> None:
         self.version, self._process = version, process
 
     def times_s(self) -> list[float]:
-        """When each write was answered, by the client's clock."""
+        """Return the time at which each write was acknowledged, on the client's monotonic clock."""
         return [float(line.split()[1]) for line in self._process.said.splitlines() if line[:1].isdecimal()]
 
     def go_on(self) -> None:
-        """Return once some more writes are answered; an error has ended the program."""
+        """Wait until ten more writes are acknowledged. Fail if the writer has exited because of an error."""
         until = len(self.times_s()) + 10
-        wait_until(lambda: len(self.times_s()) >= until or not self._process.running, LIMIT_S, "writes go on")
+        wait_until(lambda: len(self.times_s()) >= until or not self._process.running, LIMIT_S, "I/O proceeds")
         assert self._process.running, self._process.log.read_text()
 
     def pause_s(self, before: int) -> float:
-        """The longest time between two answers since that many writes were answered."""
+        """Return the longest interval between two acknowledgements, starting at write number `before`."""
         return max(after - first for first, after in pairwise(self.times_s()[before - 1 :]))
 
     def written(self) -> str:
-        """What the file must hold."""
+        """Return the file contents that the acknowledged writes must have produced."""
         return "".join(f"{number:07d}\n" for number in range(len(self.times_s())))
 
     def stop(self) -> None:
-        """End it, and so its lock."""
+        """Stop the writer process, which releases its lock."""
         self._process.stop()

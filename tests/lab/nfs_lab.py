@@ -1,9 +1,8 @@
-"""Two servers with the kits of an exported filesystem, and one client that mounts it by the virtual address.
+"""Harness for the NFS kit: two servers that run the kits without agents, and one client.
 
-The filesystem's disk is db-03's, reached by NBD from whichever server has its turn, as an EBS volume is.
-db-03 is the client as well. No agent runs: the test decides who serves.
-
-The servers' kits live below a root of their own (`tests.lab.own_root`).
+The exported filesystem is on the disk of db-03, which the active server attaches over NBD, like an EBS
+volume. db-03 is also the NFS client, and mounts the export through the virtual IP address. The test decides
+which server is active. The servers' kits run in a chroot (`tests.lab.own_root`).
 """
 
 from __future__ import annotations
@@ -31,38 +30,42 @@ RESOURCES = (
 
 
 class NfsLab:
-    """What a test does with the three guests."""
+    """Two NFS server guests and a client guest, with operations that move the export between the servers."""
 
     def __init__(self, lab: VmLab) -> None:
         self.lab = lab
         self.client = lab.guests[CLIENT]
 
     def begin(self) -> None:
-        """Boot, make the filesystem, have both servers ready and none serving."""
+        """Boot the guests, create the filesystem, and prepare both servers without activating either."""
         self.lab.start()
         self.client.run("mkfs.ext4", "-q", "/dev/vda")
         self.client.spawn("nbdkit", "-f", "file", "/dev/vda", log="nbdkit.log")
         self._make_ready()
 
     def _make_ready(self) -> None:
-        """Servers that have just booted get their roots and their hands."""
+        """Set up the chroot and start the kit driver on both freshly booted servers."""
         settings = {"cluster": "lab", "resources": RESOURCES}
-        hands = []
+        drivers = []
         for name in SERVERS:
             guest = self.lab.guests[name]
             guest.run("modprobe", "nbd")
             own_root.make(guest)
-            own = json.dumps({"node": name, **settings})
-            argv = ("chroot", ROOT, sys.executable, "-m", "tests.lab.kit_hands", own)
-            hands.append(guest.spawn(*argv, log=f"{name}.hands", env={"PYTHONPATH": str(PROJECT)}))
-        wait_until(lambda: all("ready" in each.said for each in hands), LIMIT_S, "all hands are ready")
+            request = json.dumps({"node": name, **settings})
+            argv = ("chroot", ROOT, sys.executable, "-m", "tests.lab.kit_hands", request)
+            drivers.append(guest.spawn(*argv, log=f"{name}.hands", env={"PYTHONPATH": str(PROJECT)}))
+        wait_until(lambda: all("ready" in driver.said for driver in drivers), LIMIT_S, "drivers are ready")
 
     def ask(self, node: str, do: str, **what: Any) -> Any:
-        """What a server's hands answer; an error of a kit is an AssertionError."""
+        """Send a request to a server's kit driver and return its result. A kit error raises
+        AssertionError.
+        """
         return ask(self.lab.guests[node], LIMIT_S, do, **what)
 
     def serve(self, node: str) -> None:
-        """Have a server take the disk, the exports and the virtual address."""
+        """Make `node` the active server: attach the disk, restore the resources, and route the virtual
+        address to it.
+        """
         storage = ADDRESSES[CLIENT][0]
         self.lab.guests[node].run("nbd-client", storage, "/dev/nbd0")
         self.ask(node, "restore")
@@ -70,6 +73,6 @@ class NfsLab:
         self.lab.vpc.run("ip", "route", "replace", f"{VIRTUAL_ADDRESS}/32", "via", gateway)
 
     def release(self, node: str) -> None:
-        """Have a server give all of it up."""
+        """Deactivate a server: remove its resources and detach the disk."""
         self.ask(node, "remove")
         self.lab.guests[node].run("nbd-client", "-d", "/dev/nbd0")

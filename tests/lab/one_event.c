@@ -1,14 +1,14 @@
-/* Preloaded into User-Mode Linux, which loses interrupts without it.
+/* LD_PRELOAD shim that keeps User-Mode Linux from losing interrupts.
  *
- * The kernel gets its interrupts as edge-triggered events, several at a time, in one static array. While it
- * handles the first, another signal can fill that array anew, and the others are gone: a disk or the serial
- * line then waits for ever. An array of one event has no others.
+ * The kernel receives its interrupts as edge-triggered epoll events, several at a time, in one static array.
+ * While it handles the first event, another signal can overwrite that array. The remaining events are then
+ * lost, and a disk or the serial line hangs forever. Returning only one event per call prevents this.
  */
 #include <stddef.h>
 #include <sys/epoll.h>
 
-int epoll_wait(int set, struct epoll_event *events, int most, int timeout_ms)
+int epoll_wait(int set, struct epoll_event *events, int max_events, int timeout_ms)
 {
-    (void)most;
+    (void)max_events;
     return epoll_pwait(set, events, 1, timeout_ms, NULL);
 }

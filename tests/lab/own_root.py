@@ -1,7 +1,8 @@
-"""A root for what serves NFS in a guest: an ext4 that differs from node to node.
+"""A chroot on the guest's own ext4 disk, in which the NFS server runs.
 
-The guests' own root can't be exported, and a part of it is what an NFS client sees above the exported
-directories. Everything but /mnt is the same in it; of /mnt there is the node's own disk, where it lies.
+The guest's overlay root cannot be exported, but an NFS client traverses the directories above an export,
+starting at the root. The chroot bind-mounts every top-level directory except /mnt, and the node's disk at
+/mnt/disk. Like a real root filesystem, it is a different filesystem on each node.
 """
 
 from __future__ import annotations
@@ -23,5 +24,5 @@ mount --bind /mnt/disk {ROOT}/mnt/disk
 
 
 def make(guest: Guest) -> None:
-    """Once after each boot."""
+    """Set up the chroot for the NFS server in the guest. Call this once after each boot."""
     guest.shell(f"mkdir -p {ROOT}; {_MAKE}")

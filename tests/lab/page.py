@@ -1,6 +1,6 @@
-"""A page of the documentation, typed to the letter into the lab's guests.
+"""Run the shell blocks of a documentation page verbatim in the lab's guests.
 
-Its blocks for a shell stand below `On NODE:` or `On both nodes:`, which says where somebody types them.
+Each block follows a line `On NODE:` or `On both nodes:`, which determines where the block runs.
 """
 
 from __future__ import annotations
@@ -17,29 +17,29 @@ BLOCK = re.compile(r"^On (both nodes|db-01|db-02):\n\n```sh\n(.*?)^```$", re.MUL
 
 @dataclass(frozen=True)
 class Step:
-    """One block of the page, and the nodes to type it on."""
+    """One shell block of a documentation page, and the nodes on which to run it."""
 
     nodes: tuple[str, ...]
     text: str
 
 
 def steps(page: str) -> list[Step]:
-    """All blocks of a page, or of a part of it."""
+    """Extract the shell blocks from the Markdown text of a page or section, in order."""
     return [Step(NODES if where == "both nodes" else (where,), text) for where, text in BLOCK.findall(page)]
 
 
 class Reader:
-    """Types what the page says."""
+    """Runs the shell blocks of a documentation page in the lab's guests, as a reader of the page would."""
 
     def __init__(self, lab: VmLab, within_s: float) -> None:
-        """Each block takes at most that long."""
+        """Store the lab, and the timeout that applies to each shell block."""
         self._lab, self._within_s = lab, within_s
 
     def type(self, step: Step) -> list[str]:
-        """The output of each node."""
-        with ThreadPoolExecutor() as hands:
-            return list(hands.map(lambda node: self.type_on(self._lab.guests[node], step.text), step.nodes))
+        """Run a shell block on all of its nodes in parallel, and return the output of each node."""
+        with ThreadPoolExecutor() as pool:
+            return list(pool.map(lambda node: self.type_on(self._lab.guests[node], step.text), step.nodes))
 
     def type_on(self, guest: Guest, text: str) -> str:
-        """What one node answers."""
+        """Run a shell block in one guest and return its output."""
         return guest.shell(text, within_s=self._within_s)

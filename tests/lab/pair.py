@@ -1,4 +1,4 @@
-"""The mirror of two nodes that the fixtures `mirror` and `calm` give."""
+"""Constants and helpers for the two-node mirror that the fixtures `mirror` and `calm` provide."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from tests.lab.writes import MOUNT
 SOURCE, TARGET = "db-01", "db-02"
 NODES = (SOURCE, TARGET)
 BOTH = list(NODES)
-DISK_MB = 96  # a full copy takes as long as they are big
+DISK_MB = 96  # Small, because the duration of a full resync is proportional to the size.
 SIZE_BYTES = DISK_MB << 20
-LITTLE_BYTES = SIZE_BYTES // 8  # of a bitmap that has settled
+LITTLE_BYTES = SIZE_BYTES // 8  # Upper bound on the dirty data in a settled bitmap.
 
 
 def begin_full_copy(mirror: MirrorLab, bytes_per_s: int = 4_000_000) -> None:
-    """Start a full copy that is throttled, so that it does not end between two polls."""
+    """Start a full resync that is throttled, so that it does not finish between two polls."""
     mirror.control(SOURCE, "throttle", bytes_per_s=str(bytes_per_s))
     mirror.control(SOURCE, "full-resync", node=TARGET)
     mirror.wait_leg(SOURCE, "copying")

@@ -1,6 +1,6 @@
-"""The command line of a guest's QEMU, and its monitor.
+"""The QEMU command line for a guest, and a client for QEMU's monitor.
 
-Emulated (TCG), never KVM: the lab runs inside virtual machines too, where nested KVM hangs.
+Guests always use emulation (TCG), because the lab also runs inside virtual machines, where nested KVM hangs.
 """
 
 from __future__ import annotations
@@ -16,15 +16,17 @@ from tests.lab import image, tsc
 from tests.machines.machine import PROJECT
 
 MEMORY_MB = 512
-# What helps a real processor makes an emulated one slow: with wide registers digests and ciphers take half
-# as long again, and with erms the kernel copies memory byte by byte, ten times as slowly.
+# These features speed up a real CPU but slow down an emulated one. With AVX, hashes and ciphers take 50 %
+# longer. With ERMS, the kernel copies memory byte by byte, which is ten times slower.
 CPU = "max,-avx,-avx2,-erms,-fsrm"
 MONITOR_LIMIT_S = 10.0
 
 
 @dataclass(frozen=True)
 class Card:
-    """A network card of a guest: eth0, eth1, … in their order."""
+    """A guest's network card, and the tap device behind it. The guest names its cards eth0, eth1, … in
+    order.
+    """
 
     device: str
     tap: str
@@ -33,27 +35,31 @@ class Card:
 
 @dataclass(frozen=True)
 class Sockets:
-    """Where a guest's QEMU finds its other ends, in the lab's directory."""
+    """The paths of the Unix sockets through which a guest's QEMU process reaches the host-side services."""
 
     root: Path  # virtiofsd
     control: Path
     monitor: Path
-    disks: Mapping[str, Path]  # serial number -> NBD server; `init.sh` knows them by their order
+    disks: Mapping[str, Path]  # Serial number -> NBD socket. `init.sh` identifies the disks by their order.
 
 
 def virtiofsd_argv(path: Path) -> tuple[str, ...]:
-    """The server of the host's tree; it ends with QEMU."""
+    """Return the command for virtiofsd, which shares the host's root with a guest and exits together with
+    QEMU.
+    """
     options = ("source=/", "cache=always", "sandbox=chroot", "log_level=err", "max_idle_threads=2")
     return (
         image.VIRTIOFSD,
         "-f",
         f"--socket-path={path}",
-        *(word for each in options for word in ("-o", each)),
+        *(word for option in options for word in ("-o", option)),
     )
 
 
 def qemu_argv(name: str, sockets: Sockets, cards: tuple[Card, ...], console: Path) -> tuple[str, ...]:
-    """A guest that ends, rather than starts anew, when its kernel reboots; its root as `init.sh` says."""
+    """Return the QEMU command for a guest. QEMU exits when the guest reboots; `init.sh` assembles the
+    root.
+    """
     return (
         *("qemu-system-x86_64", "-name", name, "-nodefaults", "-no-user-config", "-display", "none"),
         *("-M", "q35,accel=tcg,memory-backend=memory", "-cpu", CPU, "-m", str(MEMORY_MB), "-no-reboot"),
@@ -65,7 +71,7 @@ def qemu_argv(name: str, sockets: Sockets, cards: tuple[Card, ...], console: Pat
         *("-chardev", f"socket,id=control,path={sockets.control}"),
         *("-device", "virtio-serial-pci", "-device", "virtserialport,chardev=control,name=lab"),
         *("-chardev", f"socket,id=monitor,path={sockets.monitor}", "-mon", "chardev=monitor,mode=control"),
-        *(word for each in cards for word in _card(each)),
+        *(word for card in cards for word in _card(card)),
         *(word for serial, path in sockets.disks.items() for word in _disk(serial, path)),
         *_tools(),
     )
@@ -74,10 +80,12 @@ def qemu_argv(name: str, sockets: Sockets, cards: tuple[Card, ...], console: Pat
 def _kernel_options(name: str) -> str:
     quick = "quiet mitigations=off nokaslr random.trust_cpu=on cryptomgr.notests"
     clock = f"tsc=reliable tsc_early_khz={tsc.khz()}"
-    starved = "no_timer_check"  # a host with too much to do isn't a broken timer, which the kernel panics at
-    same = "norandmaps"  # QEMU translates a library's code once, not for each process at another address
+    # Otherwise the kernel mistakes an overloaded host for a broken timer and panics.
+    no_timer_check = "no_timer_check"
+    # Without ASLR, QEMU translates each shared library once instead of once per process.
+    no_aslr = "norandmaps"
     lab = f"lab.name={name} lab.project={PROJECT}"
-    return f"console=ttyS0 panic=1 {quick} {clock} {same} {starved} {lab}"
+    return f"console=ttyS0 panic=1 {quick} {clock} {no_aslr} {no_timer_check} {lab}"
 
 
 def _card(card: Card) -> tuple[str, ...]:
@@ -90,42 +98,44 @@ def _disk(serial: str, path: Path) -> tuple[str, ...]:
     server = {"type": "unix", "path": str(path)}
     disk = {"driver": "nbd", "node-name": serial, "server": server}
     device = (
-        f"virtio-blk-pci,drive={serial},serial={serial},werror=report"  # else a full disk stops the guest
+        # By default, QEMU pauses the guest when the disk is full.
+        f"virtio-blk-pci,drive={serial},serial={serial},werror=report"
     )
     return ("-blockdev", json.dumps(disk), "-device", device)
 
 
 def _tools() -> tuple[str, ...]:
-    file = {"driver": "file", "filename": str(image.TOOLS), "locking": "off"}  # other guests' kernels lock it
+    # The image is shared, and User-Mode Linux guests hold a lock on it.
+    file = {"driver": "file", "filename": str(image.TOOLS), "locking": "off"}
     disk = {"driver": "raw", "node-name": "tools", "read-only": True, "file": file}
     return ("-blockdev", json.dumps(disk), "-device", "virtio-blk-pci,drive=tools,serial=tools")
 
 
 class Monitor:
-    """QMP: what only the hypervisor can do to a guest. Raises RuntimeError for what it refuses."""
+    """A client for the QEMU Machine Protocol (QMP). A command that QEMU rejects raises RuntimeError."""
 
     def __init__(self, listener: socket.socket) -> None:
         self._socket, _ = listener.accept()
         self._socket.settimeout(MONITOR_LIMIT_S)
         self._lines = self._socket.makefile("rb")
-        self._lines.readline()  # its greeting
+        self._lines.readline()  # Skip the greeting.
         self._execute("qmp_capabilities")
 
     def set_link(self, device: str, *, up: bool) -> None:
-        """Plug the cable of a card in, or out."""
+        """Set the link of a guest's network card up or down."""
         self._execute("set_link", name=f"card-{device}", up=up)
 
     def close(self) -> None:
-        """QEMU has ended."""
+        """Close the connection to QEMU's monitor."""
         self._lines.close()
         self._socket.close()
 
     def _execute(self, command: str, **arguments: Any) -> None:
         self._socket.sendall(json.dumps({"execute": command, "arguments": arguments}).encode())
         while line := self._lines.readline():
-            answer = json.loads(line)
-            if "error" in answer:
-                raise RuntimeError(f"{command}: {answer['error']}")
-            if "return" in answer:
-                return  # what came before are events
-        raise RuntimeError(f"{command}: QEMU ended")
+            response = json.loads(line)
+            if "error" in response:
+                raise RuntimeError(f"{command}: {response['error']}")
+            if "return" in response:
+                return  # Any earlier lines were asynchronous events.
+        raise RuntimeError(f"{command}: QEMU exited before it responded")

@@ -1,6 +1,6 @@
-"""A server for `tests.machines.records` that costs a guest little: `recorder.py FILE PORT`.
+"""A lightweight server for the client in `tests.machines.records`, run in a guest: `recorder.py FILE PORT`.
 
-It answers a record when that is on the disk.
+It acknowledges each record only after the record is durable on disk.
 """
 
 import os
@@ -8,17 +8,17 @@ import socket
 import sys
 from contextlib import suppress
 
-LIMIT_S = 5.0  # for a client to say its record
+LIMIT_S = 5.0  # Time that a client has to send its record.
 
 
 def serve(path: str, port: int) -> None:
-    """One client after the other."""
+    """Accept clients one at a time, append each client's record to `path` with O_SYNC, and acknowledge it."""
     file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_SYNC)
     with socket.create_server(("", port)) as listener:
         while True:
             client, _ = listener.accept()
             client.settimeout(LIMIT_S)
-            with client, suppress(ConnectionError, TimeoutError):  # it has given up, and comes again
+            with client, suppress(ConnectionError, TimeoutError):  # The client has given up and will retry.
                 os.write(file, client.recv(64))
                 client.sendall(b"ok \n")
 

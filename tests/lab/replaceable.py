@@ -1,4 +1,4 @@
-"""Two instances with the package, a server whose records lie on a mirror, and an operator's hands."""
+"""Harness for node replacement: two instances that run the Debian package and a record server on a mirror."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from tests.machines.records import Records, missing
 from tests.machines.reference import CLIENTS, PORT, VIRTUAL_ADDRESS, answered
 
 HIERARCHY, TAG, DATA = "shop", "mirror-data", "/mnt/data/records"
-WITHIN_S = 600.0  # on a machine with much else to do
+WITHIN_S = 600.0  # Allows for a heavily loaded host.
 DISK_MB = 48
-PAUSE_S = 0.05  # between two records
+PAUSE_S = 0.05  # Pause between two records.
 INSTALL = f"""
 dpkg --force-unsafe-io --install /root/kagemusha.deb
 echo 'AUTO -all' >>/etc/mdadm/mdadm.conf
@@ -31,7 +31,7 @@ printf '[Service]\\nExecStart=/usr/bin/python3 -IS /root/recorder.py {DATA} {POR
     >/etc/systemd/system/recorder.service
 systemctl daemon-reload
 """
-# An agent restarts on a guest that gets a small part of a processor.
+# The timeouts allow for an agent restart in a guest that gets only a fraction of a CPU.
 TOML = f"""
 [cluster]
 name = "shop"
@@ -85,92 +85,103 @@ device = "eth0"
 
 
 class Replaceable(Instances):
-    """Use it as a context manager, then `begin`."""
+    """A two-node cluster, installed from the Debian package, whose instances a test can replace.
+
+    Enter it as a context manager, then call `set_up`.
+    """
 
     def __init__(self, package: Path, empty: Path) -> None:
-        """`empty`: a file with nothing in it, which keeps the image's database from starting."""
+        """Configure the instances. `empty` is an empty file, which masks the image's PostgreSQL unit."""
         files = {
             "/root/kagemusha.deb": package,
             "/root/recorder.py": Path(__file__).with_name("recorder.py"),
             "/etc/systemd/system/postgresql@.service": empty,
         }
         super().__init__(DISK_MB, files)
-        self._firsts = count(1, 1_000_000)  # numbers of records: no two writers have the same
+        self._firsts = count(1, 1_000_000)  # Gives each writer its own range of record numbers.
 
     def begin(self) -> None:
-        """From nothing to a service on db-01 whose data both nodes have."""
+        """Install and configure both nodes, and wait until the service runs on db-01 with both replicas in
+        sync.
+        """
         first, second = NODES
-        with ThreadPoolExecutor() as hands:
+        with ThreadPoolExecutor() as pool:
             self.start(within_s=WITHIN_S)
-            list(hands.map(lambda node: self.type(node, INSTALL), NODES))
+            list(pool.map(lambda node: self.type(node, INSTALL), NODES))
             tables = f"route_tables = {list(self.world.route_tables)}\n"
             self.guests[first].write("/etc/kagemusha/cluster.toml", TOML + tables)
             self.type(first, "kage keygen; scp -p /etc/kagemusha/cluster.* root@10.0.6.4:/etc/kagemusha/")
-            list(hands.map(lambda node: self.type(node, "systemctl enable --now kagemusha"), NODES))
-        self.wait(lambda: self.hears(first, second), "they hear each other")
+            list(pool.map(lambda node: self.type(node, "systemctl enable --now kagemusha"), NODES))
+        self.wait(lambda: self.hears(first, second), f"{first} sees {second} as alive")
         self.type(first, f"kage mirror create {TAG} {first} --mkfs ext4")
         self.wait_in_service(first)
         self.wait_whole(first)
 
     def type(self, node: str, text: str) -> str:
-        """What lines of a shell print there."""
+        """Run a shell script on a node, print its first line, and return its output."""
         print(f"{node}# {text.strip().splitlines()[0]}", flush=True)
         return self.guests[node].shell(text, WITHIN_S)
 
     def join(self, node: str, *, invited_by: str) -> None:
-        """Steps 2 and 3 of the manual's."""
+        """Add a replacement node to the cluster with `kage node invite` and `kage join`, and start its
+        agent.
+        """
         inviting = self.guests[invited_by].spawn("kage", "node", "invite", node, log="invite.log")
-        self.wait(lambda: "the invitation: " in inviting.said, "it is invited")
+        self.wait(lambda: "the invitation: " in inviting.said, "the invitation is printed")
         (invitation,) = re.findall(r"the invitation: (.*)", inviting.said)
         self.type(node, f"kage join <<<'{invitation}'")
         assert inviting.wait(WITHIN_S) == 0
         self.type(node, "systemctl enable --now kagemusha")
 
     def api(self, node: str) -> AgentClient:
-        """Of a node's agent."""
+        """Return a client for the API of the node's agent."""
         return GuestClient(self.guests[node])
 
     def hierarchy(self, seen_by: str) -> HierarchyView:
-        """As that node sees it."""
+        """Return the status of the cluster's only hierarchy, as the node `seen_by` reports it."""
         (found,) = self.api(seen_by).status().hierarchies
         return found
 
     def hears(self, node: str, other: str) -> bool:
-        """Whether the one says that the other is alive."""
-        return any((each.name, each.standing) == (other, "alive") for each in self.api(node).status().nodes)
+        """Return whether `node` reports the peer `other` as alive."""
+        return any((peer.name, peer.standing) == (other, "alive") for peer in self.api(node).status().nodes)
 
     def last_copy(self, source: str, target: str) -> str:
-        """How the target got its copy: "full" or "union"."""
+        """Return the kind of the target's most recent resync: "full", or "union" for changed blocks only."""
         leg = self.api(source).mirror(TAG).leg(target)
         assert leg is not None
         assert leg.last_resync is not None
         return leg.last_resync.kind
 
     def start_records(self) -> Records:
-        """Begin to write through the virtual address; returns once some were stored."""
+        """Start a client that writes numbered records through the virtual IP address, and wait for 20 of
+        them.
+        """
         records = Records(self.vpc, VIRTUAL_ADDRESS, PORT, CLIENTS[0], next(self._firsts), PAUSE_S)
         records.wait_more(20, WITHIN_S)
         return records
 
     def missing(self, records: Records, node: str) -> list[int]:
-        """Acknowledged records that the data on the owner lacks: must be none."""
+        """Return the acknowledged records that are missing from the data file on `node`, which must be the
+        owner.
+        """
         acknowledged = records.acknowledged()
         return missing(acknowledged, self.guests[node].read(DATA).replace("\0", ""))
 
     def wait(self, condition: Callable[[], object], what: str) -> None:
-        """Until it holds; an agent that doesn't answer counts as not yet."""
+        """Poll `condition` until it is true, treating API errors as false."""
         wait_until(answered(condition), WITHIN_S, what, 2.0)
 
     def wait_in_service(self, node: str) -> None:
-        """Until the node says that it runs the hierarchy."""
+        """Wait until the node reports that the hierarchy is running on it."""
         self.wait(lambda: self.hierarchy(node).nodes[node].phase == "running", f"in service on {node}")
 
     def wait_whole(self, owner: str) -> None:
-        """Until both copies count, and the other node may take over."""
+        """Wait until both replicas are in sync and the standby is eligible to take over."""
 
         def whole() -> bool:
             found = self.hierarchy(owner)
-            ready = all(each.eligible for node, each in found.nodes.items() if node != owner)
+            ready = all(view.eligible for node, view in found.nodes.items() if node != owner)
             return ready and sorted(found.in_sync) == list(NODES)
 
-        self.wait(whole, "both copies are whole")
+        self.wait(whole, "both replicas are in sync")

@@ -1,7 +1,7 @@
-"""The reference cluster whole: its data on a mirror, each node's copy on its own disk, and who checks it.
+"""The reference cluster with its data on a real mirror between two guests, and checks for data loss.
 
-The checks are independent of what they check: records acknowledged to a client outside, the engine's file
-read from the mounted filesystem, disks compared from the host while their guests are off.
+The checks do not rely on the code under test. They use the acknowledgements that an external client received,
+the application's data file on the mounted filesystem, and the disk images as read from the host.
 """
 
 from __future__ import annotations
@@ -23,12 +23,13 @@ from tests.machines.reference import CLIENTS, HIERARCHY, NODES, PORT, RESOURCE, 
 from tests.machines.settings import Settings
 
 TAG, DATA = "mirror-dir1", "/mnt/DIR1/cyde.data"
-ORDER = (TAG, "fs-dir1", "cyde_5_0", "cyss_cbgrn", "route-vip", "ip-vip")  # children first
+ORDER = (TAG, "fs-dir1", "cyde_5_0", "cyss_cbgrn", "route-vip", "ip-vip")  # Dependencies first.
 OTHER = dict(zip(NODES, reversed(NODES), strict=True))
-WITHIN_S = 300.0  # a minute where nothing else runs
+WITHIN_S = 300.0  # The waits take about a minute on an idle host.
 CHUNK_BYTES = 65_536
-_SUPERBLOCK_AT, _DATA_OFFSET_AT, _SIZE_AT = 4_096, 128, 80  # md's version 1.2; sectors of 512 bytes
-RESYNC_LIMIT = 6_000_000  # bytes/s; a kernel that copies as fast as it can starves an emulated machine
+# md superblock 1.2, whose sizes are in 512-byte sectors.
+_SUPERBLOCK_AT, _DATA_OFFSET_AT, _SIZE_AT = 4_096, 128, 80
+RESYNC_LIMIT = 6_000_000  # In bytes per second. An unthrottled resync starves an emulated guest.
 SETTINGS: Settings = {
     f"{RESOURCE}.fs-dir1.device": "/dev/md/dir1",
     f"{RESOURCE}.fs-dir1.options": "defaults",
@@ -37,15 +38,17 @@ SETTINGS: Settings = {
         "kit": "mirror",
         "disk": "/dev/vda",
         "name": "dir1",
-        "tls": False,  # emulated machines encrypt slowly; test_encrypted.py shows it
+        "tls": False,  # Encryption is slow on emulated guests; test_encrypted.py covers it.
         "resync_limit": RESYNC_LIMIT,
     },
 }
-DISK_MB = {"ext4": 96, "xfs": 320}  # xfs wants 300 MB, and those copied take minutes here
+DISK_MB = {"ext4": 96, "xfs": 320}  # xfs needs 300 MB, which takes minutes to resync in a guest.
 
 
 class Replicated(VmCluster):
-    """Two guests with agents; `begin` puts the data on the mirror."""
+    """The reference cluster on two guests with a mirror between them. `set_up` starts it and creates the
+    mirror.
+    """
 
     order: tuple[str, ...] = ORDER
 
@@ -57,13 +60,15 @@ class Replicated(VmCluster):
         disk_mb: int | None = None,
     ) -> None:
         self.filesystem = filesystem
-        self._firsts = count(1, 1_000_000)  # numbers of records: no two writers have the same
-        self.resets = 0  # a starved guest loses its authority, though nothing is wrong with the cluster
+        self._firsts = count(1, 1_000_000)  # Gives each writer its own range of record numbers.
+        self.resets = 0  # Counts guests that self-fenced because an overloaded host made their lease expire.
         own: Settings = {**SETTINGS, f"{RESOURCE}.fs-dir1.type": filesystem}
         super().__init__({**own, **(settings or {})}, disk_mb or DISK_MB[filesystem], kind)
 
     def begin(self, first: str = NODES[0]) -> None:
-        """From empty disks to a service whose data both nodes have."""
+        """Start both nodes, create the mirror on `first`, and wait until it is in service with both replicas
+        in sync.
+        """
         self.start()
         self.wait_connected(first)
         self.create(first)
@@ -71,62 +76,68 @@ class Replicated(VmCluster):
         self.wait_whole(first)
 
     def wait_connected(self, node: str) -> None:
-        """Until it hears the other one."""
-        self.wait_until(lambda: self._connected(node), WITHIN_S, "the nodes hear each other")
+        """Wait until `node` reports its peer as alive."""
+        self.wait_until(lambda: self._connected(node), WITHIN_S, f"{node} sees its peer as alive")
 
     def create(self, first: str) -> None:
-        """The mirror's first copy, with a filesystem on it."""
+        """Create the mirror and its filesystem on the node `first`, and make that disk the first in-sync
+        replica.
+        """
         create(self.api(first), TAG, first, self.filesystem, self._wait)
 
     def switch_over(self, node: str) -> None:
-        """Move the hierarchy there, as an operator does; returns once it is in service."""
-        self.wait_until(lambda: self.hierarchy(node).nodes[node].eligible, WITHIN_S, f"{node} may run it")
-        self._ask(f"move it to {node}", lambda: self.api(node).bring_in_service(HIERARCHY, node))
+        """Switch the hierarchy over to `node` through the API, and wait until it is in service there."""
+        self.wait_until(lambda: self.hierarchy(node).nodes[node].eligible, WITHIN_S, f"{node} is eligible")
+        self._ask(f"switch over to {node}", lambda: self.api(node).bring_in_service(HIERARCHY, node))
         self.wait_in_service(node, WITHIN_S)
 
     def restored(self, node: str) -> list[str]:
-        """What the node restored when it brought the hierarchy in service last, in this order."""
+        """Return the tags that the node restored when it last brought the hierarchy in service, in order."""
         steps = self.timelines(node, limit=1)[0].steps
         return [step.name.removeprefix("restore ") for step in steps if step.name.startswith("restore ")]
 
     def phases(self, node: str) -> str:
-        """What the node's last way into service consisted of, in the seconds of its clock."""
+        """Return the steps of the node's most recent timeline, with their durations in seconds, as one
+        line.
+        """
         newest = self.timelines(node, limit=1)[0]
         steps = (f"{step.name} {step.length_ms / 1_000:.1f}" for step in newest.steps)
         return f"{newest.cause} {newest.total_ms / 1_000:.1f} s: {', '.join(steps)}"
 
     def removed(self, node: str) -> list[str]:
-        """What the node removed last, in this order."""
-        ended = [each.tag for each in self.events(node, "action-finished") if each.action == "remove"]
+        """Return the tags of the resources in the node's most recent removal of the hierarchy, in order."""
+        ended = [event.tag for event in self.events(node, "action-finished") if event.action == "remove"]
         return [tag for tag in ended[-len(self.order) :] if tag is not None]
 
     def mirror(self, node: str) -> MirrorReport:
-        """The mirror as a node sees it."""
+        """Return the mirror's status as the node reports it."""
         return self.api(node).mirror(TAG)
 
     def wait_whole(self, seen_by: str) -> None:
-        """Until every node's copy counts; one that reset itself meanwhile comes back, as a real one does."""
+        """Wait until both replicas are in the in-sync set. Reboot any node that has reset itself in the
+        meantime.
+        """
 
         def whole() -> bool:
-            for node in [each for each in NODES if not self.machines[each].on]:
+            for node in [name for name in NODES if not self.machines[name].on]:
                 self.resets += 1
                 self.start(node)
             return sorted(self.hierarchy(seen_by).in_sync) == list(NODES)
 
-        self.wait_until(whole, WITHIN_S, "both copies are whole")
+        self.wait_until(whole, WITHIN_S, "both replicas are in sync")
 
     def owner(self, seen_by: str) -> str:
-        """The node that owns the hierarchy."""
+        """Return the owner of the hierarchy, as the node `seen_by` reports it."""
         owner = self.hierarchy(seen_by).owner
         assert owner is not None
         return owner
 
     def any_owner(self) -> str:
-        """The same, as a node sees it that is on."""
+        """Return the owner of the hierarchy, as the first powered-on node reports it."""
         return self.owner(next(node for node in NODES if self.machines[node].on))
 
     def last_resync(self, source: str, target: str) -> ResyncDetails:
-        """How the target got its copy, as the source tells it."""
+        """Wait until the source reports a completed resync of the target, and return the latest one."""
         found = list[ResyncDetails]()
 
         def told() -> bool:
@@ -134,33 +145,39 @@ class Replicated(VmCluster):
             found.extend([leg.last_resync] if leg is not None and leg.last_resync is not None else [])
             return bool(found)
 
-        self.wait_until(told, WITHIN_S, f"{source} tells how {target} got its copy")
+        self.wait_until(told, WITHIN_S, f"{source} reports a completed resync of {target}")
         return found[0]
 
     def disk_bytes(self, node: str) -> int:
-        """The size of a node's copy with all that belongs to it."""
+        """Return the size of the node's mirror disk in bytes, including md's metadata."""
         return self.machines[node].data.image.stat().st_size
 
     def start_records(self, pause_s: float = 0.0) -> Records:
-        """Begin to write numbered records through the virtual address; returns once some were stored."""
+        """Start a client that writes numbered records through the virtual IP address, and wait for three of
+        them.
+        """
         records = Records(self.vpc, VIRTUAL_ADDRESS, PORT, CLIENTS[0], next(self._firsts), pause_s)
         records.wait_more(3, WITHIN_S)
         return records
 
     def missing(self, records: Records, node: str) -> list[int]:
-        """Acknowledged records that the data on the owner lacks: must be none."""
+        """Return the acknowledged records that are missing from the data file on `node`, which must be the
+        owner.
+        """
         acknowledged = records.acknowledged()
         return missing(acknowledged, self.machines[node].read(DATA))
 
     def end(self, owner: str) -> None:
-        """Take it out of service and cut all power, so that the disks can be compared."""
-        self._ask("take it out of service", lambda: self.api(owner).take_out_of_service(HIERARCHY))
-        self.wait_until(lambda: self.hierarchy(owner).owner is None, WITHIN_S, "it is out of service")
+        """Take the hierarchy out of service and power off both nodes, so that their disks can be compared."""
+        self._ask("stop the hierarchy", lambda: self.api(owner).take_out_of_service(HIERARCHY))
+        self.wait_until(lambda: self.hierarchy(owner).owner is None, WITHIN_S, "the hierarchy has no owner")
         for node in NODES:
             self.power_off(node)
 
     def differing_chunks(self) -> list[int]:
-        """Where the disks of both nodes differ, md's own areas left out; nobody may write meanwhile."""
+        """Return the numbers of the data chunks that differ between the two disks. No writes may be in
+        progress.
+        """
         one, other = (self.machines[node].data.image for node in NODES)
         (one_at, size), (other_at, same_size) = _data_area(one), _data_area(other)
         assert size == same_size
@@ -175,7 +192,9 @@ class Replicated(VmCluster):
         return found
 
     def filesystem_errors(self) -> str:
-        """What e2fsck finds on each copy, nothing replayed or repaired; nobody may write meanwhile."""
+        """Return the errors that a read-only e2fsck finds on each replica, or "". No writes may be in
+        progress.
+        """
         assert self.filesystem == "ext4"
         found = []
         for node in NODES:
@@ -187,7 +206,7 @@ class Replicated(VmCluster):
         return "\n".join(found)
 
     def _ask(self, what: str, ask: Callable[[], AnswerReport]) -> None:
-        """Ask until it is accepted; who waits in vain is told why it was refused last."""
+        """Repeat an API request until the agent accepts it. A timeout error includes the last rejection."""
         refused = [""]
 
         def accepted() -> bool:
@@ -196,19 +215,19 @@ class Replicated(VmCluster):
             return answer.accepted
 
         try:
-            self.wait_until(accepted, WITHIN_S, f"an agent agrees to {what}")
-        except TimedOut as late:
-            raise TimedOut(f"{late}; refused last: {refused[0] or 'no answer'}") from None
+            self.wait_until(accepted, WITHIN_S, f"the agent accepts the request to {what}")
+        except TimedOut as error:
+            raise TimedOut(f"{error}; last rejection: {refused[0] or 'no response'}") from None
 
     def _wait(self, condition: Callable[[], object], what: str) -> None:
         self.wait_until(condition, WITHIN_S, what)
 
     def _connected(self, node: str) -> bool:
-        return all(each.standing in {"self", "alive"} for each in self.status(node).nodes)
+        return all(peer.standing in {"self", "alive"} for peer in self.status(node).nodes)
 
 
 def _data_area(image: Path) -> tuple[int, int]:
-    """Where md's data begins on a disk, and how long it is, in bytes; from its superblock."""
+    """Return the offset and the size of md's data area on a disk image, in bytes, from the superblock."""
     with image.open("rb") as disk:
         disk.seek(_SUPERBLOCK_AT)
         superblock = disk.read(4_096)

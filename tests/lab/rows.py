@@ -1,7 +1,7 @@
-"""A client of PostgreSQL whose every acknowledged row must be found again.
+"""A PostgreSQL client that inserts numbered rows, to detect the loss of acknowledged commits.
 
-It is `tests.machines.records` with a table, which SETUP makes. It keeps its connection, as applications do,
-and connects anew when that breaks.
+It works like `tests.machines.records`, but writes to the table that SETUP creates. Like a real application,
+it keeps its connection open and reconnects when the connection breaks.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from tests.machines.records import Records, write_for_ever
 SETUP = "CREATE TABLE kept (number bigint); CREATE ROLE app LOGIN PASSWORD 'lab'; GRANT INSERT ON kept TO app"
 PORT = 5432
 LOGIN = "user=app password=lab dbname=postgres"
-# The seconds (the last one's are thousandths) after which a server that is gone is given up. One that is slow
-# has long for a login: each that is given up leaves it a further process to work for.
+# Timeouts that detect a dead server, in seconds (tcp_user_timeout is in milliseconds). The connect timeout is
+# long, because each abandoned login leaves a slow server with one more process to run.
 LIMITS = "connect_timeout=60 keepalives_idle=3 keepalives_interval=1 keepalives_count=3 tcp_user_timeout=5000"
 
 
 class Rows(Records):
-    """The running writer; its source is the VPC's own."""
+    """Handle to a process that inserts numbered rows into PostgreSQL. It ignores the source address."""
 
     PROGRAM = "tests.lab.rows"
 
 
 class Session:
-    """One client of psql's, again and again."""
+    """A long-running psql process, which is restarted whenever its connection fails."""
 
     def __init__(self, address: str, port: str) -> None:
         self._argv = (
@@ -40,7 +40,7 @@ class Session:
         self._psql = self._connect()
 
     def stored(self, number: int) -> bool:
-        """Whether the server says so; else the connection is gone."""
+        """Insert a row and return whether the server acknowledged it. After a failure, reconnect."""
         assert self._psql.stdin
         assert self._psql.stdout
         try:
@@ -49,7 +49,7 @@ class Session:
             if self._psql.stdout.readline() == f"{number}\n":
                 return True
         except BrokenPipeError:
-            pass  # it has ended, and said why
+            pass  # psql has exited and has logged the reason.
         self._psql.kill()
         self._psql.wait()
         self._psql = self._connect()

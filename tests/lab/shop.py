@@ -1,4 +1,4 @@
-"""The cluster of examples/postgresql, as its page has people make it, and who writes to its database."""
+"""Harness that builds the cluster of examples/postgresql from its README, and writes to its database."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from tests.machines.reference import CLIENTS, VIRTUAL_ADDRESS, answered
 
 OTHER = dict(zip(NODES, reversed(NODES), strict=True))
 EXAMPLE = PROJECT / "examples/postgresql"
-WITHIN_S = 600.0  # on a machine with much else to do; a tenth of it on a quiet one
-LOOK_S = 3.0  # an agent answers before anything else on its machine has a turn
-# What such a machine needs, and the guests: their first watchdog would be the host's to keep.
+WITHIN_S = 600.0  # Allows for a heavily loaded host; an idle host needs a tenth of this.
+LOOK_S = 3.0  # Long, because an agent that serves a request takes priority over everything else in its guest.
+# Longer timeouts for a loaded host, and the second watchdog device, because the first depends on the host.
 OWN = {
     'preset = "balanced"': (
         'heartbeat_interval = "2s"\ndead_after = "30s"\narbiter_silence = "120s"\nstartup_grace = "300s"'
@@ -35,7 +35,7 @@ OWN = {
     'kit = "filesystem"': 'kit = "filesystem"\nlimits = { quick_check = "120s" }',
     'kit = "postgresql"': 'kit = "postgresql"\nlimits = { quick_check = "120s" }',
 }
-# An agent there has stood still for ten seconds while it loaded AWS's library.
+# An agent in a guest has been seen to stall for ten seconds while it imported the AWS SDK.
 PATIENT_UNIT = "[Service]\nWatchdogSec=60s\nTimeoutStartSec=600s\n"
 FETCH = """
 python3 -c 'import urllib.request; urllib.request.urlretrieve("{url}", "/root/fetched")'
@@ -45,10 +45,14 @@ LAST_WORDS = "journalctl --no-pager --lines 150; tail -n 20 /var/log/postgresql/
 
 
 class PatientReader(Reader):
-    """Does what `kage check` advises where a busy machine took too long for it."""
+    """A page runner that retries `kage check` when a check times out on a busy host, as its message
+    advises.
+    """
 
     def type_on(self, guest: Guest, text: str) -> str:
-        """What one node answers, at the third try at the latest."""
+        """Run a shell block in one guest and return its output. Try `kage check` up to three times if it
+        times out.
+        """
         for _ in range(2):
             try:
                 return super().type_on(guest, text)
@@ -59,11 +63,13 @@ class PatientReader(Reader):
 
 
 class Shop:
-    """The page's cluster, from nothing on."""
+    """The cluster of examples/postgresql on two fresh instances, with helpers to build, query and monitor
+    it.
+    """
 
     def __init__(self, lab: Instances) -> None:
         self.lab, self._reader = lab, PatientReader(lab, WITHIN_S)
-        self._firsts = count(1, 1_000_000)  # numbers of rows: no two writers have the same
+        self._firsts = count(1, 1_000_000)  # Gives each writer its own range of row numbers.
         self._snapshot = lab.directory / "snapshots/disk"
         lab.start(within_s=WITHIN_S)
         for guest in lab.guests.values():
@@ -71,55 +77,61 @@ class Shop:
         lab.guests["db-01"].write("/root/cluster.toml", self._toml())
 
     def _toml(self) -> str:
-        """The page's file with this lab's disks, route tables and devices."""
+        """Return the example's cluster.toml, adapted to this lab's disks, route tables, watchdog and
+        timeouts.
+        """
         text = (EXAMPLE / "cluster.toml").read_text()
         text = re.sub(r'"/dev/disk/by-id/[^"]*"', f'"{DISK}"', text)
-        tables = ", ".join(f'"{each}"' for each in self.lab.world.route_tables)
+        tables = ", ".join(f'"{table}"' for table in self.lab.world.route_tables)
         text = re.sub(r'"rtb-[^]]*', tables, text)
-        for theirs, ours in OWN.items():
-            assert theirs in text
-            text = text.replace(theirs, ours)
+        for original, replacement in OWN.items():
+            assert original in text
+            text = text.replace(original, replacement)
         return text
 
     def type(self, *typed: Step) -> list[str]:
-        """The output of each block on each node."""
-        return [said for step in typed for said in self._reader.type(step)]
+        """Run shell blocks from the documentation in order, and return the output of each block on each
+        node.
+        """
+        return [output for step in typed for output in self._reader.type(step)]
 
     def query(self, node: str, text: str) -> str:
-        """What the server on a node answers."""
+        """Run SQL with psql on a node, and return the output."""
         argv = ("runuser", "-u", "postgres", "--", "psql", "-XAtqc", text)
         return self.lab.guests[node].run(*argv, within_s=WITHIN_S)
 
     def hierarchy(self, node: str) -> HierarchyView:
-        """As the node sees it."""
+        """Return the status of the cluster's only hierarchy, as the node reports it."""
         (found,) = GuestClient(self.lab.guests[node]).status().hierarchies
         return found
 
     def wait_owner(self, node: str) -> None:
-        """Return once it is; it may have started nothing yet."""
-        self._wait(lambda: self.hierarchy(node).owner == node, f"{node} owns it")
+        """Wait until the node owns the hierarchy. It may not have started any resource yet."""
+        self._wait(lambda: self.hierarchy(node).owner == node, f"{node} owns the hierarchy")
 
     def wait_in_service(self, node: str) -> None:
-        """Return once all of it is."""
+        """Wait until every resource of the hierarchy is in service and protected (ISP) on the node."""
 
         def runs() -> bool:
             found = self.hierarchy(node)
-            states = {each.nodes[node].state for each in found.resources}
+            states = {resource.nodes[node].state for resource in found.resources}
             return found.owner == node and found.nodes[node].phase == "running" and states == {"ISP"}
 
         self._wait(runs, f"in service on {node}")
 
     def wait_whole(self, seen_by: str) -> None:
-        """Return once both copies count, and the other node may take over."""
+        """Wait until both replicas are in sync and the peer of `seen_by` is eligible to take over."""
 
         def whole() -> bool:
             found = self.hierarchy(seen_by)
             return sorted(found.in_sync) == list(NODES) and found.nodes[OTHER[seen_by]].eligible
 
-        self._wait(whole, "both copies are whole")
+        self._wait(whole, "both replicas are in sync")
 
     def wait_granted(self, owner: str) -> None:
-        """Return once the other node votes for it: a node that has just started doesn't, for `dead_after`."""
+        """Wait until the standby grants the owner a lease. A node grants none for `dead_after` after it
+        starts.
+        """
 
         def granted() -> bool:
             authority = self.hierarchy(owner).authority
@@ -129,19 +141,21 @@ class Shop:
         self._wait(granted, f"{OTHER[owner]} votes for {owner}")
 
     def start_rows(self) -> Rows:
-        """Begin to write through the virtual address; returns once some were stored."""
+        """Start a client that inserts numbered rows through the virtual IP address, and wait for three of
+        them.
+        """
         rows = Rows(self.lab.vpc, VIRTUAL_ADDRESS, PORT, CLIENTS[0], next(self._firsts))
         rows.wait_more(3, WITHIN_S)
         return rows
 
     def missing(self, rows: Rows, node: str) -> list[int]:
-        """Acknowledged rows that the server there lacks: must be none."""
+        """Return the numbers of the acknowledged rows that are missing from the database on `node`."""
         acknowledged = rows.acknowledged()
         found = set(self.query(node, "SELECT number FROM kept").split())
-        return [each for each in acknowledged if str(each) not in found]
+        return [number for number in acknowledged if str(number) not in found]
 
     def snapshot(self, of: str) -> None:
-        """Keep a node's disk as it is at one moment, as EBS does."""
+        """Take a crash-consistent copy of a node's data disk, like an EBS snapshot."""
         disk = self.lab.guests[of].state
         self._snapshot.parent.mkdir(exist_ok=True)
         disk.trouble(Trouble.HANG)
@@ -151,7 +165,7 @@ class Shop:
             disk.trouble(Trouble.NONE)
 
     def attach_snapshot(self, node: str) -> str:
-        """Give it to a node; its path there."""
+        """Copy the disk snapshot into a node's guest, and return its path there."""
         folder, name = self._snapshot.parent, self._snapshot.name
         subprocess.run(("tar", "-czSf", f"{name}.tgz", name), cwd=folder, check=True, timeout=WITHIN_S)
         serve = (
@@ -166,19 +180,19 @@ class Shop:
         )
         server, guest = self.lab.vpc.spawn(*serve, log="snapshot.log"), self.lab.guests[node]
         try:
-            wait_until(lambda: self.lab.vpc.run("ss", "-Hltn", "sport = 8000"), WITHIN_S, "it is served")
+            wait_until(lambda: self.lab.vpc.run("ss", "-Hltn", "sport = 8000"), WITHIN_S, "port 8000 is open")
             guest.shell(FETCH.format(url=f"http://{CLIENTS[0]}:8000/{name}.tgz"), WITHIN_S)
         finally:
             server.stop()
         return f"/root/{name}"
 
     def log_tails(self) -> str:
-        """What the agents and servers said last, and the ends of the lab's own logs."""
-        said = [tails(self.lab.logs)]
+        """Return the last lines of the lab's logs, and of each guest's journal and PostgreSQL log."""
+        sections = [tails(self.lab.logs)]
         for name, guest in self.lab.guests.items():
             with suppress(Silent, subprocess.TimeoutExpired):
-                said += [f"--- {name}", guest.run("sh", "-c", LAST_WORDS, check=False)]
-        return "\n".join(said)
+                sections += [f"--- {name}", guest.run("sh", "-c", LAST_WORDS, check=False)]
+        return "\n".join(sections)
 
     def _wait(self, condition: Callable[[], object], what: str) -> None:
         wait_until(answered(condition), WITHIN_S, what, LOOK_S)

@@ -1,4 +1,6 @@
-"""Three guests with agents, which are all the votes there are; a filesystem on a mirror of three copies."""
+"""Harness for three guests with agents and no arbiter, and a filesystem on a mirror with up to three
+replicas.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ from tests.machines.supervisor import Supervised
 
 NODES = tuple(ADDRESSES)
 HIERARCHY, TAG = "files", "copies"
-WITHIN_S = 400.0  # three emulated machines on whatever processors there are
+WITHIN_S = 400.0  # Allows for three emulated guests on a host with few CPUs.
 DISK_MB = 48
 _PATHS = "\n".join(
     f"[comm_path.eni-{index}]\npriority = {index + 1}\n"
@@ -54,7 +56,10 @@ resync_limit = 6_000_000
 
 
 class Trio(VmLab):
-    """Use it as a context manager; `begin` makes the mirror, for two nodes at first."""
+    """A three-node cluster whose mirror starts with two replicas and can be extended to the third node.
+
+    Enter it as a context manager, then call `set_up`.
+    """
 
     def __init__(self) -> None:
         super().__init__(NODES, DISK_MB)
@@ -62,16 +67,18 @@ class Trio(VmLab):
         self._toml = _TOML.format(nodes=list(NODES[:2]))
 
     def begin(self) -> None:
-        """From empty disks to a service on the first node whose data two have."""
+        """Start all nodes, create the mirror, and wait until it runs on the first node with two replicas in
+        sync.
+        """
         first = NODES[0]
         self.start()
-        self.wait(lambda: self._hears_all(first), f"{first} hears the others")
+        self.wait(lambda: self._hears_all(first), f"{first} sees all peers as alive")
         create(self.api(first), TAG, first, "ext4", self.wait)
         self.wait_in_service(first)
         self.wait_counted(first, *NODES[:2])
 
     def extend(self) -> None:
-        """The third node joins the hierarchy, as an operator writes and says it on each."""
+        """Add the third node to the hierarchy by rewriting and reloading the configuration on every node."""
         self._toml = _TOML.format(nodes=list(NODES))
         for node in NODES:
             self.guests[node].write(CONFIG, self._toml)
@@ -79,7 +86,7 @@ class Trio(VmLab):
             assert answer.accepted, answer
 
     def start(self, *nodes: str, within_s: float = BOOT_LIMIT_S) -> None:
-        """Boot guests with their agents, all if none is named."""
+        """Boot the given guests (default: all) and start their agents."""
         super().start(*nodes, within_s=within_s)
         for name in nodes or self.nodes:
             guest = self.guests[name]
@@ -89,40 +96,46 @@ class Trio(VmLab):
             Supervised(guest, agent_argv(name), {}).start()
 
     def api(self, node: str) -> GuestClient:
-        """The API of a node's agent."""
+        """Return a client for the API of the node's agent."""
         return GuestClient(self.guests[node])
 
     def hierarchy(self, seen_by: str) -> HierarchyView:
-        """As a node sees it."""
+        """Return the status of the cluster's only hierarchy, as the node `seen_by` reports it."""
         (found,) = self.api(seen_by).status().hierarchies
         return found
 
     def told(self, node: str, kind: str, peer: str | None = None) -> int:
-        """The number of its newest event of a kind, about that peer; 0: there is none."""
+        """Return the id of the node's most recent event with the given kind and peer, or 0 if there is
+        none.
+        """
         events = self.api(node).events(1_000)
-        return max((each.id for each in events if (each.kind, each.peer) == (kind, peer)), default=0)
+        return max((event.id for event in events if (event.kind, event.peer) == (kind, peer)), default=0)
 
     def wait(self, condition: Callable[[], object], what: str) -> None:
-        """Until it holds; an agent that doesn't answer counts as not yet."""
+        """Poll `condition` until it is true, treating API errors as false. A timeout error lists recent
+        events.
+        """
         try:
             wait_until(answered(condition), WITHIN_S, what, 0.5)
         except TimedOut as exc:
             raise TimedOut("\n".join([str(exc), *(self._last_words(node) for node in NODES)])) from None
 
     def wait_in_service(self, node: str) -> None:
-        """Until the node says that it runs the hierarchy."""
+        """Wait until the node reports that the hierarchy is running on it."""
         self.wait(lambda: self.hierarchy(node).nodes[node].phase == "running", f"in service on {node}")
 
     def wait_counted(self, seen_by: str, *nodes: str) -> None:
-        """Until the copies of just these nodes count."""
-        what = f"the copies of {', '.join(nodes)} count"
-        self.wait(lambda: sorted(self.hierarchy(seen_by).in_sync) == sorted(nodes), what)
+        """Wait until `seen_by` reports an in-sync set that consists of exactly `nodes`."""
+        description = f"the in-sync set is {', '.join(nodes)}"
+        self.wait(lambda: sorted(self.hierarchy(seen_by).in_sync) == sorted(nodes), description)
 
     def _hears_all(self, node: str) -> bool:
-        return all(each.standing in {"self", "alive"} for each in self.api(node).status().nodes)
+        return all(peer.standing in {"self", "alive"} for peer in self.api(node).status().nodes)
 
     def _last_words(self, node: str) -> str:
         try:
-            return f"{node}: " + " | ".join(f"{each.kind} {each.text}" for each in self.api(node).events(12))
+            return f"{node}: " + " | ".join(
+                f"{event.kind} {event.text}" for event in self.api(node).events(12)
+            )
         except ApiError as exc:
             return f"{node}: {exc}"

@@ -1,7 +1,7 @@
-"""How quickly this processor's time stamp counter runs, which is the clock of every emulated guest.
+"""Measure the frequency of the host's time stamp counter (TSC), which is the clock source of emulated guests.
 
-A kernel that isn't told measures it while it boots, within some milliseconds. If the host lets QEMU wait just
-then, the guest's clock can be wrong until it is switched off.
+Unless it is given the frequency, a guest kernel calibrates the TSC within a few milliseconds during boot. If
+the host preempts QEMU at that moment, the guest's clock can run at the wrong rate until it is powered off.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _TRIES = 100
 
 @functools.cache
 def khz() -> int:
-    """Its ticks in a millisecond."""
+    """Return the frequency of the host's time stamp counter in kHz."""
     with mmap.mmap(-1, len(_READ), prot=mmap.PROT_READ | mmap.PROT_WRITE | mmap.PROT_EXEC) as code:
         code.write(_READ)
         read = ctypes.CFUNCTYPE(ctypes.c_uint64)(ctypes.addressof(ctypes.c_char.from_buffer(code)))
@@ -30,7 +30,9 @@ def khz() -> int:
 
 
 def _at_once(read: Callable[[], int]) -> tuple[int, int]:
-    """The counter and the time, of the try that was interrupted least."""
+    """Return a simultaneous reading of the TSC and the monotonic clock, from the least interrupted of many
+    tries.
+    """
     tries = [(read(), time.monotonic_ns(), read()) for _ in range(_TRIES)]
-    ticks, ns, _ = min(tries, key=lambda each: each[2] - each[0])
+    ticks, ns, _ = min(tries, key=lambda sample: sample[2] - sample[0])
     return ticks, ns

@@ -1,12 +1,12 @@
-"""A guest whose kernel is a program of the host's: User-Mode Linux, as Debian builds it.
+"""Guests that run Debian's User-Mode Linux, whose kernel is an ordinary process on the host.
 
-Its programs run on the processor itself, so it needs a third of an emulated one's time, or less. It has no
-monitor, so cables stay in.
+Their programs run natively, so these guests need at most a third of the time of emulated guests. They have no
+monitor, so tests cannot take their links down.
 
-Its programs are processes of the host's, and only the guest's kernel keeps their calls from the host's. So
-that they can't touch this machine, whatever becomes of that kernel:
-- it and they run as a user who owns nothing else, without any capability, and see only what they need;
-- it is the first process of a PID namespace: the host ends all others in there when it ends.
+A guest's programs are host processes, and only the guest kernel keeps their system calls from reaching the
+host kernel. Two measures protect the host even if the guest kernel fails:
+- The kernel and its programs run as a dedicated user without capabilities, and see only the files they need.
+- The kernel is the init process of a PID namespace, so the host kills all its programs when it exits.
 """
 
 from __future__ import annotations
@@ -30,12 +30,13 @@ from tests.machines.machine import PROJECT, Machine, children, wait_until
 
 SHARED = sorted({Path("/usr"), Path("/etc"), Path(sys.base_prefix), Path(sys.prefix), PROJECT})
 UNREADABLE = "guests run as another user: `chmod -R o+rX` the checkout, or set KAGE_GUESTS=emulated"
-LINE = "/dev/ttyS0"  # the first serial one, in the guest
-BLOCK = 2  # virtio's number for such devices
-USER = 65_000  # Debian gives this number to nobody
+LINE = "/dev/ttyS0"  # The guest's first serial line.
+BLOCK = 2  # The virtio device id of a block device.
+USER = 65_000  # Debian does not allocate this uid to any user.
 _ENDED = re.compile(rb"reboot: (Power down|Restarting system|System halted)")
-NAMESPACES = ("--pid", "--mount", "--ipc", "--uts", "--cgroup")  # its network is the VPC's, with its taps
-# SOCKET PROGRAM OPTIONS…: becomes that program, with the socket as the kernel's first serial line.
+# The guest shares the network namespace of the VPC, which has its tap devices.
+NAMESPACES = ("--pid", "--mount", "--ipc", "--uts", "--cgroup")
+# Arguments: SOCKET PROGRAM OPTIONS…. Executes the program with the socket as the kernel's first serial line.
 START = """
 import os, socket, sys
 line = socket.socket(socket.AF_UNIX)
@@ -43,8 +44,9 @@ line.connect(sys.argv[1])
 line.set_inheritable(True)
 os.execvp(sys.argv[2], [*sys.argv[2:], f"ssl0=fd:{line.fileno()}"])
 """
-# (PLACE FILE)… -- OPTIONS…: the kernel, and of the host only these files and folders. It writes to those that
-# are its user's. After chroot nobody can make a user namespace, in which they would have capabilities.
+# Arguments: (PATH FILE)… -- OPTIONS…. Runs the kernel in a chroot that has only the given host files and
+# directories, of which only those owned by USER are writable. A chrooted process cannot create a user
+# namespace, in which it would gain capabilities.
 CONTAINED = f"""
 umask 022
 mount -t tmpfs -o mode=755 tmpfs /mnt
@@ -69,30 +71,33 @@ exec chroot . setpriv --reuid {USER} --regid {USER} --clear-groups --no-new-priv
 
 
 def _require_readable(*paths: Path) -> None:
-    for each in paths:
-        assert each.stat().st_mode & stat.S_IROTH, f"{each}: {UNREADABLE}"
+    for path in paths:
+        assert path.stat().st_mode & stat.S_IROTH, f"{path}: {UNREADABLE}"
 
 
 class UmlGuest(Guest):
-    """One such guest, off until `boot`. Its root is as `init.sh` says, of the host's folders `SHARED`."""
+    """A User-Mode Linux guest, powered off until `boot`. `init.sh` builds its root from the directories in
+    SHARED.
+    """
 
     user = USER
-    _said_before = 0  # bytes on its console, by earlier boots
+    _said_before = 0  # The size of the console log before the current boot.
 
     @property
     def on(self) -> bool:
-        """As a machine's firmware, this cuts the power when the kernel says that it has ended.
+        """Return whether the guest is powered on, and kill its kernel once that has logged a shutdown or
+        reboot.
 
-        What follows is the cleanup of a program of the host's, which may hang.
+        After that message, the kernel only runs its cleanup as a host process, which can hang.
         """
         if not super().on:
             return False
         if _ENDED.search(self.console.read_bytes(), self._said_before):
             self._send(signal.SIGKILL)
-        return True  # until it is gone
+        return True  # The guest counts as powered on until its process has exited.
 
     def boot(self, cards: tuple[Card, ...]) -> None:
-        """Power on, with these network cards; returns before it is up."""
+        """Power on with the given network cards, without waiting for the boot to finish."""
         assert not self.on, f"{self.name} is on"
         self.power_cut()
         self._up.clear()
@@ -100,11 +105,11 @@ class UmlGuest(Guest):
         blocks = self._serve(self._disks())
         files, root = self._root_is()
         _require_readable(image.UML_PRELOAD)
-        seen = {"usr": Path("/usr"), "preload": image.UML_PRELOAD, **blocks, **files}
+        mounts = {"usr": Path("/usr"), "preload": image.UML_PRELOAD, **blocks, **files}
         with listen(self._path("control")) as control:
             start = (sys.executable, "-I", "-S", "-c", START, str(self._path("control")))
             contained = ("unshare", *NAMESPACES, "--fork", "sh", "-euc", CONTAINED, "contained")
-            places = (str(word) for pair in seen.items() for word in pair)
+            places = (str(word) for pair in mounts.items() for word in pair)
             disks = (f"virtio_uml.device=/{name}:{BLOCK}" for name in blocks)
             argv = (*start, *contained, *places, "--", *root, *disks, *self._options(cards))
             self._process = self._vpc.spawn(*argv, log=self.console.name)
@@ -112,30 +117,32 @@ class UmlGuest(Guest):
 
     @property
     def kernel(self) -> int:
-        """The host's number of its kernel's process."""
+        """Return the host pid of the guest's kernel process."""
         assert self._process
-        (unshare,) = children(self._process.entered_pid)  # waits for the kernel, as nsenter for it
+        (unshare,) = children(self._process.entered_pid)  # The process tree is nsenter -> unshare -> kernel.
         (kernel,) = children(unshare)
         return kernel
 
     def _send(self, number: signal.Signals) -> None:
-        with suppress(ValueError, ProcessLookupError):  # it has ended
+        with suppress(ValueError, ProcessLookupError):  # The kernel has already exited.
             os.kill(self.kernel, number)
 
     def _disks(self) -> dict[str, Disk]:
-        """/dev/vda, and those after it."""
+        """Return the guest's virtio disks by name, in device order starting with /dev/vda."""
         return {"data": self.data, "state": self.state}
 
     def _root_is(self) -> tuple[dict[str, Path], tuple[str, ...]]:
-        """What the kernel has to see for its root, and the options that tell it so."""
+        """Return the host files that the kernel needs for its root filesystem, and the matching kernel
+        options.
+        """
         _require_readable(*SHARED, Path(__file__), Path(sys.executable), image.UML_INITRAMFS, image.TOOLS)
         files = {"initramfs": image.UML_INITRAMFS, "tools": image.TOOLS}
         lab = (f"lab.name={self.name}", f"lab.project={PROJECT}", f"lab.line={LINE}")
         options = ("initrd=/initramfs", "ubd0r=/tools", "hostfs=/host", *lab)
-        return files | {f"host{each}": each for each in SHARED}, options
+        return files | {f"host{directory}": directory for directory in SHARED}, options
 
     def _serve(self, disks: dict[str, Disk]) -> dict[str, Path]:
-        """Have these served as devices; the socket of each."""
+        """Serve the disks as vhost-user block devices, and return the socket path of each."""
         blocks, argv = {name: self._path(f"{name}.block") for name in disks}, ["qemu-storage-daemon"]
         for name, disk in disks.items():
             disk.plug_in(nbd := self._path(f"{name}.sock"))
@@ -158,10 +165,15 @@ class UmlGuest(Guest):
 
 
 class InstalledGuest(UmlGuest):
-    """One that boots a system of its own. In a power cut that loses nothing that had left its memory."""
+    """A User-Mode Linux guest that boots a full system from its own root image.
+
+    A power cut does not lose any write that has reached the root image.
+    """
 
     def __init__(self, name: str, vpc: Machine, directory: Path, root: Path) -> None:
-        """`data` begins as a copy of the image `root`; /dev/vda is `state`."""
+        """Copy the image `root` to the disk `data`, which is the root device. The disk `state` becomes
+        /dev/vda.
+        """
         super().__init__(name, vpc, directory, root.stat().st_size >> 20)
         subprocess.run(("cp", "--sparse=always", str(root), str(self.data.image)), check=True, timeout=60)
         os.chown(self.data.image, USER, USER)
@@ -170,9 +182,11 @@ class InstalledGuest(UmlGuest):
         return {"state": self.state}
 
     def _root_is(self) -> tuple[dict[str, Path], tuple[str, ...]]:
-        same = hashlib.md5(self.name.encode()).hexdigest()  # at each boot
+        # The machine id must be the same at each boot.
+        machine_id = hashlib.md5(self.name.encode()).hexdigest()
         return {"root": self.data.image}, (
             *("ubd0=/root", "root=/dev/ubda", "rw"),
-            "rootflags=barrier=0",  # what left its memory is safe: it needn't wait for the host's disk
-            *(f"systemd.hostname={self.name}", f"systemd.machine_id={same}"),
+            # The root image never loses writes, so the guest need not wait for the host's disk.
+            "rootflags=barrier=0",
+            *(f"systemd.hostname={self.name}", f"systemd.machine_id={machine_id}"),
         )

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from tests.lab.block_writers import CORRUPT, UNWRITTEN
 
-_RUN_TICKS = 10**9  # each run of the writers has its own range of the logical clock
+_RUN_TICKS = 10**9  # Each run of the writers has its own range of the logical clock.
 
 
 @dataclass(frozen=True)
@@ -26,7 +26,7 @@ class Write:
 
 
 class WriteHistory:
-    """All runs of the writers on one device, one after the other."""
+    """The acknowledged writes of all consecutive runs of the block writers on one device."""
 
     def __init__(self) -> None:
         self.writes: dict[int, Write] = {}  # by id
@@ -54,7 +54,9 @@ class WriteHistory:
                 self._latest_end[block] = write.end
 
     def lost_blocks(self, ids: Sequence[int]) -> list[int]:
-        """Return the blocks of a copy that are corrupt, or whose content an acknowledged write supersedes."""
+        """Return the blocks of a replica that are corrupt, or whose content an acknowledged write
+        supersedes.
+        """
         return [
             block
             for block, write_id in enumerate(ids)
@@ -64,7 +66,8 @@ class WriteHistory:
     def diverged_blocks(self, one: Sequence[int], other: Sequence[int]) -> list[int]:
         """Return the blocks in which two legs differ, except between concurrent, acknowledged writes.
 
-        A write that a power cut interrupted is no excuse: the bitmap covers it, so the rejoin copies it.
+        A write that a power cut interrupted does not justify a difference, because the bitmap covers that
+        write and the resync must copy it.
         """
         return [
             block
@@ -77,7 +80,9 @@ class WriteHistory:
         return left is not None and right is not None and left.start < right.end and right.start < left.end
 
     def _end(self, write_id: int) -> int:
-        """Return when a write ended; one without an acknowledgement may have lasted until its run ended."""
+        """Return the logical end time of a write. An unacknowledged write may have lasted until the end of
+        its run.
+        """
         if write_id == UNWRITTEN:
             return 0
         if write_id in self.writes:

@@ -1,4 +1,6 @@
-"""Somebody writes a file on a guest's mounted mirror, and syncs; what was answered is kept outside."""
+"""A writer that syncs numbered blocks to a file on a guest's mirror, with its acknowledgements logged on the
+host.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +12,8 @@ from tests.lab.guest import Guest, Spawned
 from tests.machines.machine import wait_until
 
 MOUNT = "/mnt/DIR1"
-LIMIT_S = 180.0  # the guests are emulated, and what else runs beside them isn't known
-_PLACES = 1_000  # in the writer's file
+LIMIT_S = 180.0  # Allows for emulated guests on a host with unknown load.
+_PLACES = 1_000  # The number of 4 KiB slots in the writer's file, which it overwrites cyclically.
 _WRITER = """
 import os, sys, time
 file = os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT)
@@ -34,35 +36,42 @@ with open(sys.argv[1], "rb") as file:
 
 
 class Writes:
-    """What a writer has said."""
+    """Handle to a guest process that writes and syncs numbered blocks, and to its log of acknowledged
+    writes.
+    """
 
     def __init__(self, process: Spawned) -> None:
         self.process = process
 
     def count(self) -> int:
-        """How many writes were answered."""
+        """Return the number of writes that have been acknowledged."""
         return len(self.process.said.splitlines())
 
     def longest_s(self) -> float:
-        """How long a write took at most."""
+        """Return the latency of the slowest acknowledged write, in seconds."""
         return max(float(line.split()[1]) for line in self.process.said.splitlines())
 
     def missing(self, guest: Guest, name: str = "writes") -> list[int]:
-        """Answered ones that the file lacks, which `guest` has mounted: must be none."""
+        """Return the acknowledged writes that are missing from the file, read in a guest that has it
+        mounted.
+        """
         argv = (sys.executable, "-I", "-S", "-c", _READER, f"{MOUNT}/{name}")
         found = [int(word) for word in guest.run(*argv).split()]
         latest = {number % _PLACES: number for number in range(self.count())}
         return [number for place, number in latest.items() if place >= len(found) or found[place] < number]
 
     def go_on(self) -> None:
-        """Return once some more are answered."""
+        """Wait until five more writes have been acknowledged."""
         until = self.count() + 5
-        wait_until(lambda: self.count() >= until, LIMIT_S, "writes go on")
+        wait_until(lambda: self.count() >= until, LIMIT_S, "five more writes are acknowledged")
 
 
 @contextmanager
 def writing(guest: Guest, name: str = "writes") -> Iterator[Writes]:
-    """All the time; or until power is cut."""
+    """Continuously write and sync a file on the guest's mirror until the block ends or the guest loses power.
+
+    Fail if a write returns an error.
+    """
     number = len(list(guest.logs.glob("writes.*")))
     argv = (sys.executable, "-I", "-S", "-c", _WRITER, f"{MOUNT}/{name}")
     writes = Writes(guest.spawn(*argv, log=f"writes.{number}"))

@@ -1,5 +1,6 @@
-"""A laboratory of network namespaces: machines, links, a VPC with its router, a client, two agents.
+"""Test lab built from Linux namespaces: simulated machines, their links, a VPC router, clients and agents.
 
-Tests, the demo and the bench share it. It needs root or unprivileged user namespaces, iproute2,
-util-linux and nftables, and leaves nothing behind however its user ends (see `machine`).
+The tests, the demo and the benchmarks share this lab. It needs root or unprivileged user namespaces,
+iproute2, util-linux and nftables. No process, mount or network device survives the program that uses the lab,
+however that program exits (see the `machine` module).
 """

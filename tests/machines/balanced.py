@@ -1,4 +1,7 @@
-"""The reference cluster as load balancers: three web servers in the VPC answer behind its virtual address."""
+"""Settings and backends that turn the reference cluster into a pair of load balancers.
+
+Three web servers run in the simulated VPC and serve requests behind the cluster's virtual IP address.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +26,13 @@ BALANCED: Settings = {
     f"{RESOURCE}.lb-web.kit": "haproxy",
     f"{RESOURCE}.lb-web.listen": (f"{VIRTUAL_ADDRESS}:{WEB_PORT}",),
     f"{RESOURCE}.lb-web.pool": "shop",
-    "pool.shop.members": tuple(f"{each}:{MEMBER_PORT}" for each in MEMBERS.values()),
+    "pool.shop.members": tuple(f"{address}:{MEMBER_PORT}" for address in MEMBERS.values()),
     "pool.shop.check_path": "/health",
 }
 
 
 class Members:
-    """Their programs, in the VPC; all begin at once."""
+    """The backend web servers, as processes in the simulated VPC. The constructor starts all of them."""
 
     def __init__(self, vpc: Machine, at_once: int = 1000, takes_ms: float = 0) -> None:
         self._vpc, self._pace = vpc, (str(at_once), str(takes_ms))
@@ -39,22 +42,22 @@ class Members:
             self.start(name)
 
     def start(self, name: str) -> None:
-        """It may take a moment until it answers."""
+        """Start the named backend, without waiting until it accepts connections."""
         argv = (sys.executable, "-m", "tests.machines.member", name, MEMBERS[name], str(MEMBER_PORT))
         self._running[name] = self._vpc.spawn(*argv, *self._pace, log=f"{name}.log")
 
     def send(self, name: str, number: signal.Signals) -> None:
-        """STOP is a hang."""
+        """Send a signal to the named backend. SIGSTOP simulates a hang."""
         self._running[name].send(number)
 
     def kill(self, name: str) -> None:
-        """As when its machine dies, but for the kernel that goes on."""
+        """Kill the named backend with SIGKILL and wait for it to exit. Its IP address stays reachable."""
         process = self._running.pop(name)
         process.send(signal.SIGKILL)
         process.resume()
         process.wait(END_S)
 
     def end(self) -> None:
-        """Kill all that run: the next ones get their ports."""
+        """Kill all running backends, which frees their ports for the next test."""
         for name in tuple(self._running):
             self.kill(name)

@@ -1,8 +1,8 @@
-"""A client that writes through the virtual IP from both app subnets, and measures the outage it sees.
+"""A client that writes through the virtual IP address from both application subnets and measures outages.
 
-`python -m tests.machines.client FILE ADDRESS PORT SECONDS SOURCE…` writes every so many seconds from each
-source address: one connection, one line, one answer, all within 200 ms or it counts as failed. Each answer
-"ok N" adds a line "SOURCE SECONDS" (CLOCK_BOOTTIME) to FILE.
+`python -m tests.machines.client FILE ADDRESS PORT SECONDS SOURCE…` starts one write from each source address
+every SECONDS. A write opens a connection, sends one line and reads one reply; it fails unless it completes
+within 200 ms. Each reply "ok N" appends a line "SOURCE SECONDS" (CLOCK_BOOTTIME) to FILE.
 """
 
 from __future__ import annotations
@@ -25,41 +25,43 @@ ANSWER_LIMIT_S = 0.2
 
 
 def now_s() -> float:
-    """The clock that outages are measured by; the same on every machine of the lab."""
+    """Return CLOCK_BOOTTIME in seconds. All namespace machines share this clock, so it can time outages."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 class Client:
-    """The running client, and what it has seen."""
+    """Handle to the outage-measuring client process and to its log of successful writes."""
 
     def __init__(
         self, vpc: Machine, address: str, port: int, sources: tuple[str, ...], every_s: float = EVERY_S
     ) -> None:
         self._sources = sources
         self.seen = vpc.logs / f"client-{time.monotonic_ns()}.txt"
-        how = (str(self.seen), address, str(port), str(every_s))
-        argv = (sys.executable, "-m", "tests.machines.client", *how, *sources)
+        arguments = (str(self.seen), address, str(port), str(every_s))
+        argv = (sys.executable, "-m", "tests.machines.client", *arguments, *sources)
         self._process: Process = vpc.spawn(*argv, log="client.log")
 
     def successes(self, source: str) -> list[float]:
-        """When writes from `source` were answered, in order."""
+        """Return the times at which writes from the address `source` succeeded, in ascending order."""
         return sorted(at for name, at in self._lines() if name == source)
 
     def working_since(self, since_s: float) -> bool:
-        """Whether writes from every source were answered after `since_s`."""
+        """Return whether a write from every source address has succeeded after `since_s`."""
         return {name for name, at in self._lines() if at > since_s} >= set(self._sources)
 
     def outage_s(self, since_s: float, until_s: float) -> float:
-        """The longest time between two answers in the window, from whichever source it is longer."""
+        """Return the longest interval without a successful write in the window, for the worst-affected
+        source.
+        """
         longest = 0.0
         for source in self._sources:
             inside = [at for at in self.successes(source) if since_s < at < until_s]
-            marks = [since_s, *inside, until_s]
-            longest = max(longest, *(after - before for before, after in pairwise(marks)))
+            times = [since_s, *inside, until_s]
+            longest = max(longest, *(after - before for before, after in pairwise(times)))
         return longest
 
     def stop(self) -> None:
-        """End it."""
+        """Stop the client process."""
         self._process.stop()
 
     def _lines(self) -> Iterator[tuple[str, float]]:
@@ -67,21 +69,24 @@ class Client:
             return
         for line in self.seen.read_text().splitlines():
             source, _, at = line.partition(" ")
-            if at:  # else: the last line is just being written
+            if at:  # The last line may still be incomplete.
                 yield source, float(at)
 
 
 class _Writer:
-    """All writes under way, in one thread without a framework: the client shares two cores with the rest."""
+    """Selector loop that drives all in-flight writes in a single thread.
+
+    It avoids asyncio to save CPU time, because the client shares two cores with the cluster under test.
+    """
 
     def __init__(self, address: str, port: int, every_s: float, sources: list[str], seen: TextIO) -> None:
         self._to, self._every_s, self._sources, self._seen = (address, port), every_s, sources, seen
         self._selector = selectors.DefaultSelector()
-        self._under_way: deque[tuple[float, socket.socket]] = deque()  # by deadline
+        self._under_way: deque[tuple[float, socket.socket]] = deque()  # Ordered by deadline.
         self._most = len(sources) * round(ANSWER_LIMIT_S / every_s)
 
     def run(self) -> None:
-        """Until the process ends."""
+        """Start writes at the configured interval until the process is terminated."""
         next_at = now_s()
         while True:
             for key, ready in self._selector.select(max(0.0, next_at - now_s())):
@@ -93,14 +98,15 @@ class _Writer:
             for source in self._sources:
                 if len(self._under_way) < self._most:
                     self._begin(source)
-            next_at = max(next_at + self._every_s, now_s())  # a pause of this process is no burst of writes
+            # Skip missed intervals, so that a pause of this process does not cause a burst of writes.
+            next_at = max(next_at + self._every_s, now_s())
 
     def _begin(self, source: str) -> None:
         connection = socket.socket()
         connection.setblocking(False)
         connection.bind((source, 0))
         if connection.connect_ex(self._to) not in (0, errno.EINPROGRESS):
-            connection.close()  # no route: a failed write
+            connection.close()  # There is no route, so the write has failed.
             return
         self._selector.register(connection, selectors.EVENT_WRITE, source)
         self._under_way.append((now_s() + ANSWER_LIMIT_S, connection))
@@ -114,7 +120,7 @@ class _Writer:
             if connection.recv(64).startswith(b"ok "):
                 self._seen.write(f"{source} {now_s():.6f}\n")
         except OSError:
-            pass  # refused or broken off: a failed write leaves no trace but the gap
+            pass  # The connection was refused or reset. A failed write appears only as a gap in the log.
         self._end(connection)
 
     def _give_up_late_ones(self) -> None:

@@ -1,8 +1,9 @@
-"""AWS as a machine of the VPC sees it: one process on the VPC with the test server, IMDS and the router.
+"""Fake AWS for the lab: one process in the simulated VPC that runs the AWS test server, IMDS and the router.
 
-The lab, which lives outside the VPC's network, controls it by a Unix socket. Run as
-`python -m tests.machines.cloud SOCKET [bare]`; the world it made is the socket's `/_test/world`. A bare one
-has made nothing: whoever furnishes it posts the world there.
+Tests run outside the VPC's network namespace, so they control the process through a Unix socket. Run it as
+`python -m tests.machines.cloud SOCKET [bare]`. `/_test/world` on the socket returns the `World`, which lists
+the AWS resources created for the cluster. With `bare`, the process creates no resources; the caller
+provisions them and posts its own `World` to that path.
 """
 
 from __future__ import annotations
@@ -32,34 +33,36 @@ from tests.machines.router import FIRST_TABLE, Router, running, targets
 
 ADDRESS, PORT = "10.0.0.2", 4566
 FIRST_METADATA_PORT = 8001
-ARBITERS_TABLE = "kagemusha"  # as examples/garoon has it
+ARBITERS_TABLE = "kagemusha"  # The name that examples/garoon uses.
 ANSWER_LIMIT_S = 60.0
 MOST_TABLES = 20
 URL = f"http://{ADDRESS}:{PORT}"
 
 
 def metadata_url(index: int) -> str:
-    """Where the node of that index (0 is the first) finds its IMDS."""
+    """Return the IMDS endpoint of the node with the given zero-based index."""
     return f"http://{METADATA_ADDRESS}:{FIRST_METADATA_PORT + index}"
 
 
 class Cloud(Control):
-    """The controls of a running cloud, from the host's side."""
+    """Host-side client that starts and controls the lab's fake AWS process."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(URL)
         self.path = path
 
     def start(self, vpc: Machine, *options: str) -> Process:
-        """Begin to serve on this machine, which has ADDRESS; returns once it answers."""
+        """Start the fake AWS process on `vpc`, which must have ADDRESS, and wait until it responds or
+        exits.
+        """
         argv = (sys.executable, "-m", "tests.machines.cloud", str(self.path), *options)
         server = vpc.spawn(*argv, log="aws.log")
-        wait_until(lambda: self.ready or not server.running, 60, "the AWS test server answers")
+        wait_until(lambda: self.ready or not server.running, 60, "the AWS test server responds")
         return server
 
     @property
     def ready(self) -> bool:
-        """Whether it answers yet."""
+        """Return whether the fake AWS process responds on its control socket."""
         try:
             self._ask("faults")
         except (FileNotFoundError, ConnectionRefusedError):
@@ -67,39 +70,46 @@ class Cloud(Control):
         return True
 
     def world(self) -> World:
-        """The reference cluster's ids."""
+        """Return the ids of the AWS resources that belong to the reference cluster."""
         return msgspec.convert(self._ask("world"), World)
 
     def adopt(self, world: World) -> None:
-        """Tell a bare one what it was furnished with: each node finds its IMDS from now on."""
+        """Register externally provisioned resources with a `bare` server, which starts an IMDS for each
+        node.
+        """
         self._ask("world", json.loads(world.to_json()))
 
     def launch(self, node: str, addresses: Sequence[str]) -> World:
-        """A new instance for that node, whose IMDS is the node's from now on; the world with it."""
+        """Launch a replacement EC2 instance for `node`, point the node's IMDS at it, and return the new
+        `World`.
+        """
         return msgspec.convert(self._ask("launch", [node, addresses]), World)
 
     def renew(self) -> None:
-        """Put everything back as it was furnished; no call of before is applied any more."""
+        """Reset all AWS resources to their initial state. No earlier API call takes effect afterwards."""
         self._ask("renew", {})
 
     def begin_routing(self) -> None:
-        """Let the router follow the route tables, now that the subnets are there."""
+        """Make the VPC router start applying the AWS route tables. The subnets must already exist."""
         self._ask("router", {})
 
     @staticmethod
     def lead(vpc: Machine, destination: str) -> None:
-        """Have the VPC's own programs follow the clients' route tables, whatever address they bind to."""
+        """Route traffic from the VPC's own processes to `destination` by the AWS route tables.
+
+        The rules match on the destination, so they apply whatever source address a process binds to.
+        """
         tables = range(FIRST_TABLE, FIRST_TABLE + MOST_TABLES)
-        rules = (f"rule add to {destination} priority {each} lookup {each}\n" for each in tables)
+        rules = (f"rule add to {destination} priority {table} lookup {table}\n" for table in tables)
         vpc.run("ip", "-batch", "-", stdin="".join(rules))
 
     def routes(self) -> dict[str, dict[str, str]]:
-        """Route table id -> destination -> ENI id; "" for a route that points nowhere."""
+        """Return the routes as table id -> destination -> ENI id. A route without an ENI maps to ""."""
         found: dict[str, dict[str, str]] = self._ask("routes")
         return found
 
     def running(self) -> set[str]:
-        """The ids of the instances that run."""
+        """Return the ids of the running EC2 instances."""
         return set(self._ask("running"))
 
     def arbiter_records(self) -> list[dict[str, Any]]:
@@ -114,18 +124,18 @@ class Cloud(Control):
             connection.sock.connect(str(self.path))
             method, data = ("GET", None) if body is None else ("POST", json.dumps(body))
             connection.request(method, f"/_test/{name}", data)
-            answer = connection.getresponse()
-            text = answer.read()
+            response = connection.getresponse()
+            text = response.read()
         finally:
             connection.close()
-        if answer.status != 200:
+        if response.status != 200:
             raise ValueError(f"{name}: {text.decode(errors='replace')}")
         return json.loads(text)
 
 
 class _Quiet(WSGIRequestHandler):
     def log(self, type: str, message: str, *args: Any) -> None:  # noqa: A002 (werkzeug's name for it)
-        """Say nothing: the journal has it."""
+        """Suppress request logging, because the test server's journal already records every call."""
 
 
 def _make_arbiters_table(server: AwsServer) -> None:
@@ -145,7 +155,10 @@ def _arbiter_documents(server: AwsServer) -> list[str]:
 
 
 def _follow(app: AwsApp, router: Router) -> None:
-    """From now on, and not before: the subnets that routes point into must be there."""
+    """Make the router apply the route tables now and after every EC2 call that may change them.
+
+    This cannot happen at startup, because the subnets that the routes point into must exist first.
+    """
     app.applied = router.applied
     router.program()
 
@@ -156,7 +169,7 @@ def _renew(furniture: _Furniture, router: Router) -> None:
 
 
 class _Furniture:
-    """The world, once there is one, with an IMDS for each of its nodes."""
+    """The cluster's fake AWS resources (its `World`), together with one IMDS server per node."""
 
     def __init__(self, server: AwsServer) -> None:
         self._server = server
@@ -164,15 +177,16 @@ class _Furniture:
         self.world: World
 
     def adopt(self, world: World) -> None:
-        """From now on it is this one."""
+        """Use `world` as the current set of resources, and start an IMDS server for each of its nodes."""
         self.world = world
         for index, node in enumerate(world.nodes):
-            profile = replace(world.profile(node.name), left=())  # a released agent can't bear one that left
+            # Released agents cannot handle metadata that still lists a detached network interface.
+            profile = replace(world.profile(node.name), left=())
             port = FIRST_METADATA_PORT + index
             self._metadata[node.name] = self._server.add_metadata(profile, METADATA_ADDRESS, port)
 
     def launch(self, body: bytes) -> object:
-        """What `/_test/launch` answers; the body has a node and its new instance's addresses."""
+        """Handle `/_test/launch`. The JSON body holds a node name and the addresses of its new instance."""
         node, addresses = json.loads(body)
         with closing(self._server.ec2()) as client:
             self.world = with_instance(client, self.world, node, addresses)
@@ -180,18 +194,22 @@ class _Furniture:
         return json.loads(self.world.to_json())
 
     def answer(self, body: bytes) -> object:
-        """What `/_test/world` answers; a body is the world to adopt."""
+        """Handle `/_test/world`: adopt the `World` in the body, if there is one, and return the current
+        `World`.
+        """
         if body:
             self.adopt(msgspec.json.decode(body, type=World))
         return json.loads(self.world.to_json())
 
     def make(self) -> None:
-        """The reference cluster, with its arbiter's table."""
+        """Create the AWS resources of the reference cluster, including the arbiter's DynamoDB table."""
         self.adopt(self._server.lay_world())
         _make_arbiters_table(self._server)
 
     def renew(self) -> None:
-        """The same as at first, by the same ids."""
+        """Recreate the initial AWS resources with the same ids, restore IMDS, and clear the journal and
+        faults.
+        """
         self._server.control.reset()
         self._server.lay_world()
         _make_arbiters_table(self._server)
@@ -201,22 +219,23 @@ class _Furniture:
 
 
 def main() -> None:
-    """Serve until told to end."""
+    """Run the fake AWS services until SIGTERM or SIGINT arrives."""
     path, *bare = sys.argv[1:]
     stop = {signal.SIGTERM, signal.SIGINT}
-    signal.pthread_sigmask(signal.SIG_BLOCK, stop)  # before any thread: only sigwait sees them
+    # Block the signals before any thread starts, so that only sigwait receives them.
+    signal.pthread_sigmask(signal.SIG_BLOCK, stop)
     with AwsServer(ADDRESS, PORT, warm=("ec2", "dynamodb")) as server:
-        furniture = _Furniture(server)
+        resources = _Furniture(server)
         if not bare:
-            furniture.make()
+            resources.make()
         router = Router(REGION)
         app = server._app
-        app.faults.forget()  # the journal begins with the agents' calls
-        app._controls["/_test/world"] = furniture.answer
-        app._controls["/_test/launch"] = furniture.launch
-        app._controls["/_test/renew"] = lambda _body: _renew(furniture, router)
+        app.faults.forget()  # Drop the setup calls, so that the journal contains only the agents' calls.
+        app._controls["/_test/world"] = resources.answer
+        app._controls["/_test/launch"] = resources.launch
+        app._controls["/_test/renew"] = lambda _body: _renew(resources, router)
         app._controls["/_test/router"] = lambda _body: _follow(app, router)
-        app._controls["/_test/routes"] = lambda _body: targets(furniture.world)
+        app._controls["/_test/routes"] = lambda _body: targets(resources.world)
         app._controls["/_test/running"] = lambda _body: running(REGION)
         app._controls["/_test/arbiter"] = lambda _body: _arbiter_documents(server)
         local = make_server(f"unix://{path}", 0, app, threaded=True, request_handler=_Quiet)

@@ -1,6 +1,7 @@
-"""A cluster of many machines on two networks: two databases, two load balancers, and workers for a pool.
+"""A large cluster on two networks: two database nodes, two load balancers, and the workers of a pool.
 
-Everything on them is real but the database, which is a program that sleeps. No AWS: four nodes vote.
+The agents, load balancers and web servers are real; the database is a sleeping process. The four database and
+load balancer nodes are the voters, so the cluster needs no AWS arbiter.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ from tests.machines.settings import Settings
 
 VOTERS = ("db-01", "db-02", "lb-01", "lb-02")
 PORT = 8080
-ADDRESS, CLIENT = "10.0.1.200", "10.0.1.1"  # of the load balancers; of the VPC beside them
+# The load balancers' virtual address, and the VPC's address on the same subnet.
+ADDRESS, CLIENT = "10.0.1.200", "10.0.1.1"
 SCRIPT = """#!/bin/sh
 pid=$(cat /run/app.pid 2>/dev/null)
 case $KAGE_ACTION in
@@ -28,10 +30,12 @@ esac
 
 
 class Crowd(PlainCluster):
-    """Use it as a context manager, then `start`."""
+    """A cluster of four voters and any number of pool workers. Enter it as a context manager, then call
+    `start`.
+    """
 
     def __init__(self, workers: int, spare: int = 0, preset: str = "balanced") -> None:
-        """So many workers, of which all but `spare` run an instance."""
+        """Configure `workers` worker nodes. All except `spare` of them run an instance of the pool."""
         self._least, self._preset = workers - spare, preset
         self.workers = tuple(f"app-{number:02}" for number in range(1, workers + 1))
         super().__init__((*VOTERS, *self.workers))
@@ -45,7 +49,9 @@ class Crowd(PlainCluster):
             script.chmod(0o755)
 
     def _program(self, name: str) -> str:
-        """What stands for the application there."""
+        """Return the command that simulates the node's application: a web server on workers, otherwise
+        `sleep`.
+        """
         if name in self.workers:
             return f"{sys.executable} -m tests.machines.member {name} {self._address('eth0', name)} {PORT}"
         return "sleep 1000000"
@@ -79,9 +85,9 @@ class Crowd(PlainCluster):
 
     def _is_in_service(self) -> bool:
         try:
-            phases = [each.nodes for each in self.api("db-01").status().hierarchies]
-            states = [each.state for pool in self.api("db-01").run_pools() for each in pool.instances]
+            phases = [hierarchy.nodes for hierarchy in self.api("db-01").status().hierarchies]
+            states = [instance.state for pool in self.api("db-01").run_pools() for instance in pool.instances]
         except ApiError:
             return False
-        owned = all("running" in {on.phase for on in each.values()} for each in phases)
+        owned = all("running" in {on.phase for on in nodes.values()} for nodes in phases)
         return owned and states.count("up") == self._least

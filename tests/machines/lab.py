@@ -1,4 +1,4 @@
-"""The reference cluster in a laboratory of namespaces.
+"""The two-node reference cluster, running on machines that are simulated with Linux namespaces.
 
 with ClusterLab({"cluster.preset": "fast"}) as lab:
     lab.start()
@@ -28,7 +28,7 @@ from tests.machines.reference import (
     ReferenceCluster,
 )
 
-__all__ = (  # with what is said of every reference cluster
+__all__ = (  # Also re-exports the constants of the reference cluster.
     "CLIENTS",
     "CONFIG",
     "EXAMPLE",
@@ -42,12 +42,14 @@ __all__ = (  # with what is said of every reference cluster
 
 
 class ClusterLab(ReferenceCluster[Machine]):
-    """Its nodes are machines of namespaces; what they see as /mnt/disk is a folder of the host's."""
+    """The reference cluster with one set of namespaces per node. Each node's /mnt/disk is a host
+    directory.
+    """
 
     def _machine(self, name: str) -> Machine:
         disk = self.directory / name
-        for each in ("etc", "DIR1", "state"):
-            (disk / each).mkdir(parents=True)
+        for subdirectory in ("etc", "DIR1", "state"):
+            (disk / subdirectory).mkdir(parents=True)
         return Machine(name, self.logs, inside=self.vpc, disk=disk)
 
     def _put(self, node: str, path: str, text: str, mode: int) -> None:
@@ -58,26 +60,35 @@ class ClusterLab(ReferenceCluster[Machine]):
         new.rename(file)
 
     def boot(self, *nodes: str) -> None:
-        """Power on and connect, all if none is named; no agent yet."""
+        """Power on the given nodes (default: all) and connect them to the network, without starting
+        agents.
+        """
         for name in nodes or NODES:
             self.machines[name].boot()
             self.network.plug_in(self.machines[name])
 
     def api(self, node: str) -> AgentClient:
-        """The API of a node's agent, asked directly: cheap enough to poll."""
+        """Return a client for the API socket of the node's agent. It starts no process, so polling is
+        cheap.
+        """
         return AgentClient(self.machines[node].path(f"{RUNTIME}/agent.sock"))
 
     def start_pulse(self, node: str) -> None:
-        """Have the node write down, until its power is cut, that something still runs there."""
+        """Start a process on the node that records the current time every 2 ms until the node loses power."""
         program = str(Path(__file__).with_name("pulse.py"))
         self.machines[node].spawn(sys.executable, "-I", "-S", program, "/mnt/disk/pulse", log="pulse.log")
         machine.wait_until((self.directory / node / "pulse").exists, 20, f"{node} writes its pulse")
 
     def last_pulse_ms(self, node: str) -> int:
-        """When something certainly ran there last."""
+        """Return the last time recorded by the process from `start_pulse`, at which the node was certainly
+        alive.
+        """
         return int.from_bytes((self.directory / node / "pulse").read_bytes(), "little")
 
     def first_restore_ms(self, since_ms: int, node: str) -> int:
-        """When the node began, after `since_ms`, to restore its first resource; it has restored some."""
-        ended = [each for each in self.events(node, "action-finished") if each.action == "restore"]
-        return min(each.at_ms - (each.took_ms or 0) for each in ended if each.at_ms >= since_ms)
+        """Return the start time of the earliest restore action that the node completed after `since_ms`.
+
+        At least one such action must exist.
+        """
+        restores = [event for event in self.events(node, "action-finished") if event.action == "restore"]
+        return min(event.at_ms - (event.took_ms or 0) for event in restores if event.at_ms >= since_ms)

@@ -1,4 +1,4 @@
-"""What a lab could leave behind on the host: processes, mounts, network devices, files."""
+"""Leak detection for test labs: processes, mounts, network devices and files left on the host."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from pathlib import Path
 
 @dataclass(frozen=True)
 class HostState:
-    """Mounts and network devices outside of any lab, at one moment."""
+    """A snapshot of the host's mounts and network devices, outside any lab."""
 
     mounts: frozenset[str]
     devices: frozenset[str]
 
     @classmethod
     def now(cls) -> HostState:
-        """In the namespaces of this program."""
+        """Take a snapshot in the namespaces of the current process."""
         mounts = (line.split()[1] for line in Path("/proc/self/mounts").read_text().splitlines())
         devices = (
             line.split(":")[0].strip() for line in Path("/proc/self/net/dev").read_text().splitlines()[2:]
@@ -24,7 +24,9 @@ class HostState:
         return cls(frozenset(mounts), frozenset(devices))
 
     def left(self, pids: Iterable[int] = (), directory: Path | None = None) -> list[str]:
-        """What is there now and wasn't then; and which of a lab's processes and files are there still."""
+        """List the mounts and devices added since this snapshot, and the given pids and directory that still
+        exist.
+        """
         now = HostState.now()
         found = [f"mount {mount}" for mount in sorted(now.mounts - self.mounts)]
         found += [f"device {device}" for device in sorted(now.devices - self.devices)]

@@ -1,4 +1,4 @@
-"""What is built as a whole or not at all, and ends with its `with` block."""
+"""Base class for test environments that are set up on entering a `with` block and torn down on leaving it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Self
 
 
 class Lifetime(ABC):
-    """A context manager: whatever `_build` began is undone by `close`, also where it failed halfway."""
+    """A context manager that calls `_build` on entry and `close` on exit, or when `_build` fails partway."""
 
     def __enter__(self) -> Self:
         try:
@@ -25,8 +25,8 @@ class Lifetime(ABC):
 
     @abstractmethod
     def _build(self) -> None:
-        """Begin."""
+        """Set up the test environment."""
 
     @abstractmethod
     def close(self) -> None:
-        """End everything; also what isn't there yet."""
+        """Tear down the test environment. This must also work if the environment was only partly set up."""

@@ -1,4 +1,4 @@
-"""What machines leave in their logs."""
+"""Helpers for reading the log files of a lab's machines."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 
 def tails(directory: Path, lines: int = 40) -> str:
-    """The ends of all logs there, for people who look for what went wrong."""
+    """Return the last `lines` lines of every `*.log` file in `directory`, for failure reports."""
     return "\n".join(
         f"--- {path.name}\n" + "\n".join(path.read_text(errors="replace").splitlines()[-lines:])
         for path in sorted(directory.glob("*.log"))

@@ -1,11 +1,11 @@
-"""A machine: its own network, mounts, process numbers, System V memory and hostname, under an init process.
+"""A simulated machine: an init process in its own network, mount, PID, IPC and UTS namespaces.
 
 Invariants:
-- killing init is a power cut: the kernel ends every process of the machine, and its mounts and
-  links go with them;
-- every machine nests in one outer machine (the VPC), whose init lives as long as the pipe on its
-  standard input: when this program ends in any way, `kill -9` included, everything is gone;
-- only `disk` and what is outside /run, /mnt and /tmp is shared with the host's file system.
+- Killing init simulates a power cut. The kernel kills every process of the machine and removes its mounts and
+  links.
+- Every machine is nested in one outer machine, which simulates the VPC. The outer init exits when the pipe on
+  its standard input closes, so all machines disappear when the test process exits, even after `kill -9`.
+- A machine shares only its `disk` directory and the paths outside /run, /mnt and /tmp with the host.
 """
 
 from __future__ import annotations
@@ -23,8 +23,9 @@ from tests.support.reset_guard import COVER
 
 PROJECT = Path(__file__).resolve().parents[2]
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-# reboot(2) in a process namespace ends just that; in the first one (its number: linux/nsfs.h) this refuses.
-# perl starts in a tenth of python's time, which counts where this stands in for the kernel's reboot.
+# In a child PID namespace, reboot(2) terminates only that namespace. The script refuses to run in the initial
+# PID namespace, whose inode number is from linux/nsfs.h. It is written in Perl, which starts ten times faster
+# than Python, because it substitutes for an immediate kernel reset.
 _REBOOT = {"x86_64": 169, "aarch64": 142}[platform.machine()]
 _CUT = f"""
 $here = readlink("/proc/self/ns/pid");
@@ -32,11 +33,11 @@ die "this is no test's machine" if !$here || $here eq "pid:[{0xEFFFFFFC}]";
 syscall({_REBOOT}, 0xfee1dead, 0x28121969, 0x01234567, 0);
 """
 CUT_MY_POWER = ("/usr/bin/perl", "-e", _CUT)
-END_S = 60.0  # for what takes a moment on a machine that isn't busy
+END_S = 60.0  # Generous timeout for operations that are nearly instant on an idle host.
 _NAMESPACES = ("--net", "--uts", "--ipc", "--mount", "--pid")
-_SHARED = ("/run", "/mnt")  # where each machine has a file system of its own
+_SHARED = ("/run", "/mnt")  # Each machine mounts its own filesystem on these paths.
 
-# $1: hostname; $2: the directory that outlives a power cut, "" for none.
+# $1 is the hostname. $2 is the host directory that survives a power cut, or "" for none.
 _INIT = f"""
 set -e
 mount -t sysfs sysfs /sys
@@ -45,19 +46,22 @@ mount -t tmpfs tmpfs /mnt
 mkdir /mnt/disk /mnt/DIR1 /mnt/DIR2
 [ -z "$2" ] || mount --bind "$2" /mnt/disk
 {COVER}
-cat /proc/sys/kernel/random/uuid >/run/boot_id # else a power cut would look like a restart of the agent
+cat /proc/sys/kernel/random/uuid >/run/boot_id # Without a new id, a reboot would look like an agent restart.
 mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
 rm /run/boot_id
 hostname "$1"
 ip link set lo up
 echo ready
-# Until standard input ends; a parent that ignores CHLD has its dead children reaped by the kernel.
+# Run until standard input closes. The kernel reaps the children of a parent that ignores SIGCHLD.
 exec env --ignore-signal=CHLD cat >/dev/null
 """
 
 
 class CommandFailed(Exception):
-    """A command on a machine ended badly; reads `db-01: ip link: exit 1: no such device`."""
+    """A command on a lab machine exited with a nonzero status.
+
+    The message has the form `db-01: ip link: exit 1: no such device`.
+    """
 
     def __init__(self, machine: str, argv: Sequence[str], code: int, output: str) -> None:
         super().__init__(f"{machine}: {' '.join(argv)}: exit {code}: {output.strip()}")
@@ -65,50 +69,52 @@ class CommandFailed(Exception):
 
 
 class TimedOut(Exception):
-    """A condition didn't come true in time."""
+    """A condition that a test waited for did not become true before the timeout."""
 
 
 def wait_until(condition: Callable[[], object], within_s: float, what: str, every_s: float = 0.02) -> None:
-    """Return once `condition()` is true; raises TimedOut, naming `what`, after `within_s` seconds."""
-    end = time.monotonic() + within_s
+    """Poll `condition` until it is true. Raise WaitTimeoutError with `description` after `timeout_s`
+    seconds.
+    """
+    deadline = time.monotonic() + within_s
     while not condition():
-        if time.monotonic() > end:
-            raise TimedOut(f"not within {within_s} s: {what}")
+        if time.monotonic() > deadline:
+            raise TimedOut(f"condition not met within {within_s} s: {what}")
         time.sleep(every_s)
 
 
 class Process:
-    """A program spawned on a machine; its output goes to a file."""
+    """A background process on a simulated machine. Its output goes to the file `log`."""
 
     def __init__(self, entered: subprocess.Popen[bytes] | Forked, log: Path) -> None:
-        self._entered, self.log = entered, log  # nsenter, which waits for the program itself
+        self._entered, self.log = entered, log  # The host-side nsenter process waits for the program.
 
     @property
     def running(self) -> bool:
-        """Whether it still runs."""
+        """Return whether the process is still running."""
         return self._entered.poll() is None
 
     def send(self, number: signal.Signals) -> None:
-        """Send the program a signal; none if it has ended."""
+        """Send a signal to the process. Do nothing if it has exited."""
         for pid in children(self.entered_pid):
             _kill(pid, number)
 
     @property
     def entered_pid(self) -> int:
-        """The host's number of nsenter, the program's parent."""
+        """Return the host pid of the nsenter process, which is the program's parent."""
         return self._entered.waiter_pid if isinstance(self._entered, Forked) else self._entered.pid
 
     def resume(self) -> None:
-        """Let nsenter go on: it stops itself when it sees its program stopped."""
+        """Send SIGCONT to the parent nsenter process, which stops itself whenever its child is stopped."""
         if self.running:
             _kill(self.entered_pid, signal.SIGCONT)
 
     def wait(self, within_s: float) -> int:
-        """Its exit code; raises subprocess.TimeoutExpired."""
+        """Wait for the process to exit and return its exit code, or raise subprocess.TimeoutExpired."""
         return self._entered.wait(within_s)
 
     def stop(self, within_s: float = 5.0) -> None:
-        """TERM, and KILL if that doesn't end it within `within_s` seconds."""
+        """Send SIGTERM, then SIGKILL if the process has not exited within `timeout_s` seconds."""
         self.send(signal.SIGTERM)
         try:
             self.wait(within_s)
@@ -118,26 +124,31 @@ class Process:
 
 
 class Machine:
-    """One machine, off until `boot`. `inside` is the machine it nests in; None for the outer one."""
+    """A machine simulated with Linux namespaces. It is powered off until `boot` is called.
+
+    `parent` is the machine in which this machine is nested, or None for the outer machine (the VPC).
+    """
 
     def __init__(
         self, name: str, logs: Path, inside: Machine | None = None, disk: Path | None = None
     ) -> None:
         self.name, self.logs, self.inside, self.disk = name, logs, inside, disk
         self._wrapper: subprocess.Popen[bytes] | None = None
-        self._init_pid = 0  # as the host counts
+        self._init_pid = 0  # In the host's PID namespace.
         self._spawned: list[Process] = []
 
     @property
     def on(self) -> bool:
-        """Whether its init lives."""
+        """Return whether the machine is powered on, that is, whether its init process is alive."""
         return self._wrapper is not None and self._wrapper.poll() is None
 
     def boot(self) -> None:
-        """Power on: an empty /run and /mnt, the disk at /mnt/disk, `lo` up, no links yet."""
+        """Power on with an empty /run and /mnt, the persistent disk at /mnt/disk, and only the loopback
+        device.
+        """
         assert not self.on, f"{self.name} is on"
         for path in _SHARED:
-            assert not PROJECT.is_relative_to(path), f"the project lies under {path}, which machines hide"
+            assert not PROJECT.is_relative_to(path), f"the checkout is under {path}, which machines hide"
         self.logs.mkdir(parents=True, exist_ok=True)
         if self.disk:
             self.disk.mkdir(parents=True, exist_ok=True)
@@ -161,18 +172,18 @@ class Machine:
             self._init_pid = below[0]
 
     def power_off(self) -> None:
-        """Cut the power: every process is dead when this returns. Nothing happens if it is off."""
+        """Simulate a power cut, and wait until every process has exited. Do nothing if the machine is off."""
         if self._wrapper is None:
             return
-        doomed = self.everything()
+        pids = self.everything()
         if self._wrapper.poll() is None:
             _kill(self._init_pid, signal.SIGKILL)
-        # The dead are reaped by their nsenter, which stopped itself if the machine was frozen. One that waits
-        # for the host's disk ends when that has answered.
+        # Killed processes are reaped by their nsenter parent, which must be resumed if the machine was
+        # frozen. A process that is blocked on the host's disk exits only when its I/O completes.
         try:
-            wait_until(self._has_ended, END_S, f"{self.name}: its processes ended")
+            wait_until(self._has_ended, END_S, f"all processes of {self.name} have exited")
         except TimedOut as exc:
-            raise TimedOut(f"{exc}; left: {'; '.join(filter(None, map(_doing, doomed)))}") from None
+            raise TimedOut(f"{exc}; remaining: {'; '.join(filter(None, map(_doing, pids)))}") from None
         for process in self._spawned:
             process.wait(END_S)
         self._spawned.clear()
@@ -186,13 +197,13 @@ class Machine:
         return not self.on
 
     def enter(self) -> list[str]:
-        """The start of a command line that runs the rest on this machine."""
+        """Return the nsenter prefix that makes the rest of a command line run on this machine."""
         user = ["--user", "--preserve-credentials"] if os.geteuid() != 0 else []
         target = ["--target", str(self._init_pid)]
         return ["nsenter", *target, *user, *_NAMESPACES, f"--wdns={PROJECT}", "--"]
 
     def pid_in_outer(self) -> int:
-        """Init's process number as the machine around this one counts."""
+        """Return the pid of this machine's init process in the PID namespace of the parent machine."""
         status = Path(f"/proc/{self._init_pid}/status").read_text()
         numbers = next(line for line in status.splitlines() if line.startswith("NSpid:")).split()[1:]
         return int(numbers[-2])
@@ -205,7 +216,10 @@ class Machine:
         within_s: float = 60.0,
         check: bool = True,
     ) -> str:
-        """Run a command to its end; its standard output. Raises CommandFailed unless it exits with 0."""
+        """Run a command on the machine and return its standard output.
+
+        If `check` is true, raise CommandFailedError for a nonzero exit status.
+        """
         done = subprocess.run(
             [*self.enter(), *argv],
             env=_environment(env or {}),
@@ -220,7 +234,10 @@ class Machine:
         return done.stdout
 
     def spawn(self, *argv: str, log: str, env: Mapping[str, str] | None = None) -> Process:
-        """Start a command; its output goes to `<log>` in the log directory. It ends with the machine."""
+        """Start a background command that writes its output to the file `log` in the log directory.
+
+        The command is killed when the machine powers off.
+        """
         path = self.logs / log
         with path.open("ab") as out:
             entered = subprocess.Popen(
@@ -235,45 +252,52 @@ class Machine:
     def fork_agent(
         self, arguments: Sequence[str], *, log: str, env: Mapping[str, str], pid_file: str
     ) -> Process:
-        """As `spawn` of a supervisor whose agents are forked; it writes their numbers into `pid_file`."""
+        """Start a supervisor that forks its agents from a preloaded process and writes their pid to
+        `pid_file`.
+
+        Output and lifetime are the same as for `spawn`.
+        """
         path = self.logs / log
         entered = Forked(arguments, _environment(env), path, beside=self._init_pid, pid_file=pid_file)
         return self._keep(Process(entered, path))
 
     def _keep(self, process: Process) -> Process:
-        self._spawned = [*(each for each in self._spawned if each.running), process]
+        self._spawned = [*(spawned for spawned in self._spawned if spawned.running), process]
         return process
 
     def end_spawned(self, but: Process) -> None:
-        """End what was spawned here, but for one."""
-        for each in self._spawned:
-            if each is not but and each.running:
-                each.stop()
+        """Stop all background processes that were started on this machine, except for `keep`."""
+        for process in self._spawned:
+            if process is not but and process.running:
+                process.stop()
         self._spawned = [but]
 
     def path(self, inside: str) -> Path:
-        """Where the host sees the machine's file `inside`, e.g. "/run/kagemusha/agent.sock"."""
+        """Translate a path on the machine, such as "/run/kagemusha/agent.sock", to a path on the host."""
         return Path(f"/proc/{self._init_pid}/root{inside}")
 
     def processes(self) -> list[int]:
-        """The host's numbers of all its processes but init's."""
-        mine = _namespace(self._init_pid)  # None: it has just cut its own power
+        """Return the host pids of all processes on the machine except init."""
+        mine = _namespace(self._init_pid)  # None if the machine has just powered itself off.
         return [pid for pid in processes(mine) if pid != self._init_pid] if mine else []
 
     def everything(self) -> list[int]:
-        """The host's numbers of its processes and init's; none if it is off."""
+        """Return the host pids of all processes on the machine, including init. The list is empty if it is
+        off.
+        """
         return [self._init_pid, *self.processes()] if self.on else []
 
     def freeze(self) -> None:
-        """Stop every process, as a hypervisor that pauses the guest does."""
+        """Stop all processes on the machine with SIGSTOP, to simulate a hypervisor that pauses its guest."""
         frozen: set[int] = set()
-        while new := set(self.processes()) - frozen:  # until none was forked meanwhile
+        # Repeat to catch processes that were forked in the meantime.
+        while new := set(self.processes()) - frozen:
             for pid in new:
                 _kill(pid, signal.SIGSTOP)
             frozen |= new
 
     def thaw(self) -> None:
-        """Let them go on."""
+        """Resume the processes that `freeze` stopped."""
         for pid in self.processes():
             _kill(pid, signal.SIGCONT)
         self._resume()
@@ -288,7 +312,7 @@ def _environment(extra: Mapping[str, str]) -> dict[str, str]:
 
 
 def processes(inside: Path) -> list[int]:
-    """The host's numbers of all processes in the PID namespace to which `/proc/PID/ns/pid` leads."""
+    """Return the host pids of all processes in a PID namespace, given as the target of `/proc/PID/ns/pid`."""
     numbers = [int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit()]
     return [pid for pid in numbers if _namespace(pid) == inside]
 
@@ -296,12 +320,12 @@ def processes(inside: Path) -> list[int]:
 def _namespace(pid: int) -> Path | None:
     try:
         return Path(f"/proc/{pid}/ns/pid").readlink()
-    except OSError:  # ended meanwhile, or another user's
+    except OSError:  # The process has exited, or belongs to another user.
         return None
 
 
 def _doing(pid: int) -> str:
-    """What a process is, its state and where in the kernel it waits; "" if it is gone."""
+    """Return a process's pid, name, state and kernel wait channel, or "" if the process no longer exists."""
     try:
         stat, where = (Path(f"/proc/{pid}/{name}").read_text() for name in ("stat", "wchan"))
     except OSError:
@@ -310,9 +334,9 @@ def _doing(pid: int) -> str:
 
 
 def children(pid: int) -> list[int]:
-    """The host's numbers of a process's children; none if it is gone."""
+    """Return the host pids of a process's children, or an empty list if the process no longer exists."""
     try:
-        return [int(each) for each in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+        return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
     except (FileNotFoundError, ProcessLookupError):
         return []
 
@@ -321,7 +345,7 @@ def _kill(pid: int, number: signal.Signals) -> None:
     try:
         os.kill(pid, number)
     except ProcessLookupError:
-        return  # it has ended
+        return  # The process has already exited.
 
 
 def _tail(path: Path) -> str:

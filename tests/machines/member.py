@@ -1,8 +1,8 @@
-"""A web server behind a load balancer: it answers with its name, at a pace of its own.
+"""A backend web server for load balancer tests. It replies with its own name and has a configurable capacity.
 
-`python -m tests.machines.member NAME ADDRESS PORT [AT_ONCE TAKES_MS]` works on at most AT_ONCE requests at a
-time, each for TAKES_MS: AT_ONCE / TAKES_MS a millisecond, which costs hardly any processor time.
-A login begins a session; /health is answered at once.
+`python -m tests.machines.member NAME ADDRESS PORT [CONCURRENCY SERVICE_TIME_MS]` serves at most CONCURRENCY
+requests at a time and sleeps for SERVICE_TIME_MS in each. This limits its throughput while using almost no
+CPU time. `/login` sets a session cookie, and `/health` is answered immediately.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ import sys
 
 
 class Member:
-    """One of them."""
+    """A minimal HTTP server with a concurrency limit and a fixed service time per request."""
 
     def __init__(self, name: str, at_once: int = 1000, takes_ms: float = 0) -> None:
         self._name, self._takes_s, self._free = name, takes_ms / 1_000, asyncio.Semaphore(at_once)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One connection, to its end."""
+        """Serve the requests of one connection until the client closes it."""
         try:
             while True:
                 path = (await reader.readuntil(b"\r\n\r\n")).split(b" ", 2)[1]
@@ -29,7 +29,7 @@ class Member:
                 writer.write(self._answer(path))
                 await writer.drain()
         except (asyncio.IncompleteReadError, ConnectionError):
-            writer.close()  # the client has gone
+            writer.close()  # The client has disconnected.
 
     def _answer(self, path: bytes) -> bytes:
         session = f"Set-Cookie: JSESSIONID={secrets.token_hex()}\r\n" if path == b"/login" else ""

@@ -1,8 +1,8 @@
-"""The VPC's subnets: one bridge for each device of each machine, and the VPC routes between them.
+"""The subnets of the simulated VPC: one bridge per network device of each machine, with routing between them.
 
-Faults live on the VPC's side as nftables rules, so that a node sees its carrier up, as on EC2.
-The whole rule set is written at once on every change: what `faults` says is what holds. IMDS is
-the hypervisor's, so no fault reaches it.
+Faults are nftables rules on the VPC's side of a link, so a node still sees its carrier up, as on EC2. Every
+change replaces the whole rule set atomically, so the rules always match `Network.faults`. Faults never affect
+IMDS, because on EC2 the hypervisor serves it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ METADATA_ADDRESS = "169.254.169.254"
 
 @dataclass(frozen=True)
 class Device:
-    """One network device of a machine, on a subnet whose first address is the gateway's."""
+    """A network device of a lab machine. The first address of its subnet is the gateway."""
 
     name: str  # "eth0"
     address: IPv4Interface  # 10.0.3.4/24
@@ -30,14 +30,14 @@ class Device:
 
     @property
     def gateway(self) -> IPv4Interface:
-        """The VPC's address on this subnet."""
+        """Return the gateway address, which is the VPC's address on this device's subnet."""
         network = self.address.network
         return IPv4Interface(f"{network[1]}/{network.prefixlen}")
 
 
 @dataclass(frozen=True)
 class Fault:
-    """Packets lost on one device: sent by the machine ("from"), to it ("to"), or both."""
+    """Packet loss on one network device: for packets sent by the machine ("from"), to it ("to"), or both."""
 
     machine: str
     device: str
@@ -46,10 +46,12 @@ class Fault:
 
 
 class Network:
-    """A booted VPC and the devices that machines plug into it."""
+    """The network of a booted VPC machine: its subnets, the attached devices, and the injected faults."""
 
     def __init__(self, vpc: Machine, own: tuple[str, ...]) -> None:
-        """`own` are addresses of the VPC itself, such as the clients'."""
+        """Enable routing in `vpc` and assign it `local_addresses`, such as the source addresses of the
+        clients.
+        """
         self._vpc = vpc
         self._devices: dict[str, tuple[Device, ...]] = {}
         self._parted: tuple[str, ...] = ()
@@ -58,7 +60,7 @@ class Network:
         self.set_faults()
 
     def add(self, machine: str, devices: tuple[Device, ...]) -> None:
-        """Make the subnets that the machine of this name plugs into."""
+        """Register the devices of the named machine, and create a subnet (a bridge) for each."""
         self._devices[machine] = devices
         for device in devices:
             subnet = _subnet(machine, device.name)
@@ -70,12 +72,12 @@ class Network:
             )
 
     def plug_in(self, machine: Machine) -> None:
-        """Connect a freshly booted machine."""
+        """Connect a freshly booted machine to its subnets with veth pairs, and configure its addresses."""
         pid = machine.pid_in_outer()
         for device in self._devices[machine.name]:
             subnet = _subnet(machine.name, device.name)
             port = _port(subnet)
-            # After a power cut the kernel takes the old wire away in its own time.
+            # After a power cut, the kernel removes the old veth pair asynchronously, so it may still exist.
             self._vpc.run("ip", "link", "delete", port, check=False)
             _ip(
                 self._vpc,
@@ -85,17 +87,21 @@ class Network:
         self.set_up(machine)
 
     def add_taps(self, machine: str, user: int = 0) -> tuple[tuple[Device, str], ...]:
-        """For a virtual machine: each device and the VPC's end of its wire, which `user` may open."""
+        """Create a tap device owned by `user` for each device of a virtual machine; return (device, tap name)
+        pairs.
+        """
         for device in self._devices[machine]:
             subnet = _subnet(machine, device.name)
             port = _port(subnet)
             _ip(self._vpc, f"tuntap add {port} mode tap user {user}", f"link set {port} master {subnet} up")
-        return tuple((each, _port(_subnet(machine, each.name))) for each in self._devices[machine])
+        return tuple((device, _port(_subnet(machine, device.name))) for device in self._devices[machine])
 
     def set_up(self, machine: Runs) -> None:
-        """Give the devices of a connected machine their addresses; the first has the default route.
+        """Assign addresses and routes to the devices of a connected machine. The first device is the default
+        route.
 
-        What is sent from a device's own address leaves by that device, as ec2-net-utils sets it up.
+        Packets from a device's address leave through that device, as with the policy routing of
+        ec2-net-utils.
         """
         _configure(machine, {"conf/all/rp_filter": 0, "conf/default/rp_filter": 0})
         for table, device in enumerate(self._devices[machine.name], start=1):
@@ -110,16 +116,20 @@ class Network:
             )
 
     def readdress(self, machine: str, by: int) -> tuple[Device, ...]:
-        """What boots by that name from now on has these devices: other addresses on the same subnets."""
+        """Add `offset` to each address of the named machine, effective from its next boot. Return its new
+        devices.
+        """
         self._devices[machine] = tuple(
-            replace(each, address=IPv4Interface(f"{each.address.ip + by}/{each.address.network.prefixlen}"))
-            for each in self._devices[machine]
+            replace(
+                device, address=IPv4Interface(f"{device.address.ip + by}/{device.address.network.prefixlen}")
+            )
+            for device in self._devices[machine]
         )
         return self._devices[machine]
 
     @contextmanager
     def readdressed(self, machine: str, by: int) -> Iterator[None]:
-        """The same for a while."""
+        """Add `offset` to each address of the named machine for the duration of the `with` block."""
         self.readdress(machine, by)
         try:
             yield
@@ -128,15 +138,17 @@ class Network:
 
     @property
     def faults(self) -> tuple[Fault, ...]:
-        """The faults there are."""
+        """Return the currently injected packet-loss faults."""
         return self._faults
 
     def set_faults(self, *faults: Fault) -> None:
-        """Put these faults in the place of all others; none heals the network."""
+        """Replace all packet-loss faults with `faults`. A partition between machines stays in place."""
         rules = ["table inet faults {}", "delete table inet faults", "table inet faults {"]
-        rules += _chain("prerouting", "iifname", "daddr", [each for each in faults if each.direction != "to"])
         rules += _chain(
-            "postrouting", "oifname", "saddr", [each for each in faults if each.direction != "from"]
+            "prerouting", "iifname", "daddr", [fault for fault in faults if fault.direction != "to"]
+        )
+        rules += _chain(
+            "postrouting", "oifname", "saddr", [fault for fault in faults if fault.direction != "from"]
         )
         rules += self._parting()
         self._vpc.run("nft", "-f", "-", stdin="\n".join([*rules, "}", ""]))
@@ -148,23 +160,23 @@ class Network:
         return ["chain forward { type filter hook forward priority -300; policy accept;", *drops, "}"]
 
     def add_faults(self, *faults: Fault) -> None:
-        """These as well as those that are there."""
+        """Inject `faults` in addition to the current packet-loss faults."""
         self.set_faults(*self.faults, *faults)
 
     def cut(self, machine: str, *devices: str) -> None:
-        """Lose everything that the machine sends or gets by these devices; by all if none is named."""
+        """Drop all packets to and from the named devices of a machine (default: all of its devices)."""
         names = devices or tuple(device.name for device in self._devices[machine])
         self.add_faults(*(Fault(machine, name) for name in names))
 
     def part(self, *machines: str) -> None:
-        """Lose everything between these machines; what they send elsewhere arrives."""
+        """Drop all packets between the given machines. Their traffic to other destinations is unaffected."""
         self._parted = machines
         self.set_faults(*self.faults)
 
     def heal(self, machine: str | None = None) -> None:
-        """Take the faults of one machine away, or all, and every parting."""
+        """Remove any partition, and the packet-loss faults of `machine` (default: of all machines)."""
         self._parted = ()
-        self.set_faults(*(each for each in self.faults if machine not in (None, each.machine)))
+        self.set_faults(*(fault for fault in self.faults if machine not in (None, fault.machine)))
 
 
 def _subnet(machine: str, device: str) -> str:

@@ -1,4 +1,4 @@
-"""A cluster of any number of machines on two networks, without AWS and without clients."""
+"""Base class for a cluster of any number of simulated machines on two networks, without AWS or clients."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.machines.supervisor import Supervised
 from tests.support.reset_guard import PROGRAM
 
 NETWORKS = {"eth0": "10.0.1", "eth1": "10.0.2"}
-START_S = 300  # on a machine that has much else to do
-ENVIRONMENT = {  # in each machine nobody answers there: at once
+START_S = 300  # Allows for a heavily loaded host.
+ENVIRONMENT = {  # Nothing listens on this loopback port, so IMDS requests fail immediately.
     "AWS_EC2_METADATA_SERVICE_ENDPOINT": "http://127.0.0.1:9",
     "AWS_CONFIG_FILE": "/dev/null",
     "AWS_SHARED_CREDENTIALS_FILE": "/dev/null",
@@ -26,7 +26,10 @@ ENVIRONMENT = {  # in each machine nobody answers there: at once
 
 
 class PlainCluster(Lifetime):
-    """Use it as a context manager, then `start`. A subclass says what runs."""
+    """A cluster without AWS whose hierarchies are defined by a subclass.
+
+    Enter it as a context manager, then call `start`.
+    """
 
     def __init__(self, nodes: tuple[str, ...]) -> None:
         self.nodes = nodes
@@ -37,8 +40,8 @@ class PlainCluster(Lifetime):
             name: Machine(name, self.logs, self.vpc, self.directory / name) for name in self.nodes
         }
         self.agents = {
-            name: Supervised(each, agent_argv(name), ENVIRONMENT, (*PROGRAM, CONFIG))
-            for name, each in self.machines.items()
+            name: Supervised(machine, agent_argv(name), ENVIRONMENT, (*PROGRAM, CONFIG))
+            for name, machine in self.machines.items()
         }
 
     def _build(self) -> None:
@@ -48,8 +51,8 @@ class PlainCluster(Lifetime):
         key, config = secrets.token_hex(32) + "\n", overlay("", {**self._basics(), **self._settings()})
         for name, machine in self.machines.items():
             disk = self.directory / name
-            for each in ("etc", "state"):
-                (disk / each).mkdir(parents=True)
+            for subdirectory in ("etc", "state"):
+                (disk / subdirectory).mkdir(parents=True)
             (disk / "etc/cluster.toml").write_text(config)
             (disk / "etc/cluster.key").write_text(key)
             (disk / "etc/cluster.key").chmod(0o400)
@@ -86,25 +89,25 @@ class PlainCluster(Lifetime):
 
     @abstractmethod
     def _settings(self) -> Settings:
-        """The rest of its configuration."""
+        """Return the settings to add to the base configuration, such as hierarchies and pools."""
 
     @abstractmethod
     def _is_in_service(self) -> bool:
-        """Does all of it run?"""
+        """Return whether everything that the subclass configures is in service."""
 
     def start(self) -> None:
-        """All agents; returns once everything is in service."""
-        for each in self.agents.values():
-            each.start()
+        """Start all agents, and wait until everything is in service."""
+        for agent in self.agents.values():
+            agent.start()
         wait_until(self._is_in_service, START_S, f"everything is in service; see {self.logs}", every_s=1)
 
     def api(self, node: str) -> AgentClient:
-        """Of a node's agent."""
+        """Return a client for the API of the node's agent."""
         return AgentClient(self.machines[node].path(f"{RUNTIME}/agent.sock"), timeout_s=5.0)
 
     def close(self) -> None:
-        """Cut all power and forget everything."""
-        for each in self.machines.values():
-            each.power_off()
+        """Power off all machines and delete the cluster's temporary directory."""
+        for machine in self.machines.values():
+            machine.power_off()
         self.vpc.power_off()
         shutil.rmtree(self.directory, ignore_errors=True)

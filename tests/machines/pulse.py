@@ -1,7 +1,7 @@
-"""Writes down the time for as long as the machine has power: `python pulse.py FILE`.
+"""Record the current time every 2 ms until the machine loses power: `python pulse.py FILE`.
 
-The eight bytes in FILE are the newest moment at which something certainly ran there: milliseconds of
-CLOCK_BOOTTIME, which all machines of a lab share.
+FILE holds eight bytes: the latest time at which the machine was certainly running, in milliseconds of
+CLOCK_BOOTTIME. All namespace machines of a lab share that clock.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ EVERY_S = 0.002
 
 
 def main() -> None:
-    """Until the power is cut."""
+    """Overwrite the file with the current time in an endless loop."""
     file = os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
     while True:
         now_ms = time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000

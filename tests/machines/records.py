@@ -1,10 +1,9 @@
-"""A client whose every acknowledged write must be found again: numbered records by the virtual address.
+"""A client that writes numbered records through the virtual IP address, to detect lost acknowledged writes.
 
-`python -m tests.machines.records FILE FIRST PAUSE ADDRESS PORT SOURCE` writes one record after the other,
-each as often as it takes to be answered, and pauses for so many seconds after an answer; a number is written
-to FILE, with the seconds (CLOCK_BOOTTIME) of the answer, once "ok" came back. A record that was sent and not
-answered is sent again, so it may be stored twice. FIRST is the first number: no two writers to the same
-engine may share one.
+`python -m tests.machines.records FILE FIRST PAUSE ADDRESS PORT SOURCE` writes one record at a time, retries
+until the server replies "ok", and then sleeps for PAUSE seconds. It appends the number of each acknowledged
+record to FILE, with the time of the reply (CLOCK_BOOTTIME). A retried record may be stored twice. FIRST is
+the first record number; two writers to the same server must use disjoint numbers.
 """
 
 from __future__ import annotations
@@ -18,12 +17,12 @@ from pathlib import Path
 
 from tests.machines.machine import Machine, Process, wait_until
 
-ANSWER_LIMIT_S = 5.0  # longer than a write may stall; a lost connection ends sooner or later as well
-PAUSE_S = 0.05  # after a failure
+ANSWER_LIMIT_S = 5.0  # Longer than a write may stall. It also bounds the wait on a dead connection.
+PAUSE_S = 0.05  # Delay before retrying a failed write.
 
 
 class Records:
-    """The running writer, and what was acknowledged to it."""
+    """Handle to a process that writes numbered records, and to its log of acknowledgements."""
 
     PROGRAM = "tests.machines.records"
 
@@ -36,38 +35,41 @@ class Records:
         self._process: Process = vpc.spawn(*argv, address, str(port), source, log="records.log")
 
     def acknowledged(self) -> list[int]:
-        """The numbers that were answered with "ok", in order."""
+        """Return the numbers of the acknowledged records, in order."""
         return [number for number, _ in self._lines()]
 
     def longest_wait_s(self, since_s: float = 0.0) -> float:
-        """The longest time between two answers of which the second came after `since_s`."""
+        """Return the longest interval between two consecutive acknowledgements that ended after `since_s`."""
         answered = pairwise(at for _, at in self._lines())
         return max((after - before for before, after in answered if after > since_s), default=0.0)
 
     def wait_more(self, more: int, within_s: float) -> None:
-        """Return once that many more were acknowledged."""
+        """Wait until `more` additional records have been acknowledged."""
         until = len(self.acknowledged()) + more
-        wait_until(lambda: len(self.acknowledged()) >= until, within_s, f"{more} more records")
+        wait_until(lambda: len(self.acknowledged()) >= until, within_s, f"{more} more records are stored")
 
     def stop(self) -> None:
-        """End it."""
+        """Stop the writer process."""
         self._process.stop()
 
     def _lines(self) -> list[tuple[int, float]]:
         if not self.acknowledged_file.exists():
             return []
-        whole = self.acknowledged_file.read_text().rpartition("\n")[0]
-        return [(int(number), float(at)) for number, at in map(str.split, whole.splitlines())]
+        complete_lines = self.acknowledged_file.read_text().rpartition("\n")[0]
+        return [(int(number), float(at)) for number, at in map(str.split, complete_lines.splitlines())]
 
 
 def missing(acknowledged: list[int], stored: str) -> list[int]:
-    """Which acknowledged numbers the engine's data file lacks."""
+    """Return the acknowledged record numbers that are absent from `stored`, the server's data file."""
     found = {line.removeprefix("record ") for line in stored.splitlines() if line.startswith("record ")}
     return [number for number in acknowledged if str(number) not in found]
 
 
 def write_for_ever(stored: Callable[[int], bool], path: Path, first: int, pause: float) -> None:
-    """Have each number stored from `first` on, and write down those of which `stored` says so."""
+    """Store consecutive numbers from `first` forever, and log each acknowledged number to `path`.
+
+    `try_store` attempts one write and returns whether it was acknowledged. A failed write is retried.
+    """
     with path.open("a", buffering=1) as acknowledged:
         for number in count(first):
             while not stored(number):
@@ -82,9 +84,9 @@ def _stored(number: int, address: str, port: int, source: str) -> bool:
             connection.sendall(f"record {number}\n".encode())
             return connection.recv(64).startswith(b"ok ")
     except OSError:
-        return False  # refused, broken off, no route, or out of time: once more
+        return False  # The connection was refused, reset, unroutable or too slow. The caller retries.
 
 
 if __name__ == "__main__":
     file, begin, wait, to, to_port, by = sys.argv[1:]
-    write_for_ever(lambda each: _stored(each, to, int(to_port), by), Path(file), int(begin), float(wait))
+    write_for_ever(lambda number: _stored(number, to, int(to_port), by), Path(file), int(begin), float(wait))

@@ -1,7 +1,8 @@
-"""The reference cluster: db-01 and db-02 with agents, the VPC, AWS, a client; whatever its nodes are made of.
+"""The reference cluster for tests: two nodes (db-01, db-02) with agents, a VPC, fake AWS and a client.
 
-It is examples/garoon with few values replaced (`SETTINGS`), and any others that a test names. Every lab
-has its own network and directory, so labs don't disturb each other.
+Subclasses decide whether the nodes are namespaces or virtual machines. The configuration is examples/garoon
+with the overrides in `SETTINGS` and any that a test adds. Every lab has its own network and directory, so
+labs can run in parallel.
 """
 
 from __future__ import annotations
@@ -37,23 +38,24 @@ EXAMPLE = PROJECT / "examples/garoon"
 NODES = ("db-01", "db-02")
 HIERARCHY = "groupware"
 VIRTUAL_ADDRESS, PORT = "10.1.0.10", 3770
-CLIENTS = ("10.0.1.10", "10.0.4.10")  # one in each app subnet
+CLIENTS = ("10.0.1.10", "10.0.4.10")  # One in each application subnet.
 KAGE = str(Path(sys.executable).with_name("kage"))
-CONFIG = "/mnt/disk/etc/cluster.toml"  # on the node's own disk, as everything under /mnt/disk
+CONFIG = "/mnt/disk/etc/cluster.toml"  # Everything under /mnt/disk is on the node's persistent disk.
 RUNTIME = "/run/kagemusha"
 
 RESOURCE = f"hierarchy.{HIERARCHY}.resource"
 WITHOUT_QUORUM: Settings = {"cluster.quorum": "none", "arbiter": None}
-# What differs from the example.
+# Overrides that make the example's configuration run in the lab.
 SETTINGS: Settings = {
     "cluster.key_file": "/mnt/disk/etc/cluster.key",
     "self_fence.command": machine.CUT_MY_POWER,
-    "watchdog": None,  # a device is the whole kernel's: it would reset the host; the guardian is there
+    # A watchdog device would reset the host, whose kernel the nodes share. The guardian still runs.
+    "watchdog": None,
     f"{RESOURCE}.fs-dir1.device": "/mnt/disk/DIR1",
     f"{RESOURCE}.fs-dir1.type": "none",
     f"{RESOURCE}.fs-dir1.options": "bind",
     f"{RESOURCE}.fs-dir1.depends_on": (),
-    f"{RESOURCE}.mirror-dir1": None,  # needs kernels of its own: tests/lab
+    f"{RESOURCE}.mirror-dir1": None,  # A mirror needs one kernel per node; see tests/lab.
 }
 
 
@@ -61,11 +63,13 @@ M = TypeVar("M", bound=Runs)
 
 
 class ReferenceCluster(Lifetime, Generic[M]):
-    """Everything the reference cluster needs, on this machine. Use it as a context manager."""
+    """A context manager that runs the two-node reference cluster, with its VPC and fake AWS, on the local
+    host.
+    """
 
-    LOOK_EVERY_S = 0.02  # while waiting
-    WRITE_EVERY_S = EVERY_S  # its client
-    BEFORE_AN_AGENT: tuple[str, ...] = (*PROGRAM, CONFIG)  # it can't reset this machine
+    LOOK_EVERY_S = 0.02  # Used by `wait_until`.
+    WRITE_EVERY_S = EVERY_S  # Used by the client from `start_client`.
+    BEFORE_AN_AGENT: tuple[str, ...] = (*PROGRAM, CONFIG)  # Verifies that the agent cannot reset the host.
     SUPERVISED = Supervised
 
     def __init__(self, settings: Settings | None = None) -> None:
@@ -87,24 +91,27 @@ class ReferenceCluster(Lifetime, Generic[M]):
         self.world = self._furnish()
         for node in self.world.nodes:
             devices = (
-                Device(each.device, IPv4Interface(f"{each.address}/24"), each.mac) for each in node.interfaces
+                Device(interface.device, IPv4Interface(f"{interface.address}/24"), interface.mac)
+                for interface in node.interfaces
             )
             self.network.add(node.name, tuple(devices))
         self.cloud.begin_routing()
         self._prepare()
 
     def _prepare(self) -> None:
-        """Put on the nodes' disks what is there before their first start."""
+        """Write the cluster key and the configuration to the nodes' disks before their first boot."""
         self._hand_out_key()
         self.configure({})
 
     def renew(self, settings: Settings) -> None:
-        """Another cluster in the same VPC: machines off, disks empty, network and AWS as at first.
+        """Reset the lab for a new cluster: power off the nodes, empty their disks, and reset the network and
+        AWS.
 
-        It takes a third of the processor time of a new lab, most of which is AWS's start.
+        This takes a third of the CPU time of a new lab, most of which goes into starting the fake AWS
+        process.
         """
-        for each in self.machines.values():
-            each.power_off()
+        for node_machine in self.machines.values():
+            node_machine.power_off()
         self.vpc.end_spawned(but=self._server)
         for name in NODES:
             shutil.rmtree(self.directory / name, ignore_errors=True)
@@ -118,7 +125,7 @@ class ReferenceCluster(Lifetime, Generic[M]):
         self._prepare()
 
     def _furnish(self) -> World:
-        """Start AWS, with everything that the cluster needs in it."""
+        """Start fake AWS with the resources that the cluster needs, and return their ids."""
         self._start_cloud()
         return self.cloud.world()
 
@@ -131,104 +138,120 @@ class ReferenceCluster(Lifetime, Generic[M]):
             self._put(name, "etc/cluster.key", key, 0o400)
 
     def close(self) -> None:
-        """Cut all power and forget everything."""
-        for each in self.machines.values():
-            each.power_off()
+        """Power off all machines and delete the lab's temporary directory."""
+        for node_machine in self.machines.values():
+            node_machine.power_off()
         self.vpc.power_off()
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def _supervised(self, name: str, **env: str) -> Supervised:
-        """A node's agent, not started yet; `env` is added to its environment."""
-        kind = Supervised if "PYTHONPATH" in env else self.SUPERVISED  # that is another version
+        """Create the supervisor for a node's agent without starting it. `env` extends the agent's
+        environment.
+        """
+        # PYTHONPATH selects another release, which cannot be forked from the preloaded code.
+        kind = Supervised if "PYTHONPATH" in env else self.SUPERVISED
         return kind(self.machines[name], agent_argv(name), environment(name) | env, self.BEFORE_AN_AGENT)
 
-    # What nodes are made of
+    # Machine-specific operations
 
     @abstractmethod
     def _machine(self, name: str) -> M:
-        """A node's machine, off and with an empty disk."""
+        """Create the machine for a node, powered off and with an empty disk."""
 
     @abstractmethod
     def _put(self, node: str, path: str, text: str, mode: int) -> None:
-        """Make or replace a file on the node's own disk, in one step as an editor does; it may be off."""
+        """Atomically create or replace a file on the node's persistent disk. The node may be powered off."""
 
     @abstractmethod
     def boot(self, *nodes: str) -> None:
-        """Power on and connect, all if none is named; no agent yet."""
+        """Power on the given nodes (default: all) and connect them to the network, without starting
+        agents.
+        """
 
     @abstractmethod
     def api(self, node: str) -> AgentClient:
-        """The API of a node's agent, asked directly: cheap enough to poll."""
+        """Return an API client for the node's agent. It starts no process, so polling is cheap."""
 
-    # What runs
+    # Processes
 
     def start(self, *nodes: str) -> None:
-        """Boot machines with their agents; all if none is named."""
+        """Boot the given nodes (default: all) and start their agents."""
         self.boot(*nodes)
         for name in nodes or NODES:
             self.agents[name].start()
 
     def install(self, node: str, release: str | None) -> None:
-        """Stop its agent; the next start is a released version's, named by its commit, or this one's.
+        """Stop the node's agent, and select the version that it runs from its next start.
 
-        What keeps an agent from resetting the host is the machine's and the file's, whatever its version.
+        `release` is the commit of a released version, or None for the working tree. The protection against
+        resetting the host lies in the machine and its configuration file, so it applies to every version.
         """
         self.agents[node].stop()
         self.agents[node] = self._supervised(node, **(on_path(release) if release else {}))
 
     def power_off(self, node: str) -> None:
-        """Cut the power: all processes end, all links are gone."""
+        """Simulate a power cut of the node, which kills all its processes and removes its links."""
         self.machines[node].power_off()
 
     def processes(self) -> list[int]:
-        """The host's numbers of all its processes."""
+        """Return the host pids of all processes in the lab."""
         machines: list[Runs] = [self.vpc, *self.machines.values()]
-        return [pid for each in machines for pid in each.everything()]
+        return [pid for lab_machine in machines for pid in lab_machine.everything()]
 
     def start_client(self) -> Client:
-        """Start writing through the virtual address; ends with the lab."""
+        """Start a client that writes through the virtual IP address until it is stopped or the lab closes."""
         return Client(self.vpc, VIRTUAL_ADDRESS, PORT, CLIENTS, self.WRITE_EVERY_S)
 
     # Configuration
 
     def configure(self, changes: Settings, *nodes: str) -> None:
-        """Write cluster.toml with these changes, which add up, on some nodes (all if none is named)."""
+        """Add `changes` to the earlier overrides, and write cluster.toml on the given nodes (default:
+        all).
+        """
         self._settings.update(changes)
         text = self._original().replace("/opt/kagemusha/scripts", str(EXAMPLE / "scripts"))
         self.write_config(overlay(text, SETTINGS, self._settings), *nodes)
 
     def _original(self) -> str:
-        """The cluster.toml that is changed only as far as the lab demands."""
+        """Return the text of the cluster.toml to which the overrides apply, with this lab's route table
+        ids.
+        """
         tables = {f"{RESOURCE}.route-vip.route_tables": self.world.route_tables}
         return overlay((EXAMPLE / "cluster.toml").read_text(), tables)
 
     def write_config(self, text: str, *nodes: str) -> None:
-        """Write any text as cluster.toml on some nodes or all."""
+        """Write `text` verbatim as cluster.toml on the given nodes (default: all)."""
         for name in nodes or NODES:
             self._put(name, "etc/cluster.toml", text, 0o644)
 
-    # What the agents say
+    # Agent queries
 
     def kage(self, node: str, *arguments: str) -> Any:
-        """Run `kage … --json` on a node; the decoded answer. Raises CommandFailed."""
+        """Run `kage … --json` on a node and return the decoded output. Raise CommandFailedError if it
+        fails.
+        """
         argv = (KAGE, "--socket", f"{RUNTIME}/agent.sock", *arguments, "--json")
         return json.loads(self.machines[node].run(*argv, env=environment(node)))
 
     def kage_text(self, node: str, *arguments: str, within_s: float = 60.0) -> str:
-        """What `kage` prints for people."""
+        """Run `kage` on a node and return its human-readable output."""
         argv = (KAGE, "--socket", f"{RUNTIME}/agent.sock", *arguments)
         return self.machines[node].run(*argv, env=environment(node), within_s=within_s)
 
     def status(self, node: str) -> StatusReport:
-        """The cluster as the node sees it; raises agent.api.errors.Unreachable if no agent answers."""
+        """Return the cluster status as the node reports it. Raise `Unreachable` if its agent does not
+        respond.
+        """
         return self.api(node).status()
 
     def hierarchy(self, node: str, name: str = HIERARCHY) -> HierarchyView:
-        """One hierarchy as the node sees it."""
-        return next(each for each in self.status(node).hierarchies if each.name == name)
+        """Return the status of one hierarchy as the node reports it."""
+        return next(view for view in self.status(node).hierarchies if view.name == name)
 
     def state(self, tag: str, on: str, seen_by: str | None = None) -> str:
-        """A resource's state ("ISP", …) on a node, as that node or another one sees it."""
+        """Return the state (such as "ISP") of a resource on node `on`, as reported by `seen_by` (default:
+        `on`).
+        """
         for hierarchy in self.status(seen_by or on).hierarchies:
             for resource in hierarchy.resources:
                 if resource.tag == tag:
@@ -236,15 +259,15 @@ class ReferenceCluster(Lifetime, Generic[M]):
         raise KeyError(tag)
 
     def events(self, node: str, kind: str = "", limit: int = 1000) -> list[EventView]:
-        """The node's newest events, oldest first; of one kind if named."""
+        """Return the node's most recent events, oldest first, optionally filtered by `kind`."""
         return [event for event in self.api(node).events(limit) if kind in ("", event.kind)]
 
     def timelines(self, node: str, limit: int = 20) -> list[TimelineReport]:
-        """The node's newest timelines, newest first."""
+        """Return the node's most recent timeline reports, newest first."""
         return self.api(node).timelines(limit)
 
     def in_service(self, node: str, hierarchy: str = HIERARCHY) -> bool:
-        """Whether the node itself says that every resource is in service there."""
+        """Return whether the node reports that every resource of the hierarchy is in service on it."""
         try:
             view = self.hierarchy(node, hierarchy)
         except ApiError:
@@ -253,7 +276,10 @@ class ReferenceCluster(Lifetime, Generic[M]):
         return view.nodes[node].phase == "running" and states <= {"ISP", "ISU"}
 
     def wait_until(self, condition: Callable[[], object], within_s: float, what: str) -> None:
-        """Return once `condition()` is true; an agent that doesn't answer counts as not yet."""
+        """Poll `condition` until it is true, treating API errors as false.
+
+        On timeout, raise WaitTimeoutError with the most recent events of both nodes.
+        """
 
         try:
             machine.wait_until(answered(condition), within_s, what, self.LOOK_EVERY_S)
@@ -261,21 +287,27 @@ class ReferenceCluster(Lifetime, Generic[M]):
             raise machine.TimedOut(f"{exc}; {'; '.join(self._told(node) for node in NODES)}") from None
 
     def wait_in_service(self, node: str, within_s: float = 30.0, hierarchy: str = HIERARCHY) -> None:
-        """Return once the whole hierarchy is in service on the node."""
+        """Wait until every resource of the hierarchy is in service on the node."""
         self.wait_until(
             lambda: self.in_service(node, hierarchy), within_s, f"{hierarchy} in service on {node}"
         )
 
     def begin_on(self, node: str, hierarchy: str = HIERARCHY) -> None:
-        """Once it is in service, have it there: a machine that stands still at the start comes second."""
+        """Wait until the hierarchy is in service, and switch it over to `node` if it started elsewhere.
+
+        On a busy host the preferred node can stall during startup, so that the other node starts the
+        hierarchy.
+        """
 
         def may_move() -> bool:
-            """The owner decides, by what it has heard of the node."""
-            views = [self.hierarchy(each, hierarchy) for each in NODES]
-            return all(each.owner is not None and each.nodes[node].eligible for each in views)
+            """Return whether both nodes see the target as eligible; the owner decides by its own view."""
+            views = [self.hierarchy(observer, hierarchy) for observer in NODES]
+            return all(view.owner is not None and view.nodes[node].eligible for view in views)
 
         self.wait_until(
-            lambda: any(self.in_service(each, hierarchy) for each in NODES), 60, f"{hierarchy} in service"
+            lambda: any(self.in_service(candidate, hierarchy) for candidate in NODES),
+            60,
+            f"{hierarchy} in service",
         )
         if not self.in_service(node, hierarchy):
             self.wait_until(may_move, 30, f"{node} may run {hierarchy}")
@@ -283,20 +315,22 @@ class ReferenceCluster(Lifetime, Generic[M]):
             self.wait_in_service(node, hierarchy=hierarchy)
 
     def _told(self, node: str) -> str:
-        """What a node last told of itself, in a line."""
+        """Return the node's last five events, or the API error, as one line."""
         try:
-            told = [f"{each.kind} {each.text}" for each in self.events(node, limit=5)]
+            summaries = [f"{event.kind} {event.text}" for event in self.events(node, limit=5)]
         except ApiError as exc:
             return f"{node}: {exc}"
-        return f"{node}: {' | '.join(told)}"
+        return f"{node}: {' | '.join(summaries)}"
 
     def log_tails(self) -> str:
-        """The ends of all logs, for people who look for what went wrong."""
+        """Return the last lines of all the lab's logs, for failure reports."""
         return tails(self.logs)
 
 
 def answered(condition: Callable[[], object]) -> Callable[[], object]:
-    """The same, but an agent that doesn't answer counts as not yet."""
+    """Wrap `condition` so that it returns False instead of raising ApiError, as when an agent is not up
+    yet.
+    """
 
     def holds() -> object:
         try:
@@ -308,13 +342,16 @@ def answered(condition: Callable[[], object]) -> Callable[[], object]:
 
 
 def agent_argv(node: str) -> tuple[str, ...]:
-    """How a node's agent is started."""
-    where = ("--state-dir", "/mnt/disk/state", "--runtime-dir", RUNTIME)
-    return (KAGE, "agent", "--config", CONFIG, "--node", node, *where)
+    """Return the command line that starts the node's agent."""
+    directories = ("--state-dir", "/mnt/disk/state", "--runtime-dir", RUNTIME)
+    return (KAGE, "agent", "--config", CONFIG, "--node", node, *directories)
 
 
 def environment(node: str) -> dict[str, str]:
-    """AWS by the test server only; a key of its own for each node, so that faults can be one node's."""
+    """Return environment variables that direct all of a node's AWS calls to the test server.
+
+    Each node has its own access key, so that a fault rule can match the calls of a single node.
+    """
     return {
         "AWS_ENDPOINT_URL": cloud.URL,
         "AWS_EC2_METADATA_SERVICE_ENDPOINT": cloud.metadata_url(NODES.index(node)),

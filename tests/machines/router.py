@@ -1,7 +1,7 @@
-"""The VPC's router: makes packets go where the test server's route tables say.
+"""The router of the simulated VPC, which forwards packets according to the AWS test server's route tables.
 
-Each route table of an app subnet becomes a Linux table that packets from this subnet look up. So a
-route that nobody moved, or that points nowhere, is an outage that the client sees.
+The AWS route table of each application subnet becomes a Linux routing table for packets from that subnet. A
+route that was not updated, or that has no target, therefore causes an outage that the client can measure.
 """
 
 from __future__ import annotations
@@ -21,7 +21,10 @@ Routes = dict[tuple[int, str], str]  # (Linux table, destination) -> "10.1.0.10/
 
 
 class Router:
-    """Programs the network namespace it runs in when told to, and after each call that changes a route."""
+    """A thread that copies the fake AWS route tables into the Linux routing tables of its network namespace.
+
+    It runs on request, and after each EC2 call that may have changed a route.
+    """
 
     def __init__(self, region: str) -> None:
         self._region = region
@@ -33,16 +36,20 @@ class Router:
         self._thread.start()
 
     def applied(self, operation: str) -> None:
-        """A call was applied; those that only read change no route."""
+        """Schedule a route update after the test server has applied an EC2 call, unless the call is
+        read-only.
+        """
         if operation.startswith("ec2:") and not operation.startswith("ec2:Describe"):
             self.program()
 
     def program(self) -> None:
-        """Follow the tables as they are now, soon; the subnets they point into must be there."""
+        """Schedule an update of the Linux routing tables. The subnets that the routes point into must
+        exist.
+        """
         self._wake.set()
 
     def close(self) -> None:
-        """End the thread."""
+        """Stop the router thread and wait for it to exit."""
         self._ending = True
         self._wake.set()
         self._thread.join()
@@ -50,7 +57,8 @@ class Router:
     def _work(self) -> None:
         while True:
             self._wake.wait()
-            self._wake.clear()  # before reading: a change meanwhile wakes it again
+            # Clear before reading the tables, so that a concurrent change triggers another pass.
+            self._wake.clear()
             if self._ending:
                 return
             sources, routes = _wanted(self._region)
@@ -58,15 +66,15 @@ class Router:
             self._sources, self._routes = sources, routes
 
     def _apply(self, sources: set[tuple[int, str]], routes: Routes) -> None:
-        """`replace` moves a route without a moment in which there is none."""
+        """Apply the changed rules and routes. `ip route replace` moves a route atomically, without a gap."""
         new = (
             f"rule add from {source} priority {table} lookup {table}"
             for table, source in sources - self._sources
         )
         moved = (
-            f"route replace {how} table {table}"
-            for (table, to), how in routes.items()
-            if self._routes.get((table, to)) != how
+            f"route replace {route} table {table}"
+            for (table, to), route in routes.items()
+            if self._routes.get((table, to)) != route
         )
         gone = (f"route delete {to} table {table}" for table, to in self._routes.keys() - routes.keys())
         if batch := [*new, *moved, *gone]:
@@ -76,16 +84,22 @@ class Router:
 
 
 def _wanted(region: str) -> tuple[set[tuple[int, str]], Routes]:
-    """Which source ranges look up which table, and the tables' routes, as moto has them now."""
+    """Return the (Linux table, source CIDR) rules and the routes that match the current route tables in
+    moto.
+    """
     sources: set[tuple[int, str]] = set()
     routes: Routes = {}
     for account in list(ec2_backends.values()):
         backend = account[region]
-        subnets = {each.id: each.cidr_block for zone in backend.subnets.values() for each in zone.values()}
-        tables = list(backend.route_tables.values())  # in the order in which they were made
+        subnets = {
+            subnet.id: subnet.cidr_block for zone in backend.subnets.values() for subnet in zone.values()
+        }
+        tables = list(backend.route_tables.values())  # In order of creation.
         for number, table in enumerate(tables, FIRST_TABLE):
             used = {
-                subnets[each["SubnetId"]] for each in table.associations if each.get("SubnetId") in subnets
+                subnets[association["SubnetId"]]
+                for association in table.associations
+                if association.get("SubnetId") in subnets
             }
             sources |= {(number, source) for source in used}
             for route in table.routes if used else ():
@@ -97,13 +111,17 @@ def _wanted(region: str) -> tuple[set[tuple[int, str]], Routes]:
 
 
 def _leaves(route: Route) -> bool:
-    """Whether it leads to what isn't here: the VPC itself, whose subnets are, or a gateway out of it."""
+    """Return whether the route is the VPC's local route or leads to a gateway. The router skips both
+    kinds.
+    """
     gateways = (route.gateway, route.nat_gateway, route.transit_gateway, route.vpc_endpoint_id)
     return route.local or any(gateways)
 
 
 def targets(world: World) -> dict[str, dict[str, str]]:
-    """The app subnets' tables in moto: table id -> destination -> ENI id, "" for one that points nowhere."""
+    """Return the application subnets' routes in moto as table id -> destination -> ENI id, or "" without an
+    ENI.
+    """
     found: dict[str, dict[str, str]] = {}
     for account in list(ec2_backends.values()):
         tables = account[world.region].route_tables
@@ -117,12 +135,12 @@ def targets(world: World) -> dict[str, dict[str, str]]:
 
 
 def running(region: str) -> list[str]:
-    """The ids of the instances that run, in moto."""
+    """Return the ids of the running EC2 instances in moto."""
     backends = [account[region] for account in list(ec2_backends.values())]
     return [
-        each.id
+        instance.id
         for backend in backends
         for reservation in list(backend.reservations.values())
-        for each in list(reservation.instances)
-        if each.state == "running"
+        for instance in list(reservation.instances)
+        if instance.state == "running"
     ]

@@ -1,4 +1,4 @@
-"""What machines of namespaces and virtual machines have in common, for whoever doesn't mind which."""
+"""Protocols for code that works with both namespace machines and virtual machines."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from typing import Protocol
 
 
 class Running(Protocol):
-    """A program spawned on some kind of machine."""
+    """A background process on a namespace machine or a virtual machine."""
 
     def send(self, number: signal.Signals, /) -> None: ...
     def stop(self, within_s: float = ..., /) -> None: ...
 
 
 class Runs(Protocol):
-    """Some kind of machine: what namespaces and virtual machines have in common."""
+    """The interface that namespace machines and virtual machines have in common."""
 
     name: str
     logs: Path

@@ -1,4 +1,4 @@
-"""The example's cluster.toml with a few values replaced, so that it runs in the lab."""
+"""Apply overrides, given as dotted keys, to the text of a cluster.toml."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import tomllib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-Settings = Mapping[str, Any]  # "cluster.preset" -> "fast"; None takes the key away
+Settings = Mapping[str, Any]  # For example {"cluster.preset": "fast"}. The value None deletes the key.
 
 
 def overlay(text: str, *changes: Settings) -> str:
-    """A TOML text with `changes` applied in turn; its comments are lost."""
+    """Return the TOML text with each of `changes` applied in order. Comments are not preserved."""
     document = tomllib.loads(text)
     for change in changes:
         for dotted, value in change.items():
@@ -31,10 +31,11 @@ def _lines(table: Mapping[str, Any], name: str = "") -> Iterator[str]:
     for key, value in table.items():
         if isinstance(value, dict):
             inner = f"{name}.{key}" if name else key
-            if any(not isinstance(each, dict) for each in value.values()):
+            if any(not isinstance(item, dict) for item in value.values()):
                 yield f"\n[{inner}]"
             yield from _lines(value, inner)
 
 
 def _value(value: Any) -> str:
-    return json.dumps(list(value) if isinstance(value, tuple) else value)  # TOML writes these as JSON does
+    # For these value types, JSON syntax is also valid TOML.
+    return json.dumps(list(value) if isinstance(value, tuple) else value)

@@ -1,6 +1,7 @@
-"""What systemd does for the agent: starts it again when it dies, and ends only it when stopped.
+"""A stand-in for systemd that restarts the agent when it exits, and terminates only the agent on stop.
 
-As with KillMode=process, what the agent started lives on when it ends; the machine's end ends all.
+As with KillMode=process, processes that the agent started survive it. They are killed when the machine powers
+off.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Mapping
 from tests.machines.machine import Machine, wait_until
 from tests.machines.runs import Running, Runs
 
-# $1: the file for the agent's process number. The pause keeps a broken agent from using up a core.
+# $1 is the agent's pid file. The sleep keeps an agent in a crash loop from saturating a core.
 _SUPERVISE = """
 pidfile=$1
 shift
@@ -22,9 +23,9 @@ until [ "$stopping" ]; do
     pid=$!
     echo "$pid" >"$pidfile"
     wait "$pid"; code=$?
-    while kill -0 "$pid" 2>/dev/null; do wait "$pid"; code=$?; done  # a trap ends a wait early
+    while kill -0 "$pid" 2>/dev/null; do wait "$pid"; code=$?; done  # A trap interrupts wait.
     echo "supervisor: the agent ended with $code"
-    [ "$code" != 2 ] || stopping=1  # it can't start, and says why: no use in trying for ever in a test
+    [ "$code" != 2 ] || stopping=1  # The agent cannot start and has logged the reason, so do not retry.
     [ "$stopping" ] || sleep 0.05
 done
 """
@@ -33,20 +34,22 @@ PID_LIMIT_S = 20.0
 
 
 class Supervised:
-    """One agent under its supervisor."""
+    """An agent that runs on a lab machine under a supervisor, which restarts it whenever it exits."""
 
     def __init__(
         self, machine: Runs, argv: tuple[str, ...], env: Mapping[str, str], first: tuple[str, ...] = ()
     ) -> None:
-        """`first`: a command without whose consent it isn't started."""
+        """Store the agent's command. `pre_start_check` is an optional command that must succeed before each
+        `start`.
+        """
         self._machine, self._argv, self._env, self._first = machine, argv, env, first
         self._process: Running | None = None
         self._pid_file = "/run/supervised.pid"
 
     def start(self, **env: str) -> None:
-        """Start the supervisor, and with it the agent; raises CommandFailed if `first` objects.
+        """Start the supervisor and the agent. Raise CommandFailedError if the pre-start check fails.
 
-        `env` is added to its environment.
+        `env` extends the agent's environment.
         """
         if self._first:
             self._machine.run(*self._first)
@@ -58,12 +61,12 @@ class Supervised:
 
     @property
     def log(self) -> str:
-        """The name of its log, which its later lives go on writing."""
+        """Return the name of the agent's log file, to which restarted agents append."""
         return f"{self._machine.name}.agent.log"
 
     def pid(self) -> int:
-        """The agent's process number as the machine counts; changes when it was started again."""
-        read = list[str]()  # the file is empty for a moment at each start
+        """Return the agent's pid in the machine's PID namespace. The pid changes with every restart."""
+        read = list[str]()  # The pid file is briefly empty at each start.
         wait_until(
             lambda: read.append(self._read_pid()) or read[-1],
             PID_LIMIT_S,
@@ -72,18 +75,18 @@ class Supervised:
         return int(read[-1])
 
     def signal(self, number: signal.Signals) -> None:
-        """Send the agent a signal: KILL is a crash, STOP a hang."""
+        """Send a signal to the agent. SIGKILL simulates a crash, and SIGSTOP a hang."""
         self._machine.run("kill", f"-{number.value}", str(self.pid()))
 
     def crash(self) -> None:
-        """`kill -9` of the agent, and nothing starts it again."""
+        """Kill the supervisor and the agent with SIGKILL, so that the agent is not restarted."""
         assert self._process
         self._process.send(signal.SIGKILL)
         self.signal(signal.SIGKILL)
         self._process = None
 
     def stop(self, within_s: float = 15.0) -> None:
-        """As `systemctl stop`: the agent ends cleanly and isn't started again."""
+        """Stop the agent gracefully without restarting it, as `systemctl stop` does."""
         if self._process:
             self._process.stop(within_s)
             self._process = None
@@ -93,8 +96,10 @@ class Supervised:
 
 
 class ForkedSupervised(Supervised):
-    """The same for this version's `kage` on a machine of namespaces, at a smaller cost:
-    `tests.support.forked`.
+    """A supervised agent that is forked from a preloaded process to save startup time
+    (`tests.support.forked`).
+
+    This works only for the working tree's `kage`, and only on a namespace machine.
     """
 
     def _begin(self, env: Mapping[str, str]) -> Running:

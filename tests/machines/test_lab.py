@@ -1,4 +1,6 @@
-"""The lab's own parts: routes that are followed, a supervisor, a client's sums, a changed example."""
+"""Tests of the namespace lab's components: VPC routing, the supervisor, outage measurement and TOML
+overrides.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,7 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
 
 
 @pytest.mark.cluster
-def test_each_app_subnet_reaches_the_node_that_its_own_route_table_names() -> None:
+def test_each_app_subnet_is_routed_by_its_own_route_table() -> None:
     with ClusterLab() as lab:
         for name in lab.nodes:
             lab.boot(name)
@@ -53,7 +55,7 @@ def test_each_app_subnet_reaches_the_node_that_its_own_route_table_names() -> No
             lab.machines[name].spawn("/usr/bin/python3", "-c", SAY_NAME, log="name.log")
 
         def answers() -> tuple[str, ...]:
-            """Who answers a client in subnet a, and in subnet c."""
+            """Return the names of the nodes that reply to the clients in subnets a and c."""
             ask = ("/usr/bin/python3", "-c", WHO_ANSWERS)
             return tuple(lab.vpc.run(*ask, client, VIRTUAL_ADDRESS).strip() for client in CLIENTS)
 
@@ -74,7 +76,7 @@ def test_each_app_subnet_reaches_the_node_that_its_own_route_table_names() -> No
 
 
 @pytest.mark.cluster
-def test_no_agent_is_started_that_would_end_more_than_its_machine() -> None:
+def test_lab_refuses_to_start_agent_without_self_fence_command() -> None:
     with ClusterLab({"self_fence": None}) as lab:
         lab.boot("db-01")
         with pytest.raises(CommandFailed, match=r"no agent is started without a \[self_fence\] command"):
@@ -92,20 +94,21 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
 
 
 @pytest.mark.cluster
-def test_the_supervisor_starts_an_agent_again_until_it_is_stopped(machine: Machine) -> None:
+def test_supervisor_restarts_killed_agent_until_stopped(machine: Machine) -> None:
     agent = Supervised(machine, ("sleep", "1000"), {})
     agent.start()
     first = agent.pid()
     agent.signal(signal.SIGKILL)
     wait_until(lambda: agent.pid() != first, END_S, "it was started again")
-    name = ("cat", f"/proc/{agent.pid()}/comm")  # until then it is a shell, whose trap may swallow TERM
+    # Before its exec, the process is a shell whose trap may swallow SIGTERM.
+    name = ("cat", f"/proc/{agent.pid()}/comm")
     wait_until(lambda: machine.run(*name) == "sleep\n", END_S, "it runs")
     agent.stop()
     assert machine.processes() == []
 
 
 @pytest.mark.cluster
-def test_the_supervisor_leaves_an_agent_alone_that_cannot_start(machine: Machine) -> None:
+def test_supervisor_does_not_restart_agent_after_exit_code_2(machine: Machine) -> None:
     agent = Supervised(machine, ("sh", "-c", "exit 2"), {})
     agent.start()
     log = machine.logs / agent.log
@@ -114,7 +117,7 @@ def test_the_supervisor_leaves_an_agent_alone_that_cannot_start(machine: Machine
     assert log.read_text() == "supervisor: the agent ended with 2\n"
 
 
-def test_the_outage_is_the_longest_gap_of_whichever_subnet_was_worse_off(
+def test_outage_is_longest_gap_of_worst_affected_subnet(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     vpc = Machine("vpc", tmp_path)
@@ -129,7 +132,7 @@ def test_the_outage_is_the_longest_gap_of_whichever_subnet_was_worse_off(
     assert not client.working_since(3.0), "c wasn't answered any more"
 
 
-def test_an_overlay_changes_what_it_names_and_keeps_the_rest() -> None:
+def test_overlay_changes_only_named_keys() -> None:
     text = (EXAMPLE / "cluster.toml").read_text()
     whole = tomllib.loads(text)
     changed = tomllib.loads(

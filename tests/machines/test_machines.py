@@ -1,4 +1,4 @@
-"""Machines boot, reach each other by both networks, lose what a fault says, and leave nothing behind."""
+"""Tests of the namespace machines: boot, connectivity on both networks, fault injection and cleanup."""
 
 from __future__ import annotations
 
@@ -55,36 +55,37 @@ with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
             pass
 print(answers)
 """
-SOON_S = 0.3  # a way that works answers within that, but for a busy machine; one that is cut never does
-FIRST, SECOND = ("10.0.3.4", "10.0.6.4"), ("10.0.12.4", "10.0.14.4")  # from db-01 to db-02
+SOON_S = 0.3  # A working path replies within this time unless the host is busy; a cut path never replies.
+# (source, destination) from db-01 to db-02.
+FIRST, SECOND = ("10.0.3.4", "10.0.6.4"), ("10.0.12.4", "10.0.14.4")
 
 
 @dataclass
 class Rig:
-    """Two machines on a VPC; db-02 echoes on both its addresses."""
+    """Two simulated machines in a VPC. db-02 runs a UDP echo server on both of its addresses."""
 
     vpc: Machine
     network: Network
     machines: dict[str, Machine]
 
     def boot(self, name: str) -> None:
-        """Power on and plug in."""
+        """Boot the named machine and connect it to the network. On db-02, also start the echo server."""
         self.machines[name].boot()
         self.network.plug_in(self.machines[name])
         if name == "db-02":
             self.machines[name].spawn("/usr/bin/python3", "-c", ECHO, log="echo.log")
 
     def answers(self, way: tuple[str, str], times: int = 1, within_s: float = SOON_S) -> int:
-        """How many of so many datagrams from db-01 to db-02 come back."""
+        """Send `times` datagrams from db-01 to db-02 and return the number of replies."""
         argv = ("/usr/bin/python3", "-c", ASK, *way, str(times), str(within_s))
         return int(self.machines["db-01"].run(*argv))
 
     def works(self, way: tuple[str, str]) -> bool:
-        """Whether db-02 answers, however busy this machine is."""
+        """Return whether db-02 replies on the path, with a timeout that allows for a busy host."""
         return self.answers(way, within_s=END_S / 4) == 1
 
     def wait_for_echo(self) -> None:
-        """Until db-02 answers by both networks."""
+        """Wait until db-02 replies on both networks."""
         wait_until(
             lambda: self.answers(FIRST) and self.answers(SECOND), END_S, "db-02 echoes on both networks"
         )
@@ -107,7 +108,7 @@ def rig(tmp_path: Path) -> Iterator[Rig]:
             each.power_off()
 
 
-def test_a_machine_has_its_own_name_devices_and_runtime_directory(rig: Rig) -> None:
+def test_machine_has_own_hostname_devices_and_runtime_directory(rig: Rig) -> None:
     machine = rig.machines["db-01"]
     assert machine.run("hostname") == "db-01\n"
     assert machine.run("ls", "/sys/class/net").split() == ["eth0", "eth1", "lo"]
@@ -115,12 +116,12 @@ def test_a_machine_has_its_own_name_devices_and_runtime_directory(rig: Rig) -> N
     assert machine.run("cat", "/sys/class/net/eth1/address") == "02:00:00:00:01:01\n"
 
 
-def test_a_command_that_fails_says_where_and_why(rig: Rig) -> None:
+def test_failed_command_reports_machine_exit_code_and_output(rig: Rig) -> None:
     with pytest.raises(CommandFailed, match=r"db-01: ls /none: exit 2: .*No such file"):
         rig.machines["db-01"].run("ls", "/none")
 
 
-def test_a_cut_device_loses_everything_and_the_other_nothing(rig: Rig) -> None:
+def test_cut_drops_packets_only_on_named_devices(rig: Rig) -> None:
     rig.network.cut("db-02", "eth1")
     assert rig.works(FIRST)
     assert rig.answers(SECOND) == 0
@@ -132,7 +133,7 @@ def test_a_cut_device_loses_everything_and_the_other_nothing(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("direction", ["from", "to"])
-def test_a_one_way_fault_lets_the_other_way_pass(rig: Rig, direction: str) -> None:
+def test_one_way_fault_passes_packets_in_opposite_direction(rig: Rig, direction: str) -> None:
     node = rig.machines["db-02"]
     rig.network.set_faults(Fault("db-02", "eth0", "from" if direction == "from" else "to"))
     before = _received(node)
@@ -143,7 +144,7 @@ def test_a_one_way_fault_lets_the_other_way_pass(rig: Rig, direction: str) -> No
         assert _received(node) == before
 
 
-def test_partial_loss_loses_about_so_much(rig: Rig) -> None:
+def test_partial_loss_drops_about_configured_percentage(rig: Rig) -> None:
     rig.network.set_faults(Fault("db-02", "eth0", "to", loss_percent=50))
     node = rig.machines["db-02"]
     before = _received(node)
@@ -152,7 +153,7 @@ def test_partial_loss_loses_about_so_much(rig: Rig) -> None:
     assert _received(node) - before <= 140
 
 
-def test_a_power_cut_ends_every_process_and_keeps_only_the_disk(rig: Rig) -> None:
+def test_power_cut_kills_all_processes_and_preserves_only_disk(rig: Rig) -> None:
     machine = rig.machines["db-02"]
     machine.run(
         "sh", "-c", "echo kept >/mnt/disk/file; echo lost >/run/file; setsid sleep 1000 >/dev/null 2>&1 &"
@@ -169,7 +170,7 @@ def test_a_power_cut_ends_every_process_and_keeps_only_the_disk(rig: Rig) -> Non
     assert machine.run("cat", "/proc/sys/kernel/random/boot_id") != boot
 
 
-def test_a_reboot_from_inside_is_a_power_cut(rig: Rig) -> None:
+def test_reboot_syscall_inside_machine_powers_it_off(rig: Rig) -> None:
     machine = rig.machines["db-02"]
     pids = machine.everything()
     machine.run(*CUT_MY_POWER, check=False)
@@ -178,14 +179,14 @@ def test_a_reboot_from_inside_is_a_power_cut(rig: Rig) -> None:
     assert HostState.now().left(pids) == []
 
 
-def test_a_frozen_machine_does_nothing_until_it_is_thawed(rig: Rig) -> None:
+def test_frozen_machine_does_not_respond_until_thawed(rig: Rig) -> None:
     rig.machines["db-02"].freeze()
     assert rig.answers(FIRST) == 0
     rig.machines["db-02"].thaw()
     rig.wait_for_echo()
 
 
-def test_a_frozen_machine_can_lose_its_power(rig: Rig) -> None:
+def test_frozen_machine_can_be_powered_off(rig: Rig) -> None:
     rig.machines["db-02"].freeze()
     rig.machines["db-02"].power_off()
     assert not rig.machines["db-02"].on
@@ -207,7 +208,7 @@ time.sleep(1000)
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
-def test_nothing_is_left_when_the_labs_user_is_killed(tmp_path: Path, number: signal.Signals) -> None:
+def test_lab_leaks_nothing_when_owning_process_is_killed(tmp_path: Path, number: signal.Signals) -> None:
     host = HostState.now()
     with subprocess.Popen(
         [sys.executable, "-c", USER, str(tmp_path)],
@@ -227,7 +228,9 @@ def test_nothing_is_left_when_the_labs_user_is_killed(tmp_path: Path, number: si
 
 
 def _received(machine: Machine) -> int:
-    """UDP datagrams that a program of the machine has read, whatever became of the answers."""
+    """Return the number of UDP datagrams delivered on the machine, whether or not the replies were
+    dropped.
+    """
     names, values = (
         line.split()[1:] for line in machine.run("cat", "/proc/net/snmp").splitlines() if "Udp:" in line
     )
